@@ -12,7 +12,7 @@ use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::TextPage;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, prompt, suggest, table};
-use meridian_types::stall_setting::SKIP_STALLED_LABEL;
+use meridian_types::settings::{Setting as _, SkipStalledAfter};
 use serde::Serialize;
 
 use crate::overview::ClusterOverviewClient;
@@ -90,9 +90,9 @@ impl SkipStalledTransactionsArgs {
     pub fn apply_to(&self, settings: &mut StreamSettings) {
         let Some(skip_delay) = self.skip_stalled_transactions_after else { return };
         if skip_delay == Duration::MAX {
-            settings.labels.remove(SKIP_STALLED_LABEL);
+            settings.labels.remove(SkipStalledAfter::LABEL);
         } else {
-            settings.labels.insert(SKIP_STALLED_LABEL.to_owned(), skip_delay.as_millis().to_string());
+            SkipStalledAfter(skip_delay).set(&mut settings.labels);
         }
     }
 }

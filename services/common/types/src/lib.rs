@@ -20,7 +20,6 @@ mod priority;
 pub mod settings;
 mod shard_of;
 mod size;
-pub mod stall_setting;
 mod suggestions;
 mod text;
 

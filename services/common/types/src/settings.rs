@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 /// The labels of a stream.
 pub type Labels = BTreeMap<String, String>;
@@ -154,6 +155,32 @@ impl fmt::Display for MeteringWindow {
     }
 }
 
+/// How long a transaction may stall a stream before it is skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SkipStalledAfter(pub Duration);
+
+impl Setting for SkipStalledAfter {
+    const LABEL: &'static str = "meridian.skip-stalled-transactions-after-ms";
+}
+
+impl FromStr for SkipStalledAfter {
+    type Err = &'static str;
+
+    /// A transaction never counts as stalled in its first 5 s, so a lower value is invalid.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.parse() {
+            Ok(ms @ 5_000..) => Ok(Self(Duration::from_millis(ms))),
+            _ => Err("expected at least 5000 milliseconds, such as 1200000 for 20 minutes"),
+        }
+    }
+}
+
+impl fmt::Display for SkipStalledAfter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.as_millis())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,6 +200,10 @@ mod tests {
         let compact_and_delete = CleanupPolicy { compact: true, delete: true };
         assert_eq!(labels_for(compact_and_delete), single_label("kafka.cleanup.policy", "compact,delete"));
         assert_eq!(labels_for(MeteringWindow(10_000)), single_label("window.ms", "10000"));
+        assert_eq!(
+            labels_for(SkipStalledAfter(Duration::from_secs(5))),
+            single_label("meridian.skip-stalled-transactions-after-ms", "5000")
+        );
     }
 
     #[test]

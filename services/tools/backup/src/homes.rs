@@ -6,7 +6,7 @@
 
 use meridian_sdk::{Admin, ConsumeError, Reason, SdkError, v1};
 use meridian_types::Cursor;
-use meridian_types::settings::{CleanupPolicy, Setting as _};
+use meridian_types::settings::CleanupPolicy;
 
 use crate::BackupError;
 use crate::manifest::StreamEntry;
@@ -52,7 +52,7 @@ pub(crate) fn may_have_late_events(status: &v1::HomeStatus) -> bool {
 /// would otherwise replace newer values.
 pub(crate) fn is_restored_in_pack_order(entry: &StreamEntry) -> bool {
     entry.settings().is_ok_and(|settings| {
-        let is_compacted = CleanupPolicy::from_list(settings.labels.get(CleanupPolicy::LABEL)).compact;
+        let is_compacted = CleanupPolicy::effective(&settings.labels, false).compact;
         settings.home.is_some() && !(is_compacted && entry.may_have_late_events)
     })
 }

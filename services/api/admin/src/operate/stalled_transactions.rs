@@ -10,7 +10,7 @@ use futures::future::join_all;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::placement::{PlacementChange, SkippedTransaction};
 use meridian_storage::index::OpenTransaction;
-use meridian_types::stall_setting::skip_stalled_after;
+use meridian_types::settings::{Setting as _, SkipStalledAfter};
 use meridian_types::{Lane, NodeId, Offset, ProducerId, RegionId};
 use meridian_wire::v1::stalled_transaction::State;
 use meridian_wire::{ApiError, Reason, v1};
@@ -79,7 +79,7 @@ impl Admin {
             let stalled_for = overview_state.stall_tracker.lock().stall_duration(lane, now);
             let (Some(age), Some(stream)) = (stalled_for, catalog.stream(lane.stream)) else { continue };
             let is_auto_skip_due =
-                skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
+                SkipStalledAfter::get(&stream.settings.labels).is_some_and(|limit| age >= limit.0);
             for OpenTransaction { producer, first_offset, .. } in open_transactions {
                 let row = v1::StalledTransaction {
                     producer_id: producer.0,

@@ -2,8 +2,7 @@
 
 use meridian_metadata::catalog::{Catalog, StreamSettings};
 use meridian_types::limits::PARTITIONS;
-use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting};
-use meridian_types::stall_setting::{SKIP_STALLED_LABEL, SKIP_STALLED_MIN_MS, skip_stalled_after};
+use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting, SkipStalledAfter};
 use meridian_types::{RegionName, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -73,14 +72,7 @@ fn validate_settings(
     }
     store_settings_as_labels(&mut settings)?;
     MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
-    if let Some(value) = settings.labels.get(SKIP_STALLED_LABEL)
-        && skip_stalled_after(&settings.labels).is_none()
-    {
-        return Err(invalid_argument(format!(
-            "invalid value {value:?} for label {SKIP_STALLED_LABEL}: expected at least \
-             {SKIP_STALLED_MIN_MS} milliseconds, such as 1200000 for 20 minutes"
-        )));
-    }
+    SkipStalledAfter::validate(&settings.labels).map_err(invalid_argument)?;
     Ok(settings.try_into()?)
 }
 
@@ -179,7 +171,7 @@ mod tests {
     #[test]
     fn skip_stalled_label_must_be_milliseconds() {
         let accepts_label_value = |value: &str| {
-            let labels = [(SKIP_STALLED_LABEL.to_owned(), value.to_owned())].into();
+            let labels = [(SkipStalledAfter::LABEL.to_owned(), value.to_owned())].into();
             validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
                 .is_ok()
         };

@@ -7,6 +7,8 @@
 pub mod checksum;
 mod clock;
 mod cursor;
+#[doc(hidden)]
+pub mod feature_level;
 mod hlc;
 pub mod home;
 mod ids;

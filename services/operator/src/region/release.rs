@@ -1,16 +1,15 @@
 //! Refuses a release that cannot run at the cluster's feature level.
 
+use meridian_types::feature_level::FeatureLevel;
+
 use super::crd::RegionSpec;
 use super::observation::ConditionProblem;
 
 /// The highest feature level of each release, as in docs/operate/upgrading.md. Later releases support them all.
-const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 3] = [
-    ((0, 1), FeatureLevel::NodeMembershipChanges),
-    ((0, 2), FeatureLevel::Billing),
-    ((0, 3), FeatureLevel::V0_3),
-];
+const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 3] =
+    [((0, 1), FeatureLevel::NodeChanges), ((0, 2), FeatureLevel::Billing), ((0, 3), FeatureLevel::V0_3)];
 /// The level of every cluster that the operator bootstraps or joins.
-const MIN_FEATURE_LEVEL: u32 = 13;
+const MIN_FEATURE_LEVEL: u32 = FeatureLevel::V0_3.number();
 
 /// Checks `spec.version`, or else the image's tag. A tag that is not a release number passes.
 pub fn check_release_feature_level(
@@ -23,8 +22,12 @@ pub fn check_release_feature_level(
     };
     let Some(release) = parse_major_minor_version(version) else { return Ok(()) };
     let cluster_level = cluster_level.unwrap_or(MIN_FEATURE_LEVEL);
-    match FEATURE_LEVEL_BY_RELEASE.iter().find(|(known, _)| release <= *known) {
-        Some((_, level)) if *level < cluster_level => Err(ConditionProblem {
+    match FEATURE_LEVEL_BY_RELEASE
+        .iter()
+        .find(|(known, _)| release <= *known)
+        .map(|(_, level)| level.number())
+    {
+        Some(level) if level < cluster_level => Err(ConditionProblem {
             reason: "DowngradeRefused",
             message: format!(
                 "release {version} supports only feature level {level}, but the cluster needs level \

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{Cursor, Lane, NodeId, Offset, ShardId, StreamId};
 use meridian_wire::v1::stream_service_client::StreamServiceClient;
 use meridian_wire::v1::topology_service_client::TopologyServiceClient;
@@ -16,8 +17,7 @@ use crate::client::{
 };
 use crate::error::{explain_unimplemented, node_too_old_error};
 use crate::residency::{
-    STREAM_REGIONS_FEATURE_LEVEL, check_regions_and_priority_applied, has_regions_or_priority,
-    stream_regions_unsupported_error,
+    check_regions_and_priority_applied, has_regions_or_priority, stream_regions_unsupported_error,
 };
 use crate::shell::to_wire_millis;
 
@@ -148,7 +148,7 @@ impl Admin {
     /// Whether any node runs a release before 0.3.0.
     async fn has_nodes_too_old_for_placement(&self) -> Result<bool, SdkError> {
         match self.topology().await {
-            Ok(topology) => Ok(topology.supported_feature_level < STREAM_REGIONS_FEATURE_LEVEL),
+            Ok(topology) => Ok(topology.supported_feature_level < FeatureLevel::V0_3.number()),
             // The fake server has no topology.
             Err(SdkError::Foreign { .. }) => Ok(false),
             Err(error) => Err(error),

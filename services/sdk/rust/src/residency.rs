@@ -5,9 +5,6 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::SdkError;
 
-/// The feature level at which nodes obey the regions and priority of a stream.
-pub(crate) const STREAM_REGIONS_FEATURE_LEVEL: u32 = 13;
-
 /// Returns the names of the regions that accept publishes, given the `regions` of a [`v1::Stream`] or [`v1::Tenant`].
 /// The result is empty if there is no restriction.
 pub fn active_regions(regions: &[v1::StreamRegion]) -> Vec<String> {

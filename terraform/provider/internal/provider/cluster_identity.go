@@ -73,9 +73,11 @@ func (c *clusterClient) uuid(ctx context.Context) (string, error) {
 
 // The feature levels that the provider checks for. See docs/operate/upgrading.md.
 const (
-	deletionProtectionLevel = 13
-	homeTenantLevel         = 13
-	scopeChangeLevel        = 13
+	featureLevelV03 = 13 // release 0.3
+
+	deletionProtectionLevel = featureLevelV03
+	homeTenantLevel         = featureLevelV03
+	scopeChangeLevel        = featureLevelV03
 )
 
 // supports reports whether every node knows a feature level.

@@ -22,7 +22,7 @@ import (
 
 const (
 	// placementLevel is the feature level from which nodes enforce regions, priorities and homes.
-	placementLevel  = 13
+	placementLevel  = featureLevelV03
 	defaultPriority = "normal"
 )
 

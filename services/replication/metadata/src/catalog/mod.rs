@@ -16,7 +16,6 @@ mod convert;
 mod deletions;
 mod drain;
 mod error;
-mod feature_level;
 mod fields;
 mod home_changes;
 mod homes;
@@ -61,13 +60,13 @@ pub use command::{
 };
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
 pub use error::{CatalogError, CatalogErrorCode};
-pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
 pub use home_changes::{
     check_home_region, failover_voters, possible_homes, require_stream_home, survives_region_loss,
 };
 pub use homes::{StreamHomes, segment_kind_to_wire};
 pub use links::{LinkPause, LinkSettings, UpdateLink};
+pub use meridian_types::feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use metering::HOUR_MS;
 pub use organisations::check_organisation;
 pub use past_incarnation::PastIncarnation;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_access::{AUDIT_STREAM_NAME, USAGE_STREAM_NAME};
 use meridian_schema_store::SchemaStore;
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{
     ClusterUuid, Cursor, DiskUuid, NodeId, RegionId, RegionName, StreamId, StreamName, TenantId, TenantName,
     Timestamp,
@@ -16,7 +17,6 @@ use rpds::RedBlackTreeMapSync;
 use super::access::AccessControlState;
 use super::billing::BillingState;
 use super::command::RequestId;
-use super::feature_level::FeatureLevel;
 use super::homes::StreamHomes;
 use super::links::{LinkSettings, LinkSettingsTable};
 use super::region_state::RegionState;

@@ -15,7 +15,7 @@ use meridian_groups::manager::GroupManager;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
 use meridian_region::LeaderLocation;
 use meridian_types::{Lane, NodeId, Seq, ShardId, StreamId, StreamName, TenantId, TenantName};
-use meridian_wire::{ApiError, BoundedCodec, Message, Reason, v1};
+use meridian_wire::{ApiError, BoundedCodec, Reason, Rpc, v1};
 use parking_lot::Mutex;
 use tonic::Request;
 use tonic::client::Grpc;
@@ -219,11 +219,7 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// Any error that the service returns.
-    pub async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, ApiError>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
+    pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
         let mut request = Request::new(request);
         request.extensions_mut().insert(self.0.connection.clone());
         request.extensions_mut().insert(self.0.client.clone());
@@ -233,10 +229,11 @@ impl ProtocolSession {
         let mut services =
             Grpc::new(self.0.services.clone()).max_decoding_message_size(2 * MAX_MESSAGE_BYTES);
         let Ok(()) = services.ready().await;
-        let codec = BoundedCodec::<Q, A>::default();
-        let response = services.unary(request, PathAndQuery::from_static(path), codec).await;
+        let codec = BoundedCodec::<R, R::Response>::default();
+        let response = services.unary(request, PathAndQuery::from_static(R::PATH), codec).await;
         response.map(tonic::Response::into_inner).map_err(|status| {
-            let internal_error = || ApiError::new(Reason::Internal, format!("{path}: {}", status.message()));
+            let internal_error =
+                || ApiError::new(Reason::Internal, format!("{}: {}", R::PATH, status.message()));
             ApiError::from_status(&status).unwrap_or_else(internal_error)
         })
     }

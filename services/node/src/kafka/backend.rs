@@ -147,7 +147,7 @@ impl Caller for AuthenticatedNodeBackend {
     }
 
     async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
-        self.session.call(R::PATH, request).await
+        self.session.call(request).await
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {

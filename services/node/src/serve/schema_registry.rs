@@ -39,7 +39,7 @@ struct RegistrySession(ProtocolSession);
 
 impl AuthenticatedSession for RegistrySession {
     async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
-        self.0.call(R::PATH, request).await
+        self.0.call(request).await
     }
 }
 

@@ -23,6 +23,7 @@ pub mod node_info;
 pub mod node_report;
 pub mod origin_ends;
 pub mod origin_ends_cache;
+pub mod other_regions;
 pub mod overview_state;
 pub mod peers;
 pub mod read_source;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use meridian_order::log::term_containing_cut;
 use meridian_order::{ConsecutiveCuts, Cut};
+use meridian_reads::other_regions::read_from_other_regions;
 use meridian_reads::reads::ReadRouter;
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_types::home::StreamHome;
@@ -16,7 +17,6 @@ use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::other_regions::read_from_other_regions;
 use crate::records::{order_lane, parse_order_record};
 
 /// The number of cuts in a window, and in a sequential read.

@@ -4,7 +4,6 @@
 mod cut_log;
 mod follower;
 mod order;
-mod other_regions;
 mod records;
 mod retention;
 mod sequencer;

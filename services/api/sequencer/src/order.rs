@@ -8,13 +8,13 @@ use std::time::Duration;
 use meridian_order::{ConsecutiveCuts, Cut, LastOrderRecords};
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::other_regions::read_from_other_regions;
 use meridian_storage::FRAME_HEADER_BYTES;
 use meridian_types::{Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::{ApiError, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::other_regions::read_from_other_regions;
 use crate::state::{DecidedOrder, OrderedStreamState};
 
 /// How long a lane that lacks ordered events must stand still before they are read from another region.

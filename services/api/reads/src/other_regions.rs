@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::reads::ReadRouter;
-use meridian_reads::residency::may_send_stream_to_region;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
+
+use crate::lane_read::LaneBatch;
+use crate::reads::ReadRouter;
+use crate::residency::may_send_stream_to_region;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of reading a lane from the other regions.
 #[derive(Default)]
-pub(crate) struct RemoteRead {
+pub struct RemoteRead {
     /// The batches that start closest to the requested offset. None is part of an open transaction.
     pub batches: Vec<LaneBatch>,
     /// The lane's highest end, if a node of every region responded and none has the offset.
@@ -23,7 +24,7 @@ pub(crate) struct RemoteRead {
 }
 
 /// Asks the nodes of all other regions for a lane's batches, and returns as soon as one has those at `from`.
-pub(crate) async fn read_from_other_regions(
+pub async fn read_from_other_regions(
     reads: &ReadRouter,
     lane: Lane,
     from: Offset,

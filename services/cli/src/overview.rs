@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_connect::target::ConnectionFlags;
-use meridian_node::world::{RegionReport, RegionStatusParts, build_overview, merge_lag_reports};
+use meridian_node::overview::{RegionReport, RegionStatusParts, build_overview, merge_lag_reports};
 use meridian_sdk::v1::{GetWorldResponse, Region, WorldRegion};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, client_exit_code};

@@ -25,7 +25,7 @@ mod tls;
 
 pub use fatal::abort_on_panic;
 pub use meridian_mirror::FaultReason;
-pub use meridian_overview as world;
+pub use meridian_overview as overview;
 pub use meridian_transport::metrics::{MetricDescription, list_metrics};
 pub use serve::{ServeError, serve, serve_with_environment};
 pub use tls::{check_certificates, hosts_missing_from_certificate};

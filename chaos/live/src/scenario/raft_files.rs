@@ -12,7 +12,7 @@ use crate::error::{ChaosError, Context as _};
 use crate::record::PublishLoad;
 use crate::scenario::quorum::three_node_cluster_spec;
 use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
-use crate::shell::run_program as shell;
+use crate::shell::run_program;
 
 /// The corruption for each round: the file, and whether to truncate it instead of flipping a bit.
 const RAFT_FILE_CORRUPTION_CASES: [(&str, bool); 4] =
@@ -37,7 +37,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let fault_time = harness.recorder.elapsed();
                 harness.cluster.kill(&[victim_node_index])?;
                 let (dir, backup) = (data_dir.join("placement"), data_dir.with_extension("aside"));
-                shell("cp", &["-a", &dir.to_string_lossy(), &backup.to_string_lossy()])?;
+                run_program("cp", &["-a", &dir.to_string_lossy(), &backup.to_string_lossy()])?;
                 let (file_kind, truncate) =
                     RAFT_FILE_CORRUPTION_CASES[round % RAFT_FILE_CORRUPTION_CASES.len()];
                 let file = if file_kind == "anchor" {

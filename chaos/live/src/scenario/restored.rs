@@ -20,7 +20,7 @@ use crate::scenario::harness::{PARTITIONS, STREAM};
 use crate::scenario::quorum::US_REGION;
 use crate::scenario::raw::RawGrpcClient;
 use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
-use crate::shell::run_program as shell;
+use crate::shell::run_program;
 
 /// Number of the region's nodes that lose their disks.
 const LOST_DISK_COUNT: usize = 2;
@@ -412,7 +412,7 @@ fn try_operator_workaround(
                 let survivor = survivor.ok_or_else(|| ChaosError::harness_failure("nobody is left"))?;
                 let from = harness.cluster.node(survivor).data_dir();
                 // Ignore errors, because the running node creates and deletes files during the copy.
-                let _ = shell("cp", &["-a", &from.to_string_lossy(), &data_dir.to_string_lossy()]);
+                let _ = run_program("cp", &["-a", &from.to_string_lossy(), &data_dir.to_string_lossy()]);
             }
             OperatorWorkaround::NewNodes => harness.cluster.format_node_data_dir(*index)?,
         }

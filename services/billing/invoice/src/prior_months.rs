@@ -12,7 +12,7 @@ use crate::account::BillingAccount;
 use crate::balances::NetBilledByMonth;
 use crate::line::{InvoiceLineKey, ParsedInvoiceLine, TenantShare, parse_invoice_field};
 use crate::month;
-use crate::opening_balance::parse_balance as read_balance;
+use crate::opening_balance::parse_balance;
 
 /// Invoiced lines, keyed by month and then by currency and [`InvoiceLineKey`].
 pub(crate) type BilledLines = BTreeMap<Month, BTreeMap<(Currency, InvoiceLineKey), ParsedInvoiceLine>>;
@@ -63,7 +63,7 @@ pub(crate) fn unbilled_adjustment_totals(
 impl PriorMonthsBalance {
     pub(crate) fn compute_before(account: &BillingAccount, end_month: Month) -> Result<Self, ApiError> {
         let opening_sums =
-            account.latest_organisation_version().opening_balance.as_ref().map(read_balance).transpose()?;
+            account.latest_organisation_version().opening_balance.as_ref().map(parse_balance).transpose()?;
         let mut prior_months = Self {
             carry_over: opening_sums.unwrap_or_default().into(),
             adjustments: Vec::new(),

@@ -204,7 +204,7 @@ fn import_error_to_failure(error: ImportError) -> CommandFailure {
         ImportError::Consume(error) => return error.into(),
         ImportError::Publish(error) => return error.into(),
         ImportError::TopicNotFound { name, available_topics } => {
-            let name_suggestion = suggest::among(&name, available_topics.iter().map(String::as_str));
+            let name_suggestion = suggest::did_you_mean(&name, available_topics.iter().map(String::as_str));
             (
                 CommandExitCode::BadInput,
                 format!(

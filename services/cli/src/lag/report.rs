@@ -1,6 +1,6 @@
 //! Builds the lag report from the regions' link status and data at risk. Unknown values are marked as unknown.
 
-use meridian_node::world::is_backlog_known;
+use meridian_node::overview::is_backlog_known;
 use meridian_sdk::v1::{AtRisk, Backlog, GetWorldResponse, Link, WorldLink, WorldRegion, link, world_link};
 use serde::Serialize;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_connect::names::NodeNames;
-use meridian_node::world::is_backlog_known;
+use meridian_node::overview::is_backlog_known;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{AtRisk, GetWorldResponse, NodeUsage, Rate, WorldLink, WorldNode, WorldRegion};
 use meridian_terminal::colour::Severity;

@@ -10,7 +10,7 @@ use tonic::{Response, Status};
 use crate::admin::require_field;
 use crate::calls::{all_rows, call, call_delete};
 use crate::client::{CallOutcome, Channel, group_client};
-use crate::groups::{scope_of, start_of};
+use crate::groups::{scope_to_wire, start_position_to_wire};
 use crate::{Admin, GroupScope, SdkError, StartFrom};
 
 type GroupClient = GroupServiceClient<Channel>;
@@ -33,8 +33,8 @@ impl Admin {
         let request = v1::CreateGroupRequest {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
-            start: Some(start_of(&from)),
-            scope: scope_of(scope).into(),
+            start: Some(start_position_to_wire(&from)),
+            scope: scope_to_wire(scope).into(),
         };
         let response = call!(self.call_group_service, create_group, request)?;
         // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
@@ -57,7 +57,7 @@ impl Admin {
         let request = v1::UpdateGroupRequest {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
-            scope: scope_of(Some(scope)).into(),
+            scope: scope_to_wire(Some(scope)).into(),
             deletion_protection: None,
         };
         let response = self.update_group(request).await?;
@@ -132,7 +132,7 @@ impl Admin {
         let request = v1::ResetGroupRequest {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
-            to: Some(start_of(&to)),
+            to: Some(start_position_to_wire(&to)),
             dry_run,
         };
         Ok(call!(self.call_group_service, reset_group, request)?.value)

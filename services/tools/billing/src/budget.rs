@@ -110,7 +110,7 @@ impl SetBudgetArgs {
                 v1::Budget { organisation: organisation.clone(), name: name.clone(), ..Default::default() }
             }
             None => {
-                let suggestion = meridian_terminal::suggest::among(
+                let suggestion = meridian_terminal::suggest::did_you_mean(
                     name,
                     organisation_budgets.iter().map(|budget| budget.name.as_str()),
                 );

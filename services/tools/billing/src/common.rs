@@ -161,7 +161,7 @@ pub fn not_found_error(
     existing_names: &[String],
     command: &str,
 ) -> CommandFailure {
-    let suggestion = suggest::among(name, existing_names.iter().map(String::as_str));
+    let suggestion = suggest::did_you_mean(name, existing_names.iter().map(String::as_str));
     let message = format!(
         "{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access"
     );

@@ -53,7 +53,7 @@ pub fn unknown_item_error<'a>(
     name: &str,
     known_names: impl IntoIterator<Item = &'a String>,
 ) -> CommandFailure {
-    let suggestion = suggest::among(name, known_names.into_iter().map(String::as_str));
+    let suggestion = suggest::did_you_mean(name, known_names.into_iter().map(String::as_str));
     CommandFailure::bad_input(meridian_terminal::human::escape_control_chars(&format!(
         "cannot change or remove {item_kind} {name}: not found{suggestion}; nothing was changed"
     )))

@@ -87,7 +87,7 @@ impl NodeNames {
                 self.format_all_nodes()
             ))),
             (None, _) => {
-                let suggestion = suggest::among(name, self.0.values().flatten().map(String::as_str));
+                let suggestion = suggest::did_you_mean(name, self.0.values().flatten().map(String::as_str));
                 Err(CommandFailure::bad_input(format!(
                     "node {name:?} does not exist{suggestion}; available nodes: {}",
                     self.format_all_nodes()

@@ -120,7 +120,7 @@ pub async fn missing_subject_hint(admin: &Admin, subject: &str) -> String {
             return Some(" (it is soft-deleted)".to_owned());
         }
         let names = subject_names(admin).await.ok()?;
-        Some(human::escape_control_chars(&suggest::among(subject, names.iter().map(String::as_str))))
+        Some(human::escape_control_chars(&suggest::did_you_mean(subject, names.iter().map(String::as_str))))
     };
     let hint = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(lookup)).await;
     hint.ok().flatten().unwrap_or_default()

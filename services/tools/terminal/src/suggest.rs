@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_sdk::v1::Grant;
 use meridian_sdk::{Admin, ConsumeError, GroupError, PublishError, Reason, SdkError};
 
-pub use meridian_types::did_you_mean as among;
+pub use meridian_types::did_you_mean;
 
 use crate::exit::CommandFailure;
 
@@ -160,7 +160,7 @@ pub async fn with_grant_suggestions<T>(
 pub fn add_suggestions(failure: &mut CommandFailure, name: &str, candidates: &[String]) {
     // Insert the suggestion at the end of the message's first line, because the request ID follows on its own line.
     let line_end = failure.message.find('\n').unwrap_or(failure.message.len());
-    failure.message.insert_str(line_end, &among(name, candidates.iter().map(String::as_str)));
+    failure.message.insert_str(line_end, &did_you_mean(name, candidates.iter().map(String::as_str)));
 }
 
 #[cfg(test)]
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn suggests_only_similar_names() {
         let streams = ["flights", "flights.eu", "Orders", "orders-eu", "payments", "us"];
-        let suggest = |name: &str| among(name, streams);
+        let suggest = |name: &str| did_you_mean(name, streams);
         assert_eq!(suggest("flihgts"), " (did you mean flights?)");
         assert_eq!(suggest("orders"), " (did you mean Orders or orders-eu?)");
         assert_eq!(suggest("orders.eu"), " (did you mean orders-eu or Orders?)");

@@ -16,7 +16,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::stream_message::stream_to_wire as stream_message;
+use crate::stream_message::stream_to_wire;
 use meridian_gateway::admission::resolve::no_pending_deletion_error;
 use meridian_transport::pages::PageCapacity;
 
@@ -331,7 +331,7 @@ fn deletion_to_wire(
     let stream_row = &deletion.stream;
     let unconfirmed_nodes = deletion.unconfirmed_nodes.iter();
     v1::Deletion {
-        stream: Some(stream_message(catalog, tenant, stream_row)),
+        stream: Some(stream_to_wire(catalog, tenant, stream_row)),
         deleted_at_ms: deletion.deleted_at.0,
         unheard: unconfirmed_nodes
             .map(|(node, region_id)| v1::UnheardNode { id: node.0, region: region(*region_id) })

@@ -19,7 +19,7 @@ use meridian_types::{Offset, Partition};
 pub use self::consumer::GroupConsumer;
 pub use self::error::GroupError;
 pub use self::options::{GroupOptions, GroupScope};
-pub(crate) use self::options::{scope_to_wire as scope_of, start_position_to_wire as start_of};
+pub(crate) use self::options::{scope_to_wire, start_position_to_wire};
 pub use self::session::Stopper;
 use crate::{ConsumedEvent, Gap};
 

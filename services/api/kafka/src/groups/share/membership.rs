@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::share_group_describe_response::{self as shown, DescribedGroup};
+use kafka_protocol::messages::share_group_describe_response::{self as describe_response, DescribedGroup};
 use kafka_protocol::messages::share_group_heartbeat_response::{Assignment, TopicPartitions};
 use kafka_protocol::messages::{
     ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest,
@@ -202,14 +202,14 @@ async fn describe_share_group<C: Caller>(
         .with_members(members))
 }
 
-fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::Member {
+fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> describe_response::Member {
     let profile = &member.profile;
     let assigned_topics = profile.assigned_partition_counts.iter().filter_map(|(id, partition_count)| {
         let name = TopicName(str_bytes(find::topic_by_id(caller, *id)?.name()));
-        let topic = shown::TopicPartitions::default().with_topic_id(*id).with_topic_name(name);
+        let topic = describe_response::TopicPartitions::default().with_topic_id(*id).with_topic_name(name);
         Some(topic.with_partitions((0..*partition_count).collect()))
     });
-    shown::Member::default()
+    describe_response::Member::default()
         .with_member_id(str_bytes(id))
         .with_rack_id(profile.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
@@ -218,7 +218,5 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::M
         .with_subscribed_topic_names(
             profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )
-        .with_assignment(
-            describe_response::Assignment::default().with_topic_partitions(assigned_topics.collect()),
-        )
+        .with_assignment(describe_response::Assignment::default().with_topic_partitions(assigned_topics.collect()))
 }

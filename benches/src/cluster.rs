@@ -277,10 +277,11 @@ impl Cluster {
         }
     }
 
-    /// Like [`Cluster::verify_convergence`], but never reads the stored bytes, which takes longer than the load did.
+    /// Like [`Cluster::verify_convergence`], but only counts events. Reading the stored bytes would take longer than
+    /// the load.
     ///
     /// # Errors
-    /// Fails if a region has another number of events.
+    /// Fails if a region has a different number of events.
     pub async fn verify_event_count(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
         match self {
             Self::Meridian(cluster) => cluster.verify_event_count(stream, expected_events).await,

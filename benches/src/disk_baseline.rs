@@ -23,11 +23,11 @@ const FILE_IO_CHUNK_BYTES: usize = 1 << 20;
 const COPY_CHUNK_BYTES: usize = 4 << 20;
 /// Size of the file that [`measure_writes`] fills with zeros and then overwrites repeatedly.
 const OVERWRITTEN_FILE_BYTES: usize = 256 << 20;
-/// The file size at which a measurement of fresh space ends early.
+/// The file size at which a measurement of appending writes ends early.
 const MAX_APPENDED_FILE_BYTES: usize = 2 << 30;
 
-/// Measures sequential writes of `block_bytes` bytes by one thread, with an fdatasync after each. The outcome's `ack`
-/// is the latency of one write and its sync.
+/// Measures sequential writes of `block_bytes` bytes by one thread, with an fdatasync after each. The outcome's
+/// `ack_latency` is the time of one write and its sync.
 ///
 /// # Errors
 /// Fails on an I/O error.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::error::BenchError;
 use crate::tools::crate_dir;
 
-/// The average size of a flight.
+/// Average size of one event in the flight dataset.
 pub const AVERAGE_FLIGHT_EVENT_BYTES: usize = 248;
 const AIRPORTS: [&str; 3] = ["EWR", "JFK", "LGA"];
 

@@ -214,7 +214,7 @@ impl Args {
     }
 }
 
-/// The server's allocator, so that the load generator takes as little CPU time from the servers as possible.
+/// The same fast allocator as the server's, so that the load generator takes little CPU time from the servers.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -110,7 +110,7 @@ impl BenchRunner<'_> {
     /// Publishes `events` events at full speed.
     pub async fn fill_stream(&self, cluster: &Cluster, stream: &str, events: u64) -> Result<(), BenchError> {
         let load = match cluster {
-            // JetStream rejects messages once about ten thousand are pending.
+            // Limit the messages in flight, because JetStream rejects messages once about ten thousand are pending.
             Cluster::JetStream(_) => {
                 PublishLoad::at_full_speed(BatchMode::OneEventPerMessage, Some(MAX_IN_FLIGHT_EVENTS))
             }

@@ -69,10 +69,10 @@ pub struct ValueHeader {
 }
 
 impl ValueHeader {
-    /// Encoded size of a stamp.
+    /// Encoded size of a value header.
     pub const ENCODED_BYTES: usize = 16;
 
-    /// Reads the stamp from a value, or returns `None` if the value is too short.
+    /// Reads the header from an event value, or returns `None` if the value is too short.
     pub fn parse(value: &[u8]) -> Option<Self> {
         let (index, after_index) = value.split_first_chunk::<8>()?;
         let (nanos, _) = after_index.split_first_chunk::<8>()?;
@@ -101,14 +101,13 @@ pub struct EventGenerator {
 }
 
 impl EventGenerator {
-    /// Creates a deterministic generator of values that are `value_bytes` long, but at least as long as a stamp and at
-    /// most 1 MiB.
+    /// Creates a deterministic generator of values of `value_bytes` bytes, clamped between the header size and 1 MiB.
     pub fn new(value_bytes: usize) -> Self {
         let value_bytes = value_bytes.clamp(ValueHeader::ENCODED_BYTES, MAX_VALUE_BYTES);
         Self { random_byte_pool: &RANDOM_BYTE_POOL, keys: &EVENT_KEYS, value_bytes }
     }
 
-    /// Returns a value that starts with `stamp`.
+    /// Returns an event value that starts with the header `stamp`.
     pub fn value(&self, stamp: ValueHeader) -> Bytes {
         let mut value = Vec::with_capacity(self.value_bytes);
         value.extend_from_slice(&stamp.index.to_le_bytes());
@@ -117,7 +116,7 @@ impl EventGenerator {
         value.into()
     }
 
-    /// Returns the value of event `index` without a stamp.
+    /// Returns the value of event `index` without a `ValueHeader`.
     pub fn value_without_header(&self, index: u64) -> Bytes {
         // A prime stride gives each event a different, unaligned slice of the pool.
         let byte_offset = (index.wrapping_mul(7919) % RANDOM_POOL_BYTES as u64) as usize;

@@ -39,7 +39,7 @@ pub enum JetStreamSyncMode {
     /// Syncs every two minutes (JetStream's default), so an acknowledged message may exist only in memory.
     #[serde(rename = "Lazy")]
     Periodic,
-    /// On every write (`sync_interval: always`).
+    /// Syncs on every write (`sync_interval: always`).
     Always,
 }
 
@@ -48,7 +48,7 @@ pub enum JetStreamSyncMode {
 pub enum KafkaFlushPolicy {
     /// Kafka's default: the operating system decides when to flush the log.
     Default,
-    /// `log.flush.interval.messages=1`.
+    /// Flushes after every message (`log.flush.interval.messages=1`).
     EachMessage,
 }
 
@@ -103,7 +103,7 @@ pub enum Topology {
     ThreeNodes,
     /// Two single-node regions on loopback, where the second mirrors the first.
     TwoRegions,
-    /// Two regions in separate network namespaces, connected by the WAN relay.
+    /// Two regions in separate network namespaces, connected by the WAN simulator.
     TwoRegionsOverWan(WanLink),
 }
 
@@ -185,32 +185,33 @@ pub enum Workload {
     WriteFile(usize, DiskWriteMode),
 }
 
-/// Treatment of a node's index before a restart.
+/// Whether a node's index is kept or deleted before the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IndexOnRestart {
     Kept,
     Deleted,
 }
 
-/// The kind of disk space that a disk baseline writes to.
+/// Whether a disk baseline overwrites a file or appends to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskWriteMode {
-    /// Over an existing file, so that a sync changes no file system metadata.
+    /// Overwrites an existing file, so that a sync changes no file system metadata.
     Overwrite,
-    /// At the end of a growing file.
+    /// Appends to a growing file.
     Append,
 }
 
 /// The values of the published events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventValueSource {
-    /// Incompressible bytes after a stamp.
+    /// A `ValueHeader` followed by incompressible bytes.
     RandomWithHeader,
-    /// Incompressible bytes without a stamp, which cost the load generator no copy. The load cannot have readers.
+    /// Incompressible bytes without a `ValueHeader`, so the load generator copies nothing. The load cannot have
+    /// readers.
     RandomWithoutHeader,
-    /// Real flights in JSON. They have no stamp, so the load cannot have readers.
+    /// Real flights in JSON. They have no `ValueHeader`, so the load cannot have readers.
     FlightDataset,
-    /// These values in rotation. They have no stamp either.
+    /// The given values, repeated in order. They have no `ValueHeader`, so the load cannot have readers.
     RotatingList(&'static [Bytes]),
 }
 
@@ -219,7 +220,7 @@ pub enum EventValueSource {
 pub struct PublishLoad {
     pub batching: BatchMode,
     pub value_source: EventValueSource,
-    /// The size of a value, or the average size of real values.
+    /// The size of each event value, or the average size if the values come from a dataset.
     pub value_bytes: usize,
     /// Fixed rate in events per second. `None` sends as fast as acks allow.
     pub target_events_per_sec: Option<u64>,
@@ -342,7 +343,7 @@ pub struct PerformanceTarget {
     pub evaluated_case: &'static str,
     /// Name of the baseline case, or `None` if the bound is absolute.
     pub baseline_case: Option<&'static str>,
-    /// `None` if the comparison is only reported.
+    /// The limit that the measurement must meet, or `None` if it is only reported.
     pub bound: Option<TargetBound>,
     /// Whether meeting this target also satisfies the preceding one, and vice versa.
     pub is_alternative_to_previous: bool,

@@ -15,7 +15,7 @@ use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{LoadClock, ValueHeader};
 
-/// The limit on the index of an event that a reader receives. No benchmark publishes this many events.
+/// Upper bound on the event indexes that a reader tracks. No benchmark publishes this many events.
 const MAX_TRACKED_EVENTS: u64 = 1 << 28;
 
 /// Timing statistics of a reader.

@@ -37,7 +37,7 @@ pub async fn measure_recovery(
     print_phase_for_profiler("restart", &nodes);
     let cpu_before = CpuSnapshot::counting_from_node_start(&nodes)?;
     meridian.first_node().wait_until_ready().await?;
-    // The node is ready while it is still replaying, so wait until it has all events.
+    // The node reports that it is ready before its replay has finished, so wait until it has all events.
     meridian.verify_event_count(stream, total_events).await?;
     let seconds = started.elapsed().as_secs_f64();
     print_phase_for_profiler("end", &[]);

@@ -1,4 +1,4 @@
-//! Defines every benchmark (a "row") and its performance targets.
+//! Defines every benchmark and its performance targets.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::plan::{
     SecurityMode, SystemUnderTest, TargetBound, Topology, VALUE_BYTES, WanLink, Workload,
 };
 
-/// The names of the cases that measure the disk's two write limits.
+/// The names of the cases that measure the disk's overwrite and append rates.
 pub const DISK_OVERWRITE_CASE_NAME: &str = "disk";
 pub const DISK_APPEND_CASE_NAME: &str = "disk-fresh";
 
@@ -131,7 +131,7 @@ fn full_run_only_benchmark(
     Benchmark { name, title, cases, targets, time_budget: None }
 }
 
-/// The benchmarks of `make bench` that need Kafka. In this order, the first three share one warm-up.
+/// The benchmarks of `make bench` that need Kafka. They are ordered so that the first three share one Kafka warm-up.
 fn kafka_comparisons() -> Vec<Benchmark> {
     let flights = PublishLoad {
         value_source: EventValueSource::FlightDataset,
@@ -213,7 +213,7 @@ fn kafka_comparisons() -> Vec<Benchmark> {
     ]
 }
 
-/// The other benchmarks of `make bench`.
+/// The benchmarks of `make bench` that do not need Kafka.
 fn standard_benchmarks_without_kafka() -> Vec<Benchmark> {
     let megabyte_batches = PublishLoad { batching: BatchMode::TargetBatchBytes(1_000_000), ..BATCHED_LOAD };
     let paced = Workload::Publish(PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(5_000) });
@@ -336,7 +336,7 @@ fn full_run_benchmarks() -> Vec<Benchmark> {
                     TwoRegions,
                     Workload::MirrorBacklog(BACKLOG_EVENTS),
                 ),
-                // A catch-up reads and writes each byte on the same disk, so copying a file is an upper bound.
+                // Catching up reads and writes each byte on the same disk, so it cannot be faster than copying a file.
                 cases_for_disk_workload("disk-copy", Workload::CopyFile(BACKLOG_EVENTS * VALUE_BYTES as u64)),
             ]
             .concat(),
@@ -362,7 +362,8 @@ fn full_run_benchmarks() -> Vec<Benchmark> {
                 cases_for_disk_workload("disk-read", Workload::ReadFile(10 * BYTES_PER_GIB)),
             ]
             .concat(),
-            // Recovery rereads only the end of the volume, which the persisted index does not cover.
+            // Recovery should read far less than the whole volume: only the end, which the persisted index does not
+            // cover.
             vec![
                 meridian_vs_baseline_target("disk-read", ElapsedSecs, Some(AtMost(1.5))),
                 meridian_vs_baseline_target("disk-read", DiskBytesRead, Some(AtMost(0.25))),

@@ -17,12 +17,12 @@ use crate::tools::Binaries;
 use crate::trial::{Trial, skip_reason};
 use crate::warm_kafka::WarmedUpKafka;
 
-/// The number of turns that a benchmark gets even if they exceed its time budget.
+/// The number of repetitions that a benchmark gets even if they exceed its time budget.
 const MIN_REPETITIONS: usize = 2;
 /// A case is abandoned after this many failed trials.
 const MAX_FAILED_TRIALS_PER_CASE: usize = 2;
-/// A trial fails if it takes this much longer than its measured period. The limit applies to the benchmarks of
-/// `make bench`, and five times as much to the others.
+/// A trial fails if it exceeds its measured period by this much. Benchmarks outside `make bench` get five times as
+/// long.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(80);
 /// Time allowed for starting and warming up Kafka.
 const KAFKA_START_TIMEOUT: Duration = Duration::from_secs(240);
@@ -33,7 +33,7 @@ const INTERRUPTED_RUN_WARNING: &str = "The run was interrupted, so some trials a
 pub struct RunPlan {
     pub benchmarks: Vec<Benchmark>,
     pub timings: BenchTimings,
-    /// Whether a benchmark gets fewer turns if they would exceed its time budget.
+    /// Whether a benchmark gets fewer repetitions if they would exceed its time budget.
     pub enforces_time_budgets: bool,
     /// Whether to skip the warm-ups and the comparison of stored bytes.
     pub is_quick: bool,

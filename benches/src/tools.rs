@@ -45,7 +45,8 @@ impl Binaries {
         self.server.profile
     }
 
-    /// Returns the name and version of each fetched peer, from the names that the fetch scripts give their directories.
+    /// Returns the names and versions of JetStream and Kafka, if fetched. The versions are parsed from their directory
+    /// names.
     pub fn competitor_versions(&self) -> Vec<String> {
         let jetstream_dir = self.nats_server.as_deref().and_then(Path::parent);
         let describe = |(name, dir): (&str, Option<&Path>)| {

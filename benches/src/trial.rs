@@ -28,9 +28,9 @@ const STREAM: &str = "measured";
 const PRELOAD_STREAM: &str = "before";
 /// The share of the disk budget that events may take. The rest is for their framing, indexes and preallocated files.
 const DISK_FRACTION_FOR_EVENTS: f64 = 0.75;
-/// A quick trial of recovery stores this many times less.
+/// In a quick run, the recovery benchmark's data size is divided by this number.
 const QUICK_RUN_DATA_SIZE_DIVISOR: u64 = 4;
-/// Before a load starts, the machine gets this many samples in which to fall below `MAX_BACKGROUND_CPU_CORES`.
+/// Maximum number of times to check, before a load starts, whether CPU use is below `MAX_BACKGROUND_CPU_CORES`.
 const MAX_BACKGROUND_CPU_CHECKS: usize = 8;
 const BACKGROUND_CPU_SAMPLE_DURATION: Duration = Duration::from_millis(200);
 const MAX_BACKGROUND_CPU_CORES: f64 = 0.2;
@@ -98,7 +98,7 @@ impl Trial<'_> {
             (_, Topology::SingleNodeOnFuseDisk(iops)) => {
                 let to_error =
                     |error: ChaosError| BenchError::other(format!("cannot simulate a disk: {error}"));
-                // Without the lock, a chaos test would unmount the disk as a leftover.
+                // Take the lock, or a concurrent chaos test would mistake this disk for a leftover and unmount it.
                 let _lock = tokio::task::spawn_blocking(HostLock::acquire).await?.map_err(to_error)?;
                 let disk = PowerLossFs::mount(&dir.join("backing"), &dir.join("mount")).map_err(to_error)?;
                 if let Some(iops) = iops {

@@ -1,5 +1,5 @@
-//! Connects two regions in separate network namespaces through the WAN relay, which applies the same delay and loss to
-//! every system. Client traffic does not cross the WAN.
+//! Connects two regions in separate network namespaces through the WAN simulator, which applies the same delay and loss
+//! to every system. Client traffic does not cross the WAN.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,14 +22,14 @@ const PARTS_PER_MILLION: f64 = 1_000_000.0;
 pub struct Wan {
     /// One site per region.
     pub sites: Vec<RegionSite>,
-    // Drop order matters: the relay's devices live in the namespaces.
+    // Must be dropped before the namespaces, because the simulator's devices are inside them.
     _wan_simulator: WanSimulator,
     _namespaces: NetworkNamespaces,
     _lock: HostLock,
 }
 
 impl Wan {
-    /// Creates the namespaces and starts the relay.
+    /// Creates the namespaces and starts the WAN simulator.
     ///
     /// # Errors
     /// Fails if namespaces or TUN devices are unavailable.

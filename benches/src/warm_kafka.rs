@@ -18,7 +18,7 @@ use crate::trial::Trial;
 
 /// New JVMs run warm-up loads until this time has passed.
 const JVM_WARM_UP_DURATION: Duration = Duration::from_secs(55);
-/// The measured period of each of those loads, long enough that creating and deleting topics takes little of the time.
+/// The measured period of each JVM warm-up load, long enough that creating and deleting topics adds little time.
 const JVM_WARM_UP_LOAD_DURATION: Duration = Duration::from_secs(7);
 
 /// Kafka's processes, which are killed on drop.
@@ -36,7 +36,7 @@ impl WarmedUpKafka {
     /// # Errors
     /// Fails if a process does not start.
     pub async fn start(bench: &BenchRunner<'_>, topology: Topology) -> Result<Self, BenchError> {
-        // Flushing and tuning are set for each topic.
+        // These options are only placeholders, because each trial sets its own flush policy and tuning.
         let system = SystemUnderTest::Kafka(KafkaFlushPolicy::Default, KafkaTuning::Throughput);
         let sites = site::loopback_sites(topology);
         let cluster =
@@ -44,7 +44,7 @@ impl WarmedUpKafka {
         Ok(Self { cluster, topology, created_topic_count: 0, warmed_up_cases: Vec::new() })
     }
 
-    /// Changes to `topology` if that needs no new process, and returns whether these servers now have it.
+    /// Switches to `topology` if that needs no new process. Returns whether Kafka now runs in that topology.
     pub fn try_switch_topology(&mut self, topology: Topology) -> bool {
         if (self.topology, topology) == (Topology::TwoRegions, Topology::SingleNode) {
             self.kafka().remove_second_region();
@@ -53,8 +53,8 @@ impl WarmedUpKafka {
         self.topology == topology
     }
 
-    /// Runs `case` without recording it, unless it has run before: once, or for `JVM_WARM_UP_DURATION` on new JVMs. Returns a
-    /// note with the rates of such a long warm-up, which shows whether they had stopped rising.
+    /// Runs `case` unrecorded, unless it has run before. New JVMs repeat it for `JVM_WARM_UP_DURATION`, and the
+    /// returned note then lists the rates reached, to show whether they had stopped rising.
     ///
     /// # Errors
     /// Fails if a load fails.

@@ -652,8 +652,9 @@ fn reassign_all_ports(cluster_dir: &Path) {
                 continue;
             }
             let port = new_ports.next().expect("four ports per node");
-            // The catalog still lists the old port, and rejects a new node that uses it. Searches for free ports skip a
-            // port that is bound for UDP. If binding fails, another process has reserved the port already.
+            // Bind the old port for UDP, which keeps searches for free ports from choosing it. The catalog still lists
+            // the old port, and would reject a new node that used it. If binding fails, another process has already
+            // reserved the port.
             let old_port = node[listener].as_u64().and_then(|port| u16::try_from(port).ok());
             std::mem::forget(std::net::UdpSocket::bind(("127.0.0.1", old_port.expect("a port number"))));
             // Temporarily prefix each new port with `@`, so that it is not replaced a second time if it equals another

@@ -37,7 +37,7 @@ pub struct ShardRow {
 }
 
 impl ShardRow {
-    /// Returns whether `node` is a member or the learner.
+    /// Returns whether `node` holds a replica of the shard, as a member or as the learner that is catching up.
     pub fn involves_node(&self, node: u32) -> bool {
         self.members.contains(&node) || self.learner == Some(node)
     }

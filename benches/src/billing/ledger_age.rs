@@ -2,7 +2,7 @@
 //!
 //! The workload is that of the rating benchmark, with 1,000 tenants that are invoiced every month. Start-up is the time
 //! to load the snapshot file. Memory is the estimate that a node adds to its memory bound. The baseline is a ledger
-//! that is built from the first frame and has no archive, excluding the time to read the frames from disk.
+//! without an archive that replays every usage frame, excluding the time to read the frames from disk.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -23,7 +23,7 @@ const SIMULATED_MONTHS: usize = 10;
 const SNAPSHOT_LOAD_REPETITIONS: usize = 9;
 const SNAPSHOT_SOURCE_NAME: &str = "the benchmark";
 
-/// Each pair has the value with a snapshot, then the baseline.
+/// A ledger's start-up time and memory use. Each pair is the value with a snapshot, then the value without one.
 struct LedgerStartUpAndMemory {
     start_up_ms_with_and_without_snapshot: [f64; 2],
     memory_mib_with_and_without_snapshot: [f64; 2],
@@ -57,7 +57,7 @@ pub fn measure(scale: WorkloadScale, dir: &Path) -> Result<Vec<BenchMeasurement>
         .concat())
 }
 
-/// Returns the costs after the first month and after the last.
+/// Returns a ledger's start-up time and memory use after the first simulated month and after the last.
 fn measure_start_up_and_memory(tenants: u64, dir: &Path) -> Result<Vec<LedgerStartUpAndMemory>, BenchError> {
     let archive_file = File::options().read(true).write(true).create_new(true).open(dir.join("archive"));
     let archive = LedgerArchive::new(archive_file.map_err(to_bench_error)?);

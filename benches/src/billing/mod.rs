@@ -56,8 +56,7 @@ async fn start_cluster(
     Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, dir).await
 }
 
-/// Returns the timings of one turn (repetition) of a benchmark. `scale` shortens the measured period but not the
-/// warm-up.
+/// Returns the timings of one repetition of a benchmark. `scale` shortens the measured period but not the warm-up.
 fn repetition_timings(
     bench: &BenchRunner<'_>,
     scale: WorkloadScale,

@@ -45,7 +45,7 @@ price = [
 #[derive(Default)]
 pub(super) struct LedgerBuilder {
     pub ledger: Ledger,
-    /// Receives the same frames, but is not timed.
+    /// A second ledger that receives the same usage frames as `ledger`, but is not timed.
     pub untimed_ledger: Option<Ledger>,
     frame_count: u64,
     total_frame_bytes: usize,

@@ -23,7 +23,7 @@ pub async fn measure(
         (repetition_timings(bench, scale, 3.0, 15.0), Quota { tenant: "default".into(), ..Quota::default() });
     let measured_secs = timings.measured_period.as_secs_f64();
 
-    // The load reaches all three nodes, because the client sends each batch to its partition's leader.
+    // The client sends each batch to its partition's leader, so all three nodes share the load and this quota.
     admin
         .put_quota(Quota { ingress_bytes_per_second: Some(QUOTA_BYTES_PER_SEC), ..unlimited_quota.clone() })
         .await?;

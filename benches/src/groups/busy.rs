@@ -1,4 +1,4 @@
-//! Checks that a queue keeps more workers busy than its stream has partitions, regardless of how the jobs were batched.
+//! Checks that a work queue can keep more workers busy than its stream has partitions, however its events were batched.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

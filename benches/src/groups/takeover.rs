@@ -15,7 +15,7 @@ use crate::plan::{PARTITIONS_PER_STREAM, Topology};
 const STREAM: &str = "bills";
 const GROUP: &str = "billing";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long to wait so that the standby region is notified more than once that the other region is active.
+/// Long enough for the standby region to receive several notifications that the global group is active elsewhere.
 const WAIT_UNTIL_STANDBY_NOTIFIED: Duration = Duration::from_secs(3);
 
 pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<BenchMeasurement>, BenchError> {

@@ -50,7 +50,7 @@ pub struct StreamState {
 
 #[derive(Debug, Deserialize)]
 struct MirrorInfo {
-    /// Nanoseconds since the last contact with the origin, or negative if there was none.
+    /// Nanoseconds since the mirror last contacted its source stream, or negative if it never has.
     #[serde(rename = "active")]
     nanos_since_last_contact: i64,
 }
@@ -61,7 +61,7 @@ impl StreamInfo {
         self.cluster.as_ref()?.leader.as_deref()
     }
 
-    /// Returns whether this is a mirror that has contacted its origin.
+    /// Returns whether this stream is a mirror that has contacted its source stream.
     pub fn is_mirroring(&self) -> bool {
         self.mirror.as_ref().is_some_and(|mirror| mirror.nanos_since_last_contact >= 0)
     }

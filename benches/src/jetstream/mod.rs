@@ -215,8 +215,8 @@ impl JetStreamDeployment {
     /// Returns the number of messages that the mirror has received, including those since discarded.
     ///
     /// # Errors
-    /// Fails if the origin discarded messages that the mirror never received. The mirror skips such messages, and the
-    /// gap becomes undetectable once the mirror's own retention has discarded past the gap.
+    /// Fails if the source stream discarded messages that the mirror never received. The mirror skips such messages.
+    /// The gap is undetectable once the mirror's own retention has discarded the messages around it.
     pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
         let origin_first_seq = self.stream_state(0, stream).await?.first_seq;
         let last_seq = self.stream_state(1, stream).await?.last_seq;

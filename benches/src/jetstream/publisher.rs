@@ -40,8 +40,8 @@ pub struct Publisher {
     mode: AckMode,
     sent_count: u64,
     tracker: Arc<AckTracker>,
-    /// Scheduled send times of the batched messages, in order. Unused in single mode, where the reply subject carries
-    /// the time.
+    /// Sends each batched message's scheduled send time to the ack task. Unbatched messages carry it in their reply
+    /// subject.
     scheduled_send_time_tx: mpsc::UnboundedSender<Duration>,
     /// Sends the total message count to the ack task once publishing is done.
     sent_count_tx: oneshot::Sender<u64>,

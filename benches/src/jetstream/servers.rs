@@ -37,7 +37,7 @@ pub enum ServerRole<'a> {
 /// A running `nats-server` process.
 #[derive(Debug)]
 pub struct Server {
-    /// The region's name, followed by a number in a cluster.
+    /// Server name: the region's name, plus a number if the server is part of a JetStream cluster.
     pub name: String,
     /// Client listen address.
     pub address: SocketAddr,

@@ -64,7 +64,7 @@ impl Worker {
                     let reason = message.description.unwrap_or_default();
                     return Err(BenchError::other(format!("JetStream refuses a worker: {status} {reason}")));
                 }
-                // The reply subject of a message is its ack subject.
+                // A delivered message. Publishing to its reply subject acknowledges it.
                 (None, Some(subject)) => {
                     round.record_delivery(&message.payload)?;
                     received_count += 1;

@@ -19,7 +19,7 @@ use crate::error::BenchError;
 use crate::plan::PARTITIONS_PER_STREAM;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Short, because the end of a measurement depends on it.
+/// Interval between polls of a topic's event count. It is short, because a poll determines a measurement's end time.
 const EVENT_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A Kafka broker, or the Kafka listener of a Meridian node.

@@ -48,7 +48,7 @@ pub struct KafkaOptions {
 
 /// One running Kafka cluster, or two with MirrorMaker 2. The processes are killed on drop.
 pub struct KafkaDeployment {
-    /// Applies to the topics and clients that are created from now on.
+    /// Options for the topics and clients that are created from now on.
     pub options: KafkaOptions,
     dir: PathBuf,
     clusters: Vec<Cluster>,

@@ -138,7 +138,7 @@ pub fn producer_config(tuning: KafkaTuning, mode: BatchingMode, broker: SocketAd
         .set("linger.ms", linger_ms)
         .set("batch.num.messages", max_batch_events)
         .set("batch.size", batch_bytes.to_string())
-        // Partition keys as the Java client does.
+        // Map keys to partitions as the Java client does.
         .set("partitioner", "murmur2_random")
         // Matches the Java client's buffer size.
         .set("queue.buffering.max.kbytes", "32768")

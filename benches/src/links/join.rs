@@ -1,9 +1,9 @@
 //! Compares a joining region's catch-up rate with that of a region that was down, and measures what the join does to
 //! the source's publish latency.
 //!
-//! Each case has its own cluster, in which one node copies the backlog from one source, while that source acknowledges
-//! a paced load. In a real cluster, the destination has its own machine. Here it gets only idle CPU time, and the cases
-//! run twice: with its data on the source's disk, and in memory.
+//! Each case has its own cluster, in which one destination node copies a backlog from one source node. Meanwhile, the
+//! source receives a fixed-rate load. The destination would normally have its own machine, so it gets only idle CPU
+//! time. Each case runs twice: with the destination's data on the source's disk, and in memory.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -30,10 +30,10 @@ const FIXED_RATE_STREAM: &str = "paced";
 const BACKLOG_EVENTS: u64 = 1_000_000;
 const REPETITIONS: u64 = 3;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(1);
-/// How long the latency is measured once the new region has caught up.
+/// How long the baseline ack latency is measured, once the new region has caught up.
 const BASELINE_MEASUREMENT_PERIOD: Duration = Duration::from_secs(4);
 const TMPFS_PATH: &str = "/dev/shm";
-/// Free space that the destination needs for the backlog and its spare files.
+/// Free memory that the destination node needs to store the backlog and its spare volume files in tmpfs.
 const MIN_FREE_MEMORY_BYTES: u64 = 4 << 30;
 
 /// Storage medium of the destination node.
@@ -67,7 +67,7 @@ impl Drop for TmpfsDir {
     }
 }
 
-/// Rates are in events per second, and latencies in microseconds.
+/// The results of one region join trial.
 struct RegionJoinTrialResult {
     catch_up_events_per_sec: f64,
     join_events_per_sec: f64,
@@ -193,7 +193,7 @@ async fn start_cluster(
 async fn set_idle_scheduling_policy(pid: u32) -> Result<(), BenchError> {
     let mut command = Command::new("chrt");
     command.args(["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]);
-    // The command fails if one of the threads has just ended.
+    // Retry, because `chrt` fails if one of the process's threads has just ended.
     for _ in 0..3 {
         if command.status().await.map_err(wrap_io_error("run chrt"))?.success() {
             return Ok(());
@@ -202,7 +202,7 @@ async fn set_idle_scheduling_policy(pid: u32) -> Result<(), BenchError> {
     Err(BenchError::other(format!("chrt cannot change the scheduling policy of process {pid}")))
 }
 
-/// Returns the rate at which eu copies the backlog, from its first event on, and the source's ack p99 meanwhile.
+/// Returns the events per second at which `eu` copies the backlog, and the source's p99 ack latency during the copy.
 async fn measure_catch_up(cluster: &MeridianCluster, events: u64) -> Result<(f64, f64), BenchError> {
     set_idle_scheduling_policy(cluster.node_processes()[DESTINATION_REGION_INDEX].pid).await?;
     let start_count = wait_until_stored(cluster, DESTINATION_REGION_INDEX, BACKLOG_STREAM, 1).await?;

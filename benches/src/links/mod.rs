@@ -121,7 +121,7 @@ async fn mirrored_bytes_per_sec_during<T>(
     Ok((end_bytes.saturating_sub(start_bytes) as f64 / (ended_at - started_at).as_secs_f64(), result))
 }
 
-/// Borrows the Meridian cluster without excluding other users of `cluster`.
+/// Returns the Meridian cluster inside `cluster`. Unlike `as_meridian`, this needs no mutable borrow.
 fn expect_meridian_cluster(cluster: &Cluster) -> &MeridianCluster {
     match cluster {
         Cluster::Meridian(cluster) => cluster,

@@ -16,7 +16,7 @@ use crate::plan::{BenchTimings, PARTITIONS_PER_STREAM, PublishLoad, TargetBound,
 use crate::text::{format_mib, format_ms};
 
 const BACKLOG_STREAM: &str = "backlog";
-/// One stream for each measurement, because a reader needs an empty stream.
+/// One high-priority stream for each of the two measurements, because a reader must start on an empty stream.
 const URGENT_STREAMS: [&str; 2] = ["urgent-1", "urgent-2"];
 const ROUND_TRIP_MS: u64 = 80;
 const LINK_CAPACITY_BYTES_PER_SEC: u64 = 20 << 20;
@@ -44,7 +44,7 @@ pub async fn measure(
             .await?;
     }
     set_link_paused(nodes, true).await?;
-    // The full backlog must remain at the end of the second measurement.
+    // Add the bytes that are mirrored during both measurements, so that a full backlog still remains at their end.
     let mirrored_bytes = 2 * LINK_CAPACITY_BYTES_PER_SEC * ((WARM_UP_PERIOD + measured_period).as_secs() + 2);
     let events = (scale.scale_gib_to_bytes(1.0) + mirrored_bytes) / VALUE_BYTES as u64;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
@@ -63,7 +63,8 @@ pub async fn measure(
     Ok(figures)
 }
 
-/// Publishes to `stream` and reads it in the destination. Reports the lag, and how fast the backlog moved meanwhile.
+/// Publishes to `stream` and reads it in the destination region. Reports the lag, and the backlog's mirroring rate
+/// meanwhile.
 async fn measure_lag(
     bench: &BenchRunner<'_>,
     cluster: &Cluster,

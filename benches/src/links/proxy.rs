@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::error::{BenchError, wrap_io_error};
 
 const COPY_BUFFER_BYTES: usize = 64 * 1024;
-/// A slowed connection may catch up by this much time, so that late timers do not lower its rate.
+/// A rate-limited connection may send faster to make up for this much delay, so that late timers do not lower its rate.
 const MAX_LATE_TIMER_COMPENSATION: Duration = Duration::from_millis(10);
 
 /// A running proxy. Dropping it closes all connections.

@@ -70,7 +70,7 @@ pub async fn start_node(
     dir: PathBuf,
 ) -> Result<(MeridianCluster, BrokerClient), BenchError> {
     let address = site.free_addresses(1)?[0];
-    // Without security, `[listen]` is the last table of the config, so this line extends it.
+    // Without security, `[listen]` is the last table of `node.toml`, so the appended line becomes part of that table.
     let setting = format!("kafka = \"{address}\"\n");
     let sites = std::slice::from_ref(site);
     let cluster = MeridianCluster::start_with_settings(

@@ -18,7 +18,7 @@ use crate::plan::{PARTITIONS_PER_STREAM, SecurityMode, Topology};
 use crate::site::RegionSite;
 use crate::usage::NodeProcess;
 
-/// Short, because a restart is timed until its events can be counted.
+/// Interval between polls of the event count. It is short, because a poll determines the measured end of a restart.
 const EVENT_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CREATE_CONCURRENCY: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -118,8 +118,8 @@ impl MeridianCluster {
         Ok(Self { dir, nodes, regions, retention_bytes: None })
     }
 
-    /// Adds a region with one node to a cluster that is not secure and has not grown before, and waits until the node
-    /// is ready.
+    /// Adds a single-node region and waits until its node is ready. The cluster must have security off and no added
+    /// regions.
     ///
     /// # Errors
     /// Fails if the region is rejected or its node does not start.
@@ -282,8 +282,8 @@ impl MeridianCluster {
             let report: Report = verify(stream, &copies).await;
             let received_events: u64 = match self.retention_bytes {
                 None => report.events,
-                // A lane's end offset is its event count, because lanes start at 0. Use the first region's end offset:
-                // the sum matters only once all regions agree.
+                // A lane's end offset is its event count, because lanes start at 0. The first region's end offsets
+                // suffice, because the sum is used only once all regions agree.
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
             if report.agree && received_events == events {

@@ -23,7 +23,7 @@ use crate::results::median;
 
 const FAILOVER_STREAM_KINDS: [StreamKind; 2] = [StreamKind::Home, StreamKind::Ordered];
 const TRIALS: u64 = 3;
-/// The time before the signal in which the regions probe the healthy home.
+/// Wait before the home is killed or paused, so that the other regions have probed it while it was healthy.
 const WAIT_BEFORE_HOME_FAILURE: Duration = Duration::from_secs(1);
 
 pub async fn measure(
@@ -75,7 +75,7 @@ async fn run_trial(bench: &BenchRunner<'_>, signal: Signal) -> Result<Vec<Durati
         }
     }
     drop(clients);
-    // A paused node would not react to the SIGTERM of a shutdown.
+    // Kill the nodes first, because a paused node would not react to the SIGTERM that `shutdown` sends.
     cluster.all_nodes().iter().try_for_each(|node| node.signal(Signal::SIGKILL))?;
     cluster.shutdown().await?;
     Ok(times)
@@ -98,7 +98,8 @@ impl FailoverClients {
         Ok(Self { stream, publishers, readers })
     }
 
-    /// Returns how long it takes until an event of each publisher is acknowledged, and every reader has them all.
+    /// Publishes one event per publisher, and returns the time until all are acknowledged and every reader has them
+    /// all.
     async fn measure_delivery_time(&mut self, phase: &str) -> Result<Duration, BenchError> {
         let (stream, started) = (self.stream, Instant::now());
         timeout(DEFAULT_STEP_TIMEOUT, Box::pin(self.publish_and_await_delivery(phase))).await.map_err(

@@ -21,10 +21,10 @@ use crate::usage::{CpuSnapshot, disk_bytes_written, print_phase_for_profiler};
 
 const STREAM_COUNT: u64 = 1_000;
 const PUBLISH_CONCURRENCY: usize = 64;
-/// The time between the last event and the measurement. It is not scaled, because it must exceed the 15 s for which a
-/// node keeps an ordered stream's task.
+/// Time between the last event and the measurement. It is not scaled, because a node stops an idle ordered stream's
+/// sequencer task only after 15 s.
 const IDLE_WAIT_BEFORE_MEASURING: Duration = Duration::from_secs(20);
-/// The unscaled measured time, which includes one retention pass over the order records.
+/// Length of the measurement before scaling. It covers one retention pass over the ordered streams' order records.
 const MEASURED_SECS: f64 = 30.0;
 
 /// The resource use of all nodes together.

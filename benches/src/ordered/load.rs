@@ -30,12 +30,12 @@ use crate::usage::{CpuSnapshot, print_phase_for_profiler};
 pub struct MultiRegionLoad<'a> {
     pub publish_load: PublishLoad,
     pub events_per_region: u64,
-    /// Indexes into [`REGIONS`].
+    /// The regions that read the stream, as indexes into [`REGIONS`].
     pub reading_regions: &'a [usize],
 }
 
 pub struct LoadOutcome {
-    /// Events of all regions, divided by the time until every reader had the last one.
+    /// The number of events from all regions, divided by the time until every reader had received them all.
     pub events_per_sec: f64,
     pub server_cpu_secs_per_event: f64,
     /// Acknowledgement latencies of all regions.
@@ -45,7 +45,7 @@ pub struct LoadOutcome {
 }
 
 struct ReadOutcome {
-    /// Indexed by publishing region.
+    /// Latencies from publishing to reading, indexed by publishing region.
     delivery_latencies: Vec<Latencies>,
     /// A hash of the order of each partition's events.
     event_order_hashes: BTreeMap<Partition, u64>,
@@ -105,7 +105,8 @@ pub async fn run(
     })
 }
 
-/// Reads `events_per_region` events of each region. An event's stamp is relative to the clock of its region's tracker.
+/// Reads `events_per_region` events of each region. An event's send time is relative to its region's `AckTracker`
+/// clock.
 async fn read_all(
     mut reader: Reader,
     trackers: Vec<Arc<AckTracker>>,

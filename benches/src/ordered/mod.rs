@@ -52,7 +52,8 @@ impl StreamKind {
         StreamSettings { partitions: PARTITIONS_PER_STREAM, home, ..StreamSettings::default() }
     }
 
-    /// Creates the measured stream. Fails if the server ignored the kind, as one that does not support it would.
+    /// Creates the measured stream. Fails if the server is too old to support this kind of stream, and so ignored the
+    /// setting.
     async fn create_stream(self, cluster: &MeridianCluster) -> Result<(), BenchError> {
         let name = self.name();
         cluster.create_stream_with_settings(name, self.settings()).await?;

@@ -12,7 +12,7 @@ use crate::text::format_number;
 
 const EVENTS_PER_REGION: u64 = 300_000;
 const TRIALS: u64 = 3;
-/// Index of eu, which is not the home.
+/// Index of the reading region, `eu`, which is not the stream's home.
 const READING_REGION_INDEX: usize = 1;
 
 pub async fn measure(

@@ -14,7 +14,7 @@ const CHART_WIDTH_PX: u32 = 760;
 const BAR_HEIGHT_PX: u32 = 28;
 const MARGIN_PX: u32 = 20;
 const LABEL_WIDTH_PX: u32 = 220;
-/// With fewer bars, the table says it all.
+/// Minimum number of bars for which a chart is drawn. With fewer, the table is enough.
 const MIN_BARS_PER_CHART: usize = 3;
 /// Two shades for each system. Blue, orange and grey are distinguishable with any form of colour blindness.
 const MERIDIAN_COLOURS: [RGBColor; 2] = [RGBColor(0, 114, 178), RGBColor(86, 180, 233)];

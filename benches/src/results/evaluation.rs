@@ -23,15 +23,15 @@ pub struct TargetEvaluation {
     pub baseline_median: Option<f64>,
     /// The ratio of the medians, or `evaluated_case_median` if there is no baseline.
     pub value_checked_against_bound: Option<f64>,
-    /// The lowest and highest ratio within a turn, if there are several turns.
+    /// The lowest and highest ratio of any single repetition, if there are several repetitions.
     pub ratio_range: Option<(f64, f64)>,
-    /// Whether the target is met, or `None` without a bound or without figures.
+    /// Whether the target is met, or `None` if it has no bound or no measurements.
     pub is_met: Option<bool>,
     pub has_invalid_trial: bool,
 }
 
 impl<'a> BenchmarkTrials<'a> {
-    /// Returns the turn and outcome of each successful trial of `case`.
+    /// Returns the repetition number and outcome of each successful trial of `case`.
     pub fn outcomes(self, case: &str) -> Vec<(usize, &'a CaseOutcome)> {
         let records = self
             .records

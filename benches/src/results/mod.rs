@@ -147,7 +147,7 @@ impl<'a> Report<'a> {
         text + "\n"
     }
 
-    /// Returns the disk's write rates in MiB/s when overwriting and in fresh space, as medians over the whole run.
+    /// Returns the disk's write rates in MiB/s when overwriting and when appending, as medians over the whole run.
     fn disk_overwrite_and_append_rates(&self) -> [Option<f64>; 2] {
         [DISK_OVERWRITE_CASE_NAME, DISK_APPEND_CASE_NAME].map(|case| {
             let records = self.results.records.iter().filter(|record| record.case_name == case);

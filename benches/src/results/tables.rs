@@ -96,8 +96,8 @@ fn table_metrics(row: &Benchmark) -> Vec<Metric> {
     }
 }
 
-/// Renders one line per case, without empty lines and columns. `disk_limits` are the disk's write rates in MiB/s when
-/// overwriting and in fresh space.
+/// Renders one table row per case, omitting empty rows and columns. `disk_limits` are the disk's write rates in MiB/s
+/// when overwriting and when appending.
 pub fn case_table(row: &Benchmark, records: &[CaseRecord], disk_limits: [Option<f64>; 2]) -> String {
     let trials = BenchmarkTrials { benchmark_name: row.name, records };
     let has_value = |case: &BenchmarkCase, metric: Metric| trials.median(&case.name, metric).is_some();

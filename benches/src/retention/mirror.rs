@@ -29,9 +29,8 @@ const MERIDIAN_SYSTEM: SystemUnderTest = SystemUnderTest::Meridian(SecurityMode:
 const RETENTION_BYTES: u64 = 512 << 20;
 /// The default of `storage.file_bytes`.
 const VOLUME_FILE_BYTES: f64 = (64 << 20) as f64;
-/// Minimum time to publish at full speed, so that every benchmarked system discards data as fast as it ingests data. A
-/// node recycles at most as many volume files as it recently filled, so a shorter time may leave too few recycled
-/// files.
+/// Minimum time to publish at full speed, so that each system's retention deletes data as fast as it arrives. A node
+/// recycles at most as many volume files as it recently filled, so a shorter time may leave too few.
 const MIN_FULL_SPEED_LOAD_DURATION: Duration = Duration::from_secs(32);
 /// A low event rate that still keeps a node's recycled files from being deleted. It fills a volume file every three
 /// seconds, and a node deletes its recycled files if it fills no file for five seconds.

@@ -70,7 +70,7 @@ pub async fn measure(
     };
     let (baseline_acks, acks_while_settling) =
         (compute_ack_quantiles(&baseline_acks)?, compute_ack_quantiles(&acks_while_settling)?);
-    // If few dead bytes remain, settling finished before the load did.
+    // If few dead bytes remain, compaction finished before the load did, so part of the load ran without compaction.
     let coverage_note = if dead_bytes > MAX_DEAD_BYTES_AFTER_COMPACTION {
         "to its end"
     } else {

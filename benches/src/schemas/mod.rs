@@ -28,7 +28,7 @@ use crate::usage::resident_bytes;
 const BENCHMARK_NAMES: [&str; 3] = ["validate", "mirror", "memory"];
 const STREAM: &str = "orders";
 const VALIDATION_REPETITIONS: usize = 9;
-/// How often a turn validates each order.
+/// Number of times that each generated order is validated in one repetition.
 const VALIDATIONS_PER_ORDER: u64 = 400;
 const MIRROR_BENCHMARK_REPETITIONS: u64 = 4;
 /// A load ends early at this number of events, which take about 10 GB in two regions.
@@ -92,7 +92,7 @@ async fn measure_validation_overhead(
     let (format, mut turns) = (orders.schema.format(), Vec::new());
     for turn in 0..scale.scale_count(MIRROR_BENCHMARK_REPETITIONS) {
         let mut rates = [0.0; 2];
-        // The order alternates, so that drift affects both equally.
+        // Alternate which variant runs first, so that drift in the machine's speed affects both equally.
         for validates in [turn % 2 == 1, turn % 2 == 0] {
             rates[usize::from(validates)] =
                 Box::pin(measure_mirroring_throughput(bench, orders, validates)).await?;

@@ -1,4 +1,5 @@
-//! Generates 1 KiB orders in Avro, Protobuf and JSON, with the prefix that Confluent's serializers write.
+//! Generates 1 KiB sample purchase orders in Avro, Protobuf and JSON, with the prefix that Confluent's serializers
+//! write.
 
 use bytes::Bytes;
 use meridian_schema::framing::prepend_schema_id;
@@ -17,14 +18,14 @@ const PROTOBUF_SCHEMA: &str = include_str!("order.proto.txt");
 const JSON_SCHEMA: &str = include_str!("order.schema.json");
 /// The id of the first schema in a new cluster.
 const SCHEMA_ID: u32 = 1;
-/// Number of different orders. With only one, the CPU would predict every branch of a validator.
+/// Number of different sample orders. With only one, the CPU would predict every branch of a validator.
 const ORDER_COUNT: usize = 500;
 
 /// A schema, and event values that are valid for it.
 pub struct OrderDataset {
     pub schema: Schema,
     pub definition: SchemaDefinition,
-    /// Static, so that the load generator needs no reference counts.
+    /// The encoded orders. They are static, so that the load generator needs no reference counts.
     pub event_values: &'static [Bytes],
 }
 

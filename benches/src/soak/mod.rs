@@ -32,7 +32,7 @@ const RETENTION_BYTES: u64 = 256 << 20;
 /// The run is aborted if the nodes together use more disk space.
 const MAX_DISK_BYTES: u64 = 4_000_000_000;
 const METERING_WINDOW: Duration = Duration::from_secs(60);
-/// How long each member of a group stays before it leaves and rejoins.
+/// How long each of a group's two members stays in the group before it leaves and rejoins.
 const MEMBER_REJOIN_INTERVALS: [Duration; 2] = [Duration::from_secs(47), Duration::from_secs(73)];
 const SAMPLE_COUNT: u32 = 180;
 /// Shorter runs do not reach the retention limit, and longer ones need over 400 MB to track the events.

@@ -1,4 +1,4 @@
-//! The soak test's samples over time: their comparison, and their chart.
+//! Compares the soak test's early and late samples of resource use and latency, and draws them as a chart.
 
 use plotters::prelude::*;
 
@@ -14,7 +14,7 @@ const LINE_COLOURS: [RGBColor; 2] = [RGBColor(31, 119, 180), RGBColor(255, 127, 
 /// The samples of one quantity, which are evenly spaced over the run.
 pub struct SampleSeries {
     title: &'static str,
-    /// The bound on the ratio of the late median to the early one.
+    /// The highest allowed ratio of the median late in the run to the median early in the run.
     max_growth_ratio: f64,
     /// The samples of each node.
     samples_by_node: Vec<(String, Vec<f64>)>,

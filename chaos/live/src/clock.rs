@@ -11,7 +11,7 @@ const LIBFAKETIME_PATHS: [&str; 3] = [
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
 
-/// The wall clock of processes started with its [`environment`](FakeClock::environment). Their monotonic clock is
+/// A fake wall clock for processes started with its [`env_vars`](FakeClock::env_vars). Their monotonic clock is
 /// unaffected, as on a real machine whose clock is stepped.
 #[derive(Debug)]
 pub struct FakeClock {

@@ -20,11 +20,11 @@ use crate::node::CLUSTER_UUID;
 pub const STREAM: StreamId = StreamId(1);
 pub const NODES_PER_REGION: usize = 2;
 pub const MAX_PARTITIONS: u32 = 3;
-/// The correct time, in Unix milliseconds.
+/// The true time at the start of a run, in Unix milliseconds.
 pub const START_TIME_MS: u64 = 1_800_000_000_000;
 const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
-/// Returns a time up to ten years away from the correct one.
+/// Returns a random time up to ten years before or after `START_TIME_MS`.
 pub fn random_skewed_time_ms(rng: &mut Rng) -> u64 {
     START_TIME_MS - TEN_YEARS_MS + rng.random_range(0..2 * TEN_YEARS_MS)
 }
@@ -49,7 +49,8 @@ pub fn catalog_with_change(
     (outcome != CommandOutcome::HomesChanged(false)).then_some(catalog)
 }
 
-/// Returns a catalog with a stream that has one partition, and its home in the first region. Two regions get a witness.
+/// Returns a catalog with a single-partition stream whose home is the first region. A two-region cluster gets a
+/// witness.
 pub fn initial_catalog(region_count: usize, global_order: bool) -> Catalog {
     let locations = 0..region_count.max(3);
     let region_row = |region: usize| RegionRow {
@@ -85,14 +86,14 @@ pub fn change_to_add_partition(catalog: &Catalog) -> CatalogChange {
     CatalogChange::UpdateStream(UpdateStream { id: STREAM, settings, expected_version: None })
 }
 
-/// Returns the change that begins a move, unless `revision` is set and the home has changed since.
+/// Returns the change that begins a move. If `revision` is set, the catalog applies it only at that home revision.
 pub fn change_to_begin_move(Move { to, is_forced }: Move, revision: Option<u64>) -> CatalogChange {
     let begin =
         v1::CatalogBeginMove { stream_id: STREAM.0, region: to.0.into(), forced: is_forced, revision };
     CatalogChange::from_home_change(HomeChange::BeginMove(begin))
 }
 
-/// Returns the change that finishes the move of a revision, or cancels it if `ends` is `None`.
+/// Returns the change that finishes the move begun at `revision`, or cancels that move if `ends` is `None`.
 pub fn change_to_end_move(revision: u64, ends: Option<&Cursor>, voters: &BTreeSet<Origin>) -> CatalogChange {
     CatalogChange::from_home_change(HomeChange::EndMove(v1::CatalogEndMove {
         stream_id: STREAM.0,

@@ -1,8 +1,8 @@
 //! A deterministic simulation that injects faults into Meridian's pure cores and checks their invariants.
 //!
-//! A seed produces a trace, coverage counts and the violated invariant, if any. The cores are the production code; all
-//! their inputs derive from the seed. The simulation must not read a clock or start a thread within a history, and a
-//! checker must not ask a core for anything that it should track independently.
+//! A seed produces a trace, coverage counts and the violated invariant, if any. The cores are the production state
+//! machines; all their inputs derive from the seed. A run must not read a clock or start a thread, and a checker must
+//! not ask a core for anything that it should track independently.
 
 mod catalog_rows;
 pub mod check;

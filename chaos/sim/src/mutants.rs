@@ -64,7 +64,7 @@ pub fn invariant_violated_by_mutant(mutant: Mutant) -> Invariant {
 }
 
 /// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant. A mutant that needs topology
-/// changes or overlapping rounds starts at the first seed that has them.
+/// changes or overlapping write rounds starts at the first seed that has them.
 pub fn find_seed_exposing_mutant(
     mutant: Mutant,
     first_seed: u64,

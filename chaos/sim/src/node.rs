@@ -57,7 +57,8 @@ pub struct Node {
     pub process: Option<Process>,
     /// Like `stored_logs`, but including the entries that were being written when the process stopped.
     pub logs_with_unfinished_writes: BTreeMap<ShardId, StoredLog>,
-    /// The same with only the first of two unfinished rounds. Empty unless two rounds were in flight.
+    /// Like `logs_with_unfinished_writes`, but with only the first of two unfinished write rounds. Empty unless two
+    /// were in flight.
     pub logs_with_first_unfinished_round: BTreeMap<ShardId, StoredLog>,
     /// The simulated time, in microseconds, until which the process is paused.
     pub frozen_until_us: u64,
@@ -113,7 +114,7 @@ pub struct MirrorLink {
     pub connect_attempts: u32,
     /// The shards that the state machine has been told about.
     pub shards: BTreeSet<ShardId>,
-    /// The settings that the state machine was last given.
+    /// Whether the link was paused in the settings last given to the state machine.
     pub is_paused: bool,
     pub limit_bytes_per_sec: Option<u64>,
     /// Credit that the sources may still hold from before the limit was set.
@@ -346,8 +347,8 @@ impl Process {
         for (seq, location) in std::mem::take(&mut open_plan.frames_to_replay) {
             let frame = self.volume.reader().read_expected_frame(location, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
-                // Apply all frames before the checkpoint first, because they were already applied when the replica
-                // accepted the checkpoint. Production startup does the same.
+                // Apply all frames before the checkpoint first, as the replica had done when it accepted the
+                // checkpoint. Production startup does the same.
                 let earlier_effects: Vec<FrameIndexUpdate> =
                     host.unapplied_frames.drain(..).map(|frame| frame.index_update).collect();
                 self.index.apply(id, &earlier_effects).map_err(|e| error(&e))?;

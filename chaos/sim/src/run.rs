@@ -48,7 +48,7 @@ impl RunOutcome {
 thread_local!(static PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) });
 static PANIC_HOOK: Once = Once::new();
 
-/// Installs a panic hook that captures the message while a history runs. Other panics go to the previous hook.
+/// Installs a panic hook that captures the message during a simulation run. Other panics go to the previous hook.
 fn install_panic_hook() {
     PANIC_HOOK.call_once(|| {
         let previous_hook = panic::take_hook();

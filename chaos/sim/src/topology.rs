@@ -71,7 +71,8 @@ impl TopologyPlan {
         use TopologyChange::{ForceRemoveRegion, RemoveRegion};
         let removes_regions =
             self.allowed_changes.iter().any(|change| matches!(change, RemoveRegion | ForceRemoveRegion));
-        // The repair of a damaged frame may need a copy in another region.
+        // Disable bit flips if a frame may have no copy in another region, because repairing the frame may need that
+        // copy.
         if removes_regions || self.is_stream_restricted || swarm.region_count == 1 {
             swarm.fault_weights.bit_flip = 0;
         }

@@ -330,7 +330,7 @@ impl RemainingLaneEnds {
 struct EventPrinter {
     client: Client,
     with_metadata: bool,
-    /// `None` with `--raw`.
+    /// The decoder for events. `None` with `--raw`.
     decoder: Option<EventDecoder>,
     /// Region names, fetched only when they need to be printed.
     region_names: RegionNames,

@@ -14,7 +14,8 @@ use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
-/// Number of events between checkpoints. An interrupted recovery republishes at most this many.
+/// Number of events between saves of the recovery progress. After an interruption, at most this many are published
+/// twice.
 const EVENTS_BETWEEN_PROGRESS_SAVES: u64 = 10_000;
 
 /// Arguments for `stream recover`.
@@ -222,7 +223,7 @@ async fn save_recovery_progress(
 struct StrayEventRecoveryProgress {
     /// End offset of each lane that still has events to recover.
     end_offsets: BTreeMap<Lane, Offset>,
-    /// Next offset of each lane that advanced since the last checkpoint.
+    /// Next offset of each lane that has advanced since the progress was last saved.
     unsaved_next_offsets: BTreeMap<Lane, Offset>,
 }
 

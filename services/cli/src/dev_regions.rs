@@ -103,7 +103,8 @@ async fn add_region(args: AddRegionArgs) -> CommandOutcome {
     words.extend(args.from.map(|time| OsString::from(format!("--from={time}"))));
     words.extend(args.witness.then(|| OsString::from("--witness")));
     if let Err(failure) = run_region_command(words, &cluster_file).await {
-        // Keep the nodes if the catalog may know them, so that the command can be repeated.
+        // Delete the new nodes' directories only if the region was certainly not added. Otherwise keep them, so that
+        // the command can be repeated.
         if failure.exit_code != CommandExitCode::Unreachable
             && matches!(region_state(&admin, &args.name).await, Ok(None))
         {

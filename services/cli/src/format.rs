@@ -90,7 +90,8 @@ fn data_dir_format_options(args: &Args, config: &NodeConfig) -> Result<FormatOpt
     Ok(FormatOptions { is_auto_format: args.if_empty, first_owner_key })
 }
 
-/// Only warns, because the region's founders may have been replaced and deleted from the file.
+/// Warns if `cluster.regions` lists this node's region but `cluster.nodes` has none of its nodes. This is not an error,
+/// because the region's founders may have been replaced and deleted from the file.
 fn warn_if_region_has_no_nodes(config: &NodeConfig) {
     let region = &config.node.region;
     if config.region_by_name(region).is_some()

@@ -463,7 +463,7 @@ struct LaneRetentionRow {
     /// Regions that have not yet mirrored all events due for deletion.
     #[serde(rename = "unread_by")]
     regions_yet_to_mirror: Vec<String>,
-    /// Whether deletion of the expired events waits until the regions in `unread_by` have mirrored them.
+    /// Whether deletion of the expired events waits until `regions_yet_to_mirror` have mirrored them.
     #[serde(rename = "held")]
     has_retention_hold: bool,
 }

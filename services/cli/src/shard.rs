@@ -92,7 +92,7 @@ struct ShardRow {
     replica_set_version: u32,
     #[serde(rename = "changing")]
     is_replica_set_changing: bool,
-    /// The node that reported this shard. `role`, `appended`, `committed` and `applied` describe that node's replica.
+    /// The node that reported this shard. `role` and the `_seq` fields describe that node's replica.
     #[serde(rename = "node")]
     reporting_node: u32,
     role: &'static str,

@@ -232,7 +232,7 @@ struct StreamRow {
     priority: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     home: Option<StreamHomeRow>,
-    /// The configured size limit, if any. Below 1 MiB, it applies only to Kafka producers.
+    /// The configured maximum message size, if any. A limit below 1 MiB applies only to Kafka producers.
     max_message_bytes: Option<usize>,
     /// The Kafka cleanup policy that applies.
     cleanup_policy: String,
@@ -473,7 +473,8 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
         &args.regions_and_priority.region_names(),
         args.yes,
     )?;
-    // Read the queues first, because those of a removed region end.
+    // Collect the dead-letter stream names before the update, because removing a region from the stream deletes that
+    // region's queues.
     let checks_erasure = args.wait || !args.regions_and_priority.region_names().is_empty();
     let mut dead_letters = None;
     if checks_erasure {
@@ -534,7 +535,7 @@ pub fn shortens_retention(old_settings: &StreamSettings, new_settings: &StreamSe
 }
 
 fn apply_stream_update(mut settings: StreamSettings, args: &UpdateStreamArgs) -> StreamSettings {
-    // An unset home is preserved, even if it has moved since the settings were read.
+    // Send no home, so that the update keeps the current one even if it has moved since the settings were read.
     settings.home = None;
     settings.partitions = args.partitions.unwrap_or(settings.partitions);
     settings.min_regions = args.min_regions.unwrap_or(settings.min_regions);

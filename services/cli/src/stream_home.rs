@@ -111,7 +111,8 @@ pub struct StreamHomeRow {
     term: u32,
     #[serde(rename = "moving_to")]
     moving_to_region: Option<String>,
-    /// The latest finished segments, oldest first.
+    /// The most recent finished segments of the stream, oldest first. A segment holds the events of one home, or late
+    /// events.
     #[serde(rename = "segments")]
     home_history: Vec<HomeHistoryRow>,
 }
@@ -119,9 +120,9 @@ pub struct StreamHomeRow {
 #[derive(Debug, Serialize)]
 struct HomeHistoryRow {
     region: String,
-    /// One of `planned`, `forced` and `late`.
+    /// `planned` or `forced` for the kind of move that ended this segment of the stream, or `late` for late events.
     kind: &'static str,
-    /// Includes transaction markers.
+    /// Number of events in this segment of the stream, including transaction markers.
     #[serde(rename = "events")]
     event_count: u64,
     ended_at_ms: u64,

@@ -1,5 +1,5 @@
-//! The options of `meridian stream create` and `stream update` that choose a stream's regions and priority, and the
-//! check for dead letters that a change of regions leaves behind.
+//! The `stream create` and `stream update` options that choose a stream's regions and priority. Also finds dead-letter
+//! streams that remain in a region after the region is removed from the stream.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl RegionAndPriorityArgs {
     }
 }
 
-/// Returns the name of a priority other than the default.
+/// Returns the name of the stream's priority, or `None` for the default priority.
 pub fn priority_name(settings: &StreamSettings) -> Option<&'static str> {
     match settings.priority() {
         StreamPriority::Low => Some("low"),
@@ -84,8 +84,9 @@ async fn add_dead_letter_stream_names(
     Ok(())
 }
 
-/// Describes the dead-letter streams among `streams` that a region still stores although it was removed from `source`.
-/// A dead-letter stream is one that is in `names` or has the default name, which also covers queues that have ended.
+/// Finds the dead-letter streams of `source` that are still stored in a region that was removed from `source`. Returns
+/// one `STREAM in REGION` entry for each. A dead-letter stream is recognised by being in `names`, or by its default
+/// name, which also works for a queue that no longer exists.
 pub fn describe_remaining_dead_letter_streams(
     source: &Stream,
     names: &BTreeSet<String>,
@@ -94,7 +95,7 @@ pub fn describe_remaining_dead_letter_streams(
     let name_of = |stream: &Stream| stream.name.clone().unwrap_or_default().stream;
     let prefix = format!("{}.", name_of(source));
     let mut remaining = Vec::new();
-    // A stream on the source's shards is erased with the source.
+    // Skip streams that share the shards of `source`, because a region erases them together with `source`.
     for stream in streams.iter().filter(|stream| stream.shards != source.shards) {
         let name = name_of(stream);
         let queue = name.strip_prefix(prefix.as_str()).and_then(|rest| rest.strip_suffix(".dead"));

@@ -106,7 +106,7 @@ pub struct StalledTransactionRow {
     pub stream: String,
     pub partition: u32,
     pub origin: String,
-    /// The transaction's events lie within the offsets `first..next`.
+    /// The transaction's events lie within the offsets `first_offset..end_offset`.
     #[serde(rename = "first")]
     pub first_offset: u64,
     #[serde(rename = "next")]

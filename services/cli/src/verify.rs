@@ -54,7 +54,7 @@ struct VerifyJsonOutput {
     excluded_regions: Vec<ExcludedRegion>,
 }
 
-/// Returns the copies in those regions that `restriction` allows.
+/// Returns a handle to the stream's data in each region that `restriction` allows.
 fn stream_copies_in_allowed_regions(
     regions: &[RegionClient],
     stream: &str,
@@ -70,7 +70,8 @@ pub async fn run(args: Args) -> CommandOutcome {
     let read_progress = ReadProgress::new();
     let (report, excluded_regions) = loop {
         let mut copies = stream_copies_in_allowed_regions(&regions, &args.stream, &[]);
-        // Start with all regions during the lookup, so that an outage does not cost the timeout twice.
+        // Compare all regions while looking up the stream's region restriction, so that an outage costs one timeout
+        // instead of two. If the stream is restricted, start again with only its regions.
         let lookup = async { find_region_restriction(&regions, &args.stream).await.map_or(Ok(()), Err) };
         let comparison = async {
             Ok(verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await)

@@ -143,7 +143,8 @@ const REMOVED_MARKER_FILE: &str = "removed";
 /// Marker file that prevents the node from starting, to avoid a split brain. It is written when the node discovers an
 /// earlier cluster with the same UUID.
 const SUPERSEDED_MARKER_FILE: &str = "superseded";
-/// Marker file of a directory that may bootstrap a cluster only if `cluster.founding_disks` lists its disk.
+/// Marks a directory that was formatted automatically. It may bootstrap a cluster only if `cluster.founding_disks`
+/// lists its disk.
 const AUTO_FORMATTED_MARKER_FILE: &str = "formatted-if-empty";
 /// Temporary name of an index that is being deleted.
 const DISCARDED_INDEX_DIR: &str = "index.discarded";
@@ -333,11 +334,11 @@ pub fn format_data_dir(config: &NodeConfig) -> Result<DiskIdentity, DataDirError
     format_with_options(config, &FormatOptions::default())
 }
 
-/// Variations of [`format_data_dir`].
+/// Options for a non-default [`format_data_dir`].
 #[derive(Default)]
 pub struct FormatOptions {
-    /// Whether the directory is formatted merely because it is empty, so that it may be a founder's lost disk. See
-    /// [`check_disk_may_bootstrap_cluster`].
+    /// Whether the directory is being formatted automatically because it is empty. Such a directory may replace a
+    /// founder's lost disk, so [`check_disk_may_bootstrap_cluster`] restricts it.
     pub is_auto_format: bool,
     /// The cluster's first owner key, to use instead of a generated one.
     pub first_owner_key: Option<ApiKey>,
@@ -371,7 +372,8 @@ pub fn format_with_options(
     DiskIdentity::format_disk(&disk, config.cluster.uuid, config.node.id).map_err(to_identity_error)
 }
 
-/// Writes the marker and the owner key that `options` call for, replacing those of an interrupted format.
+/// Writes the auto-format marker and the owner key as `options` require, replacing any files left by an interrupted
+/// format.
 fn write_marker_and_owner_key_files(config: &NodeConfig, options: &FormatOptions) -> io::Result<()> {
     let marker = config.data_dir().join(AUTO_FORMATTED_MARKER_FILE);
     if options.is_auto_format {
@@ -409,8 +411,8 @@ pub fn find_identity(config: &NodeConfig) -> Result<Option<DiskIdentity>, DataDi
     }
 }
 
-/// Checks that `cluster.founding_disks` lets `disk` bootstrap a cluster. If it did not at startup, rereads the
-/// configuration file, so that a waiting founder needs no restart.
+/// Checks that `cluster.founding_disks` lets `disk` bootstrap a cluster. If the value loaded at startup does not,
+/// rereads the configuration file, so that a waiting founder needs no restart.
 ///
 /// # Errors
 /// The message for the node's log, if the disk must not bootstrap a cluster.

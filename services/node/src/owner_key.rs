@@ -2,7 +2,7 @@
 //! all owner keys are lost.
 //!
 //! Write access to the directory is the only authorization, because it already allows changing all of the node's data.
-//! The new key is listed in every region.
+//! The new key appears in the list of API keys in every region.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::config::NodeConfig;
 const OWNER_KEY_FILE: &str = "owner.key";
 /// A copy of the owner API key, deleted once the catalog has registered the key.
 const PENDING_OWNER_KEY_FILE: &str = "owner.key.waiting";
-/// An owner API key that was given to every founder. Deleted once the cluster has an owner key, whichever it is.
+/// The file with the first owner API key, which was given to every founder. Deleted once the cluster has any owner key.
 const PENDING_FIRST_OWNER_KEY_FILE: &str = "first-owner.key.waiting";
 const CATALOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const OWNER_PRINCIPAL: &str = "user:owner";
@@ -71,8 +71,9 @@ pub fn has_pending_owner_key(config: &NodeConfig) -> bool {
 pub(crate) async fn register_pending_owner_keys(config: &NodeConfig, gateway: &Gateway) {
     let [first_key_path, key_path] = pending_owner_key_paths(config);
     if first_key_path.exists() {
-        // Another founder may have registered the same key, and an owner may have revoked it since. The catalog keeps
-        // no revoked keys, but it always keeps an owner's key. The check at time zero also counts expired keys.
+        // Skip this key if the cluster has any owner key, even an expired one (hence time zero). Another founder may
+        // have registered this key, and an owner may have revoked it since. The catalog forgets revoked keys, but
+        // always keeps at least one owner key.
         match gateway.catalog().read_barrier(CATALOG_READ_TIMEOUT).await {
             Ok(()) if gateway.catalog().state().access().has_owner_with_valid_key(Timestamp(0)) => {
                 delete_pending_owner_key(&first_key_path);

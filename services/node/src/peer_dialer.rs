@@ -5,8 +5,8 @@
 //! to remove it.
 //!
 //! With TLS, the peer must present the expected node's certificate, and old connections are renewed to pick up current
-//! certificates. Without TLS, a greeting verifies each new connection, because a stale DNS record or old address may
-//! lead to another node or cluster. An address that fails this check is tried last from then on.
+//! certificates. Without TLS, a `Hello` request verifies each new connection, because a stale DNS record or old address
+//! may lead to another node or cluster. An address that fails this check is tried last from then on.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -13,8 +13,8 @@ use crate::connection_limit::{AcceptedStream, ConnectionInUseGuard};
 
 /// Length of HTTP/2's connection preface. The server sends no keepalive pings before it has read this much.
 const HTTP2_PREFACE_BYTES: usize = 24;
-/// Written bytes that cost one of the 128 units of a task's cooperative budget, so that a connection yields after every
-/// 256 KiB.
+/// Each time this many bytes are written, the task uses one of the 128 units of its tokio cooperative budget. A
+/// connection therefore yields every 256 KiB.
 const BYTES_PER_TOKIO_COOP_UNIT: usize = 2048;
 
 /// An inbound connection, identified by the peer's certificate if it has one.
@@ -33,8 +33,9 @@ impl PeerStream {
     }
 }
 
-/// Charges a write of `len` bytes to the task's cooperative budget, and returns `len`. tokio charges one unit whatever
-/// the size, so a mirror's catch-up could otherwise keep a worker thread from clients' requests for milliseconds.
+/// Charges a write of `len` bytes to the task's cooperative budget, and returns `len`. By default, tokio charges one
+/// unit per write of any size, so a mirror that is catching up could occupy a worker thread and delay client requests
+/// for milliseconds.
 fn charge_tokio_coop_budget(context: &mut Context<'_>, len: usize) -> usize {
     for _ in 0..len / BYTES_PER_TOKIO_COOP_UNIT {
         let Poll::Ready(unit) = coop::poll_proceed(context) else { break };

@@ -198,7 +198,8 @@ async fn run_components(
         () = stop_token.cancelled() => None,
     };
     if let Some(region) = node.catalog.state().region_by_name(&node.local_node.region) {
-        // The configuration does not have the id of an added region.
+        // Take the region's id from the catalog, because the configuration lacks it if the region was added after
+        // bootstrap.
         node.local_origin.region = region.id;
     }
     let serve_result = match join_result {
@@ -295,7 +296,7 @@ async fn serve_shards(
     let _ = late_services.shard_host.set(host.clone());
     node.region.set_shard_host(host.clone());
     let mut tasks = JoinSet::new();
-    // Open the mirrors first, so that the agent's first heartbeat lists their logs.
+    // Open the mirror shards first, so that the placement agent's first heartbeat lists their logs.
     let mirror = MirrorTasks::start(node, host)?;
     tasks.spawn(agent.run());
     let admin = build_api_services(node, host, &mirror.links, &late_services.api_services_slot);

@@ -65,7 +65,8 @@ impl Context {
             EventType::Warning => tracing::warn!(kind, namespace, name, reason, "{note}"),
         }
         let note = &note[..note.floor_char_boundary(MAX_EVENT_NOTE_BYTES)];
-        // The recorder merges events with the same reason and action, and keeps only the first note.
+        // Put a hash of the note in the action, because the recorder merges events with the same reason and action, and
+        // keeps only the first note.
         let action = format!("{reason}-{:08x}", crc32c::crc32c(note.as_bytes()));
         let event =
             Event { type_, reason: reason.to_owned(), note: Some(note.to_owned()), action, secondary: None };

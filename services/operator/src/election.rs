@@ -15,7 +15,7 @@ use crate::health::HealthState;
 use crate::lease::{LeaseElector, leadership_deadline};
 
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// Short enough for a second attempt before the renewal deadline.
+/// Timeout of a Lease request. It leaves time for a second attempt before the renewal deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A period in which every request for the Lease failed.
@@ -70,7 +70,7 @@ impl LeaderElection {
     /// Lets another process take over without waiting. Call this only after the future of [`Self::run`] is dropped.
     pub async fn release(&self) {
         let attempt = async {
-            // A renewal that was cancelled in flight may still be applied, and then causes one conflict.
+            // Retry once after a conflict, because a lease renewal that was cancelled in flight may still be applied.
             let mut result = self.try_release().await;
             if matches!(&result, Err(kube::Error::Api(status)) if status.is_conflict()) {
                 result = self.try_release().await;
@@ -94,8 +94,9 @@ impl LeaderElection {
         self.api.replace(&self.lease_name, &PostParams::default(), &lease).await.map(drop)
     }
 
-    /// Keeps `deadline` at the time until which this process may lead. `ended_outage` is set for one round only, so that a
-    /// standby does not report an old outage when it takes over.
+    /// Keeps acquiring or renewing the lease, and sets `deadline` to the time until which this process may lead.
+    /// `ended_outage` is cleared after one iteration, so that a standby does not report an old API server outage when
+    /// it takes over.
     async fn campaign(
         &mut self,
         health: &HealthState,

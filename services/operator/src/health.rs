@@ -53,7 +53,7 @@ pub async fn serve(listener: TcpListener, health: Arc<HealthState>) -> std::io::
     axum::serve(listener, router).await
 }
 
-/// Does not depend on the API server: a restart would not bring it back.
+/// The liveness probe. It ignores API server outages, because restarting the operator would not fix them.
 async fn get_liveness(State(health): State<Arc<HealthState>>) -> (StatusCode, &'static str) {
     let pause = health
         .started_at

@@ -15,25 +15,28 @@ const LEASE_RENEW_DEADLINE: Duration = Duration::from_secs(10);
 
 pub struct LeaseElector {
     identity: String,
-    /// The last record that was read, and when it was first seen.
+    /// The Lease record that was last read, and when that record was first seen.
     last_observed_lease: Option<(Option<LeaseSpec>, Instant)>,
 }
 
 impl LeaseElector {
-    /// No two running processes may have the same `identity`. A restarted process has its predecessor's, and so need not wait.
+    /// No two running processes may have the same `identity`. A restarted process reuses its identity, and so need not
+    /// wait for its old lease to expire.
     pub fn new(identity: &str) -> Self {
         Self { identity: identity.to_owned(), last_observed_lease: None }
     }
 
-    /// Given the current record, or `None` if there is no Lease, returns the record that acquires or renews it. Returns `None`
-    /// while another process may be acting as leader. The write must be conditional on the record being unchanged.
+    /// Given the Lease's current record, or `None` if there is no Lease, returns the record to write to acquire or
+    /// renew the Lease. Returns `None` while another process may be acting as leader. The write must be conditional on
+    /// the current record being unchanged.
     pub fn step(
         &mut self,
         current: Option<&LeaseSpec>,
         now: Instant,
         wall_clock: Timestamp,
     ) -> Option<LeaseSpec> {
-        // Deleting the Lease does not stop its holder, so the last record stays in force.
+        // If the Lease was deleted, use its last known record, because deletion does not stop the holder from acting as
+        // leader.
         let known = current.cloned().or_else(|| self.last_observed_lease.as_ref()?.0.clone());
         let first_seen = match &self.last_observed_lease {
             Some((record, first_seen)) if *record == known => *first_seen,

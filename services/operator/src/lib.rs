@@ -1,4 +1,5 @@
-//! The Kubernetes operator: runs regions as pods, and keeps a cluster's streams, accounts and tenants in line with custom resources.
+//! The Kubernetes operator: runs regions as pods, and reconciles a cluster's streams, accounts and tenants with their
+//! custom resources.
 
 pub mod application;
 pub mod conditions;

@@ -133,7 +133,8 @@ async fn run(args: RunArgs) -> Result<(), String> {
             }
         })
     };
-    // Every step of a controller can be interrupted and repeated, so shutdown does not wait for any.
+    // Shut down without waiting for the controllers, because each of their steps can safely be interrupted and
+    // repeated.
     let result = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -145,7 +146,8 @@ async fn run(args: RunArgs) -> Result<(), String> {
     result
 }
 
-/// A pod runs one operator, so its name is unique, and a restarted container resumes its own lease at once.
+/// Returns this process's identity in the Lease. In a pod it is the pod's name, which is unique and lets a restarted
+/// container resume its own lease at once.
 fn default_lease_identity() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let host = host.trim();
@@ -157,7 +159,8 @@ fn default_lease_identity() -> String {
 }
 
 fn init_logging(level: LevelFilter, format: LogFormat) {
-    // Libraries log every failed request and every frame. The operator reports the failures itself.
+    // Limit the libraries' logging, because they log every failed request and every frame. The operator reports the
+    // failures itself.
     let libraries = if level == LevelFilter::TRACE { "debug" } else { "error,kube_client=off" };
     let filter = EnvFilter::new(format!("{libraries},meridian={level}"));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);

@@ -152,7 +152,7 @@ fn latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.005, 3.0, 9))
 }
 
-// Prometheus sets the label `namespace` to the namespace of the operator's pod.
+// Use `region_namespace`, because Prometheus sets the label `namespace` to the namespace of the operator's pod.
 fn region_labels(namespace: &str, name: &str) -> Labels<2> {
     [("region_namespace", namespace.to_owned()), ("region", name.to_owned())]
 }

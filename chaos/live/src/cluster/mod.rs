@@ -41,8 +41,8 @@ pub struct CommandOutput {
     pub stdout_and_stderr: String,
 }
 
-/// A running cluster. Dropping it removes the processes, relay, mounts and namespaces, in that order. Logs are kept
-/// after a panic.
+/// A running cluster. Dropping it removes the processes, WAN simulator, mounts and namespaces, in that order. Logs are
+/// kept after a panic.
 #[derive(Debug)]
 pub struct LiveCluster {
     nodes: Vec<Node>,
@@ -50,7 +50,7 @@ pub struct LiveCluster {
     pub client_runtime: ClientRuntime,
     /// The simulated WAN between the regions.
     pub wan_simulator: WanSimulator,
-    /// Blocks traffic between any two hosts.
+    /// The firewall, which can block traffic between any two hosts.
     pub firewall: Firewall,
     regions: Vec<String>,
     /// Indexes of the spare and retired nodes.

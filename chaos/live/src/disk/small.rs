@@ -76,7 +76,7 @@ impl SizeLimitedDisk {
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
-    /// Allocates a ballast file so that only `remaining` bytes are free.
+    /// Allocates a filler file so that only `remaining` bytes are free.
     ///
     /// # Errors
     /// Fails if the file cannot be allocated.
@@ -91,7 +91,7 @@ impl SizeLimitedDisk {
     /// Frees the space taken by `fill_until_bytes_free`.
     ///
     /// # Errors
-    /// Fails if the ballast file cannot be removed.
+    /// Fails if the filler file cannot be removed.
     pub fn remove_filler_file(&self) -> Result<(), ChaosError> {
         let path = self.mount_point.join(FILLER_FILE_NAME);
         std::fs::remove_file(&path).context(path.display())

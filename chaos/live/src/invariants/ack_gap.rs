@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::parse_event_id;
 use crate::record::{HistoryEntry, HistoryEntryKind};
 
-/// The name suffix that identifies SDK publishers. Only SDK publishers count towards the acknowledgement gap, because
-/// raw publishers send requests and wait in ways that the SDK does not.
+/// The name suffix that identifies SDK publishers. Raw gRPC publishers are excluded from the ack gap, because they send
+/// and wait differently.
 const SDK_PUBLISHER_NAME_SUFFIX: &str = "/0";
 
 /// Returns the longest time that an SDK publisher had a pending event in a lane without getting a response there. Lanes

@@ -1,4 +1,5 @@
-//! Checks that an ended incarnation keeps every event that a surviving node had, and acknowledges no new ones.
+//! Checks the incarnation that a region restore ended: it must keep every event that a surviving node had, and must
+//! acknowledge no new events.
 
 use super::{AcceptedLoss, ScenarioEvidence};
 use crate::record::HistoryEntryKind;

@@ -73,8 +73,8 @@ fn render_nft_table(blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> String {
     for (from, mode) in blocks {
         let _ = match mode {
             BlockMode::Drop => writeln!(text, "  ip saddr {from} drop"),
-            // Reject TCP packets with a reset, but let incoming resets through. A reset is never answered with another
-            // reset, and the resets that block the opposite direction must arrive.
+            // Answer TCP packets with a reset, unless they are resets themselves. Incoming resets must pass, because
+            // the rule that blocks the opposite direction sends them.
             BlockMode::Reset => writeln!(
                 text,
                 "  ip saddr {from} tcp flags & rst == 0 reject with tcp reset\n  ip saddr {from} meta l4proto != tcp drop"

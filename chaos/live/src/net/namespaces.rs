@@ -71,7 +71,7 @@ impl NetworkNamespaces {
             connect_to_bridge(region, host, "eth0", &format!("n{node}"))?;
             run_program("ip", &["-n", &host.namespace(), "route", "add", "default", "via", &gateway])?;
         }
-        // This client interface reaches only this region.
+        // Give the clients a network interface for this region. That interface reaches no other region.
         connect_to_bridge(region, NetHost::Clients, &format!("eth{region}"), "clients")
     }
 }

@@ -1,4 +1,4 @@
-//! The entries of the recorded history.
+//! Defines the entries of a scenario's history: client requests, responses and injected faults.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ pub enum HistoryEntryKind {
     #[serde(rename = "told")]
     LinearizableReadResponse {
         node: String,
-        /// The response is linearizable only for the lanes of this region.
+        /// The responding node's region. The response is linearizable only for the lanes that this region writes.
         region: u16,
         /// The offset after the last event of each lane.
         #[serde(rename = "ends")]

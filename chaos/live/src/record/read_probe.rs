@@ -13,8 +13,8 @@ use crate::error::{ChaosError, Context as _};
 use crate::record::{HistoryEntryKind, HistoryRecorder, lane_name};
 
 const READ_POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// Timeout of one probe read. It is short so that new probes keep being sent to a paused node. On resuming, the node
-/// then answers a probe that was sent after the writes that the node missed.
+/// Timeout of one linearizable read. It is short so that a paused node keeps receiving new reads. On resuming, the node
+/// must then answer a read that was sent after the writes that it missed.
 const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A background task that sends linearizable reads to one node.

@@ -15,8 +15,7 @@ use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Number of frames corrupted in each round.
 const BIT_FLIPS_PER_REPETITION: usize = 4;
-/// The difference between two event numbers that guarantees that the events are in different frames, given that batches
-/// close at 2 KiB.
+/// Events whose numbers differ by this much are always in different frames, because a batch holds about 2 KiB.
 const MIN_EVENTS_BETWEEN_BIT_FLIPS: u64 = 150;
 const ISOLATED_NODE_READ_TIMEOUT: Duration = Duration::from_secs(6);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,7 +47,7 @@ fn flip_bit_while_running(
     acked_at: Duration,
 ) -> Result<(), ChaosError> {
     let name = harness.node_name(victim);
-    // Restart first, because a node may serve events received since its start from memory.
+    // Restart first, because a node may serve recently received events from memory and not from the corrupted disk.
     stop_node(harness, victim, Signal::TERM)?;
     harness.restart(&[victim])?;
     harness.wait_healthy()?;

@@ -73,8 +73,8 @@ pub fn set_clock_ten_years_ahead(options: RunOptions) -> ScenarioResult {
             harness.wait_for_region_acks(&region, 30, SCENARIO_STEP_TIMEOUT)?;
             harness.check_nothing_trimmed()?;
 
-            // Stop gracefully first: a node killed before its first index flush knows no time other than that of its
-            // newest event.
+            // Stop gracefully first, so that the index is flushed. Before its first index flush, a killed node's only
+            // record of the time is its newest event.
             harness.cluster.node_mut(victim).signal(Signal::TERM);
             harness.cluster.node_mut(victim).wait_for_exit(SCENARIO_STEP_TIMEOUT)?;
             harness.restart(&[victim])?;

@@ -16,8 +16,8 @@ use crate::record::PublishLoad;
 use crate::scenario::quorum::{US_REGION, three_node_cluster_spec};
 use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
-/// The range of times after a leader stops responding in which the election is expected. A node is declared dead after
-/// one second without contact.
+/// How long the leader is paused before the placement driver is paused too, so that an election is probably under way.
+/// A node is declared dead after one second without contact.
 const LEADER_PAUSE_RANGE_MS: std::ops::Range<u64> = 930..1150;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(30);

@@ -49,7 +49,8 @@ pub(super) struct EventOnDisk {
 }
 
 impl ScenarioHarness {
-    /// Picks the node to corrupt: a follower for 0, the leader for 1, and otherwise the mirror region's node.
+    /// Picks the node to corrupt by `victim_kind`: 0 is a follower, 1 the leader, and any other value the mirror
+    /// region's node.
     pub(super) fn pick_node_to_corrupt(&mut self, victim_kind: u32) -> Result<usize, ChaosError> {
         let leader = self.wait_for_node_leading_most_shards()?;
         match victim_kind {
@@ -162,8 +163,8 @@ impl ScenarioHarness {
         self.cluster.nodes_of(self.cluster.node(index).region_and_node_number().0).len() == 1
     }
 
-    /// Waits until the node serves everything and reports no damage. In a single-node region, the region's own shards
-    /// may remain damaged, because a shard stays closed if the damage may hide its last frames.
+    /// Waits until the node serves every event and reports no damage. A node that is alone in its region may keep
+    /// shards in doubt, because it cannot tell whether the damage hid their last frames.
     pub(super) fn wait_repaired(&self, index: usize) -> Result<CorruptionMetrics, ChaosError> {
         let deadline = Instant::now() + REPAIR_TIMEOUT;
         loop {

@@ -70,7 +70,7 @@ impl DeposedLeader {
     }
 
     /// Waits for the publishes that the old leader accepted while it was cut off, and fails unless at least one was
-    /// rejected. The old leader cannot commit on its own, so the invariants verify every publish that was acknowledged.
+    /// rejected. The invariant checks verify the acknowledged ones later.
     fn check_pending_publishes(self, harness: &ScenarioHarness) -> Result<(), ChaosError> {
         let (mut acked_count, mut rejected_count) = (0, 0);
         for publish in self.pending_publishes {
@@ -162,7 +162,8 @@ pub fn deposed_leader_with_stale_frames(options: RunOptions) -> ScenarioResult {
     )
 }
 
-/// Fault 35: replay after a power loss must yield the frames that were stored last, and never a truncated one.
+/// Fault 35: after a power loss, replay must yield the frames that replaced a truncated tail, never the truncated
+/// frames.
 pub fn power_loss_after_truncation(options: RunOptions) -> ScenarioResult {
     ScenarioHarness::run(
         options,

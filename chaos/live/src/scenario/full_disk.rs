@@ -16,8 +16,8 @@ use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 const DISK_SIZE_MIB: u64 = 1200;
 /// Space left after filling, in addition to what the node has preallocated.
 const FREE_BYTES_AFTER_FILL: u64 = 8 << 20;
-/// Free disk space that the node needs to accept publishes again: the rest of the volume's reserve plus two volume
-/// files.
+/// Free disk space that the node needs to accept publishes again: the unfilled part of the volume's reserved space,
+/// plus two volume files.
 const MIN_FREE_BYTES_FOR_PUBLISHING: u64 = 200 << 20;
 const DISK_FILL_TIMEOUT: Duration = Duration::from_secs(120);
 const FULL_DISK_DURATION: Duration = Duration::from_secs(5);

@@ -2,8 +2,8 @@
 //! must show in a metric within seconds and lead to a reconnect.
 //!
 //! Either the link's stall timeout or an HTTP/2 ping timeout may close the connection. The stalled-time metric rises in
-//! both cases, however long the link's timeout has grown. If the link closes the connection, the stall count rises
-//! first.
+//! both cases, even if the stall timeout has grown through back-off. If the stall timeout closes the connection, the
+//! stall count rises first.
 
 use std::time::{Duration, Instant};
 

@@ -380,12 +380,11 @@ fn expect_no_acks_until(
 /// A manual workaround that an operator might try when a restore is rejected.
 #[derive(Clone, Copy, Debug)]
 enum OperatorWorkaround {
-    /// Replace the lost nodes with freshly formatted disks under the same node IDs. The replacements would form a
-    /// majority.
+    /// Replaces the lost disks with freshly formatted ones under the same node IDs. These nodes would form a majority.
     FreshDisks,
     /// Starts the lost nodes, under their old IDs, from copies of the surviving node's disk.
     CopiedDisk,
-    /// The operator adds new nodes that have new ids.
+    /// Adds new nodes with new IDs.
     NewNodes,
 }
 

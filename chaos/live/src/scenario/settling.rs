@@ -1,4 +1,4 @@
-//! Fault 8: a node is killed or loses power right after settling (compacting) a volume file.
+//! Fault 8: a node is killed or loses power right after compacting a volume file.
 //!
 //! The crash happens at a random point, or during the sync of one of these: the index with the frames' new locations,
 //! the next volume file (which records the old file's release), or the rewritten data. All retained events must
@@ -22,7 +22,7 @@ use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 /// matching file. `None` means a crash at a random time.
 const CRASH_DURING_SYNC_PATHS: [Option<&str>; 4] =
     [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILE_PATTERN), None];
-/// Storage settings that make a node settle (compact) a file as soon as any of its data is deleted.
+/// Storage settings that make a node compact a volume file as soon as any of its data is deleted.
 const IMMEDIATE_COMPACTION_SETTINGS: &[(&str, &str)] =
     &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
 /// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
@@ -30,8 +30,8 @@ const SIZE_LIMITED_STREAM: &str = "short";
 const RETENTION_BYTES: u64 = 20 << 10;
 const SCENARIO_STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between polls while waiting for a file to be settled (compacted). The interval is shorter than a slow sync,
-/// so that polling does not miss the syncs that follow.
+/// Interval between polls while waiting for a volume file to be compacted. It is shorter than a slow sync, so that the
+/// scenario does not miss the syncs that follow compaction.
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
@@ -50,8 +50,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let victim =
                 (iteration + iteration / CRASH_DURING_SYNC_PATHS.len()) % harness.cluster.node_count();
             let crash_point = CRASH_DURING_SYNC_PATHS[iteration % CRASH_DURING_SYNC_PATHS.len()];
-            // Restart the node to trigger settling (compaction of volume files). A running node pauses after it has
-            // settled files, but a starting node settles at once.
+            // Restart the node to trigger compaction. A running node pauses between compactions, but a starting node
+            // compacts at once.
             harness.cluster.kill(&[victim])?;
             harness
                 .cluster
@@ -96,7 +96,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
     })
 }
 
-/// Waits until a newly started node has settled (compacted) a volume file.
+/// Waits until a newly started node has compacted a volume file.
 fn wait_for_compacted_file(harness: &ScenarioHarness, index: usize) -> Result<(), ChaosError> {
     let deadline = Instant::now() + SCENARIO_STEP_TIMEOUT;
     while harness
@@ -189,7 +189,8 @@ fn check_newest_events_retained(
             )));
         };
         let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
-        // The last acknowledged event must always be present.
+        // Always expect the last acknowledged event, even if the lane starts after it, because retention must never
+        // delete it.
         let mut expected_events = acked.range(first_offset..).chain(acked.last_key_value());
         if let Some((offset, id)) = expected_events.find(is_missing) {
             return Err(ChaosError::violation(format!(

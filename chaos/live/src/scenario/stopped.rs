@@ -33,7 +33,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let fault_time = harness.recorder.elapsed();
                 harness.cluster.node_mut(leader).signal(Signal::STOP);
                 harness.log_fault(format!("{name}, which leads {led_count} shards, stands still"));
-                // The node reads these requests first when it resumes, while it still believes that it leads.
+                // Send publishes to the paused leader. It reads them as soon as it resumes, while it still believes
+                // that it leads.
                 let raw_client = RawGrpcClient::for_node(harness, leader)?;
                 let mut pending_publishes = Vec::new();
                 for partition in 0..PARTITIONS {

@@ -12,7 +12,7 @@ use crate::wan::LinkProfile;
 pub struct LinkStats {
     /// Packets that were or will be delivered.
     pub forwarded_packets: u64,
-    /// Total size of the passed packets.
+    /// Total size of the forwarded packets.
     pub forwarded_bytes: u64,
     /// Packets dropped for any reason.
     pub dropped_packets: u64,

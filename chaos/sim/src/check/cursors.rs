@@ -1,5 +1,5 @@
-//! Checks invariant 6, as far as the cores handle cursors: a consumer that reads from its cursor, on any node of any
-//! region, receives each lane's events once, in order and without gaps.
+//! Checks invariant 6 for the cursor handling of the production state machines: a consumer that reads from its cursor,
+//! on any node of any region, receives each lane's events once, in order and without gaps.
 
 use std::collections::BTreeMap;
 

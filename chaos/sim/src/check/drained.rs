@@ -15,8 +15,8 @@ pub struct RegionDepartureChecker {
 }
 
 impl RegionDepartureChecker {
-    /// Records that the origin of `shard` has left, while the remaining regions have synced the shard up to
-    /// `remaining_seq`. Returns the seq of the shard's last event.
+    /// Records that the origin of `shard` has left, and checks that `remaining_seq`, up to which the remaining regions
+    /// have synced the shard, covers every event. Returns the seq of the shard's last event.
     pub fn check_no_events_lost(
         &mut self,
         reference: &ReferenceLog,

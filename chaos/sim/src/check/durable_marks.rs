@@ -1,5 +1,5 @@
-//! Checks the durable mark that a source reports for another region. The mark must come from the mirror's newest
-//! leadership and must not decrease within that leadership (docs/internals/mirroring.md).
+//! Checks the durable mark (how far a mirror has durably stored a shard) that a link's source reports. The mark must
+//! come from the mirror's newest leader epoch, and must not decrease within that epoch (docs/internals/mirroring.md).
 
 use std::collections::BTreeMap;
 

@@ -23,8 +23,8 @@ pub fn check_applied_frames_survived(shard: ShardId, survivor_applied: Seq, end:
 /// Identifies a batch of an idempotent producer.
 type ProducerBatchKey = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
 
-/// Checks that no batch is stored in two incarnations. `logs` lists, in incarnation order, each shard, its end, and the
-/// seq that reachable nodes reported when its incarnation ended.
+/// Checks that no batch is stored in two incarnations. `logs` has one entry per incarnation, oldest first: the shard,
+/// its last seq, and the seq that reachable nodes reported when the incarnation ended.
 pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String> {
     let mut reported_batches: BTreeMap<ProducerBatchKey, (ShardId, Seq)> = BTreeMap::new();
     for (shard, end, reported_seq) in logs {

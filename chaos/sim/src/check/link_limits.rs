@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// The rate may exceed the limit by this factor, because nodes learn of each other's demand with a delay.
 const RATE_TOLERANCE_FACTOR: f64 = 1.1;
-/// Sources may hold the unused credit of this many seconds, over all connections.
+/// The largest allowed burst, in seconds at the link's limit. The sources can together hold this much unused credit.
 const MAX_BURST_SECS: f64 = 2.0;
 
 /// A leaky bucket that fills with the bytes that arrive, and drains at the limit.

@@ -1,4 +1,4 @@
-//! Checks the order of a replica's marks, as defined in docs/internals/invariants.md:
+//! Checks that a replica's log positions keep the order defined in docs/internals/invariants.md:
 //!
 //! ```text
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)

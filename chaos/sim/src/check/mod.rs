@@ -1,7 +1,6 @@
 //! The invariant checkers, one per file, and the reference log of committed frames that they compare against.
 //!
-//! Each checker observes events as they happen and returns an error for a violation. The first violation ends the
-//! history.
+//! Each checker observes events as they happen and returns an error for a violation. The first violation ends the run.
 
 pub(crate) mod committed_visible;
 pub(crate) mod contiguity;
@@ -61,7 +60,7 @@ pub enum Invariant {
     LinearizableReads,
     /// A recovered log matches the last state written to disk.
     RecoveryMatchesDisk,
-    /// A replica's marks (applied, committed, flushed and appended seq) keep their required order.
+    /// A replica's log positions (applied, committed, flushed and appended seq) keep their required order.
     LogPositionsInOrder,
     /// A replica syncs its promise to reject older leader epochs before sending it, and never breaks it.
     EpochPromisesHold,
@@ -76,11 +75,13 @@ pub enum Invariant {
     SurvivorDataRetained,
     /// Invariant 11: no frame or position of a restricted stream reaches a region that may not store the stream.
     DataResidency,
-    /// Invariant 12: of two readers of a home or ordered stream, one has a prefix of the other's events or is told of a cut.
+    /// Invariant 12: all readers of a home or ordered stream see the same order, unless they are told that they passed
+    /// a cut.
     ReadersAgreeOnOrder,
     /// Invariant 12: every acknowledged event of a home or ordered stream enters its order exactly once.
     EveryEventOrdered,
-    /// Invariant 12: a planned move makes no event late while the fenced leader of the old home still leads.
+    /// Invariant 12: a planned move of a stream's home produces no late events, unless the old home's leader has
+    /// changed.
     PlannedMoveIsComplete,
     /// Invariant 13: a majority of the voters stores every decided cut of an ordered stream, and its events.
     DecidedCutsOnMajority,

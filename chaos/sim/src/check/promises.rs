@@ -1,5 +1,5 @@
-//! Checks promises (faults 2, 11 and 38). A replica answers a fence with its synced log end, only after syncing the
-//! promise, and never acts in a lower epoch afterwards.
+//! Checks that replicas keep their promises to ignore leaders of older epochs (faults 2, 11 and 38). A replica answers
+//! a fence only after syncing the promise, reports its synced log end, and never acts in a lower epoch afterwards.
 
 use meridian_shard::FenceResponse;
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, ShardId};

@@ -11,7 +11,8 @@ use meridian_types::{NodeId, ShardId, ShardRange};
 #[derive(Debug, Default)]
 pub struct ResidencyChecker {
     pub restricted_shards: Option<ShardRange>,
-    /// The regions that ever stored the shards. A region that has left has the length that the catalog's log had then.
+    /// Each region that ever stored the restricted shards. The value is the length of the catalog's log when the region
+    /// left, or `None` if it has not left.
     catalog_len_when_region_left: BTreeMap<usize, Option<usize>>,
 }
 
@@ -30,7 +31,8 @@ impl ResidencyChecker {
         self.restricted_shards.is_some_and(|shards| shards.contains(shard.no))
     }
 
-    /// Checks a message with frames or a position of `shard`, from a node that has applied `catalog_entries` entries.
+    /// Checks that `sender`, having applied `catalog_entries` catalog entries, may send frames or a position of `shard`
+    /// to `region`.
     pub fn check_send_allowed(
         &self,
         (sender, catalog_entries): (NodeId, usize),

@@ -1,5 +1,5 @@
-//! Checks invariant 9 for settled queue events. A completed event is not redelivered, and a failed event is
-//! dead-lettered once. Each redrive allows one more delivery cycle.
+//! Checks invariant 9 for the outcomes of work queue events. A completed event is not redelivered, and a failed event
+//! is dead-lettered once. Each redrive allows one more delivery cycle.
 
 use std::collections::BTreeMap;
 

@@ -129,7 +129,7 @@ pub fn check_idle_log_matches_disk(
 }
 
 /// Checks the recovery of a past incarnation's shard. The log must hold exactly the synced frames that were applied,
-/// according to the index or the volume's applied mark.
+/// according to the index or to the applied seq recorded in the volume.
 pub fn check_past_incarnation_recovery(
     node: NodeId,
     shard: ShardId,

@@ -90,7 +90,8 @@ impl SimCluster {
         self.shards().into_iter().filter(|shard| self.region_must_store_shard(region, *shard)).collect()
     }
 
-    /// Returns whether a node's catalog lets it append a write of this kind, as the shard task asks in production.
+    /// Returns whether a node's catalog allows this kind of write to `shard`. The production shard task makes the same
+    /// check.
     pub(super) fn accepts_write(&self, id: NodeId, shard: ShardId, write: ShardWriteKind) -> bool {
         self.nodes.get(&id).is_some_and(|node| shard_accepts_write(&node.catalog, shard, write))
     }

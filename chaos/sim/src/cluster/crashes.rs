@@ -40,7 +40,8 @@ impl SimCluster {
                 .or_default()
                 .apply(entry, &self.checkers.reference_log);
         }
-        // Leave out runs with bit flips, whose checks assume that only the last round can be torn.
+        // Never overlap two write rounds in a run with bit flips, whose checks assume that only the last round can be
+        // torn.
         let may_overlap = overlap::seed_overlaps_write_rounds(self.seed)
             && self.randomised_config.fault_weights.bit_flip == 0;
         if may_overlap && round_entries.len() > 1 && !node.disk.has_crashed() {
@@ -105,8 +106,8 @@ impl SimCluster {
         let mut hosted_shards = self.hosted_shards(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if node.has_flipped_bits && self.topology_plan.is_some() {
-            // A node can store a shard of an added region before its catalog lists the shard. If damage hides all of
-            // that shard, the replica is in doubt only once it is opened, so open it for the checks below.
+            // A node can store a shard of an added region before its catalog lists the shard. Open such shards too: if
+            // damage hides all of a shard's frames, the replica is marked as in doubt only when it is opened.
             hosted_shards.extend(node.logs_with_unfinished_writes.keys());
         }
         if node.is_up() {

@@ -1,5 +1,5 @@
-//! Simulates regions that leave the cluster or the restricted stream, as planned or by force. The production code
-//! decides when a region is drained, from the reports of the nodes that respond.
+//! Simulates planned and forced removals of a region, from the cluster or from a restricted stream. Production code
+//! decides when a region is drained, from the reports of the reachable nodes.
 
 use std::collections::BTreeMap;
 
@@ -106,7 +106,7 @@ fn finish_region_removal_from_stream(cluster: &mut SimCluster, region: usize) ->
     Some(())
 }
 
-/// Returns `None` if the catalog rejects the step.
+/// Commits one step of a region's removal to the catalog. Returns `None` if the catalog rejects the step.
 fn commit_removal_step(cluster: &mut SimCluster, region: usize, step: RegionRemovalStep) -> Option<()> {
     let description = format!("removal of region {region}, {step:?}");
     let reply = cluster.try_catalog_change(CatalogChange::RemoveRegion(region_id(region), step)).map(drop);
@@ -129,7 +129,7 @@ fn shards_originating_in(cluster: &SimCluster, region: usize) -> Vec<ShardId> {
     shards.filter(|shard| cluster.region_must_store_shard(region, *shard)).collect()
 }
 
-/// Checks that the remaining regions have the events of `shards`, and requires that they keep them.
+/// Checks that the remaining regions have all events of `shards`, and records that these events must survive.
 fn check_departure_lost_nothing(cluster: &mut SimCluster, shards: Vec<ShardId>) {
     for shard in shards {
         let nodes = cluster.nodes.values().filter(|node| cluster.region_must_store_shard(node.region, shard));
@@ -162,7 +162,7 @@ fn is_region_drained(
     result.is_ok() || mutant::is(Mutant::DrainNotAwaited)
 }
 
-/// Builds a node's response to a survey, as the admin service does.
+/// Builds a node's report of each shard's end seq and durable seq, as the admin service does.
 fn build_node_log_report(node: &Node) -> NodeLogReport {
     let mut shards = BTreeMap::new();
     for (shard, host) in node.process.iter().flat_map(|process| &process.shard_hosts) {

@@ -1,4 +1,4 @@
-//! The events that the scheduler can run.
+//! Defines the events that the simulation's scheduler runs, and the messages between simulated nodes.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Injects faults and operator actions.
+//! Injects random faults and operator actions into the simulated cluster.
 
 use meridian_metadata::placement::PlacementChange;
 use meridian_metadata::reconcile::check_node_removal_loses_no_data;

@@ -1,4 +1,4 @@
-//! Coverage labels for the branches of the cores: replica roles, inputs and effects.
+//! Defines the labels under which the simulation counts its coverage of replica roles, inputs and effects.
 
 use meridian_driver as driver;
 use meridian_metadata::placement::PlacementChange;

@@ -1,4 +1,4 @@
-//! Simulates `meridian link pause`, `resume` and `set`, and passes the settings to the links' cores.
+//! Simulates `meridian link pause`, `resume` and `set`, and passes the settings to the links' state machines.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use crate::check::Invariant;
 const LINK_LIMITS_BYTES_PER_SEC: [u64; 3] = [1_024, 3_000, 10_000];
 /// Bytes that a node's sources may send beyond their credit, because they send whole frames.
 const MAX_BYTES_BEYOND_CREDIT: u64 = 3_000;
-/// A stream with high priority may overdraw the credit by this much more.
+/// Additional bytes that a source may send beyond its credit for a high-priority stream.
 const HIGH_PRIORITY_BYTES_BEYOND_CREDIT: u64 = 256 * 1024;
 
-/// Resumes a random link if it is paused. Otherwise pauses it, with or without an end.
+/// Resumes a random link if it is paused. Otherwise pauses it, either indefinitely or until a random time.
 pub(super) fn pause_or_resume_random_link(cluster: &mut SimCluster) -> Option<()> {
     let link = pick_random_link(cluster)?;
     let is_paused = cluster.catalog.state.link_settings(region_id(link.0), region_id(link.1)).pause.is_some();
@@ -40,7 +40,7 @@ pub(super) fn change_random_link_limit(cluster: &mut SimCluster) -> Option<()> {
     set_link_limit(cluster, link, limit)
 }
 
-/// Lifts the pauses and limits under which the cluster could not recover in time. The others stay.
+/// Lifts the link pauses and bandwidth limits that would keep the cluster from recovering in time.
 pub(super) fn lift_link_limits_blocking_recovery(cluster: &mut SimCluster) {
     let has_slow_clock = cluster.nodes.values().any(|node| node.clock_skew_ms < 0);
     for link in all_links(cluster) {
@@ -100,7 +100,8 @@ pub(super) fn refresh_link_settings(cluster: &mut SimCluster, pid: ProcessId, re
             *priority != Priority::Normal && node.catalog.may_store_shard(node.origin.region, *no)
         })
         .collect();
-    // Demands are exchanged in heartbeats. Unlike in production, they also cross a network partition.
+    // Nodes exchange their bandwidth demands in heartbeats. Here, unlike in production, demands cross network
+    // partitions.
     let peers = cluster.nodes.values().filter(|peer| peer.region == node.region && peer.id != node.id);
     let peer_links = peers.filter_map(|peer| peer.process.as_ref()?.links.get(&region));
     let controls = LinkControls {
@@ -166,7 +167,7 @@ pub(super) fn record_link_transfer(
     Some(())
 }
 
-/// Checks that a link that appends frames is not paused, unless its region recovers them after a restore.
+/// Checks that a link is not paused when it appends frames. Frames that a restored region recovers are exempt.
 pub(super) fn check_link_not_paused(cluster: &mut SimCluster, pid: ProcessId, region: usize, shard: ShardId) {
     if shard.origin.is_past(cluster.node_origin(pid.node)) {
         return;

@@ -1,4 +1,4 @@
-//! Simulates the receiving (mirror) side of each link, by executing the link core's effects with simulated I/O.
+//! Simulates the receiving (mirror) side of each link, by executing its state machine's effects with simulated I/O.
 
 use std::time::Duration;
 
@@ -26,14 +26,14 @@ const MAX_FRAME_BYTES: u64 = 8_000;
 pub struct LinkConnection {
     pub mirror_process: ProcessId,
     pub source_process: ProcessId,
-    /// The region that the mirror's link is for, and the connection's ID within that link. The source is in another
-    /// region if it is a relay. `None` for a rogue mirror.
+    /// The origin region of the mirror's link, and the connection's ID within that link. A relay's source is in a third
+    /// region. `None` for a connection outside any link, which tests the residency checks.
     pub region_and_connection_id: Option<(usize, ConnectionId)>,
     /// Arrival time of the last message in each direction, which keeps messages in order.
     pub last_arrival_us_by_direction: [u64; 2],
 }
 
-/// Returns `None` unless a node's link from `region` mirrors `shard`, and otherwise whether the shard has ended.
+/// Returns whether `shard` has ended, or `None` if the node does not mirror it over its link from `region`.
 fn has_shard_ended_if_mirrored(node: &Node, region: usize, shard: ShardId) -> Option<bool> {
     let mut mirrored_shards = node.catalog.shards_mirrorable_from(region_id(region)).into_iter();
     let (_, has_ended) = mirrored_shards.find(|(mirrored_shard, _)| *mirrored_shard == shard)?;
@@ -282,7 +282,7 @@ impl SimCluster {
                     self.coverage.record_hit("link: Reconnect");
                     connection_to_close = connection;
                 }
-                // As in production, only the origin is told how much of a shard is durable here.
+                // As in production, durable seqs are reported only to the origin, never to a relay.
                 LinkEffect::ReportDurable(..)
                     if connection.is_some_and(|id| relays::is_connection_relayed(self, id)) => {}
                 request => {
@@ -304,7 +304,7 @@ impl SimCluster {
         }
     }
 
-    /// Closes an additional connection at the link's own request.
+    /// Closes a link's extra connection to `node`, when the link's state machine asks for that.
     fn close_extra_connection(&mut self, pid: ProcessId, region: usize, node: NodeId) {
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
         link.pending_connection_attempts.remove(&node);
@@ -357,7 +357,7 @@ impl SimCluster {
         self.schedule_at(arrival_us, event);
     }
 
-    /// Checks a message from `source` to `mirror` that has frames or a position of `shard`.
+    /// Checks that data residency allows `source` to send frames or a position of `shard` to `mirror`.
     fn check_residency(&mut self, source: NodeId, shard: ShardId, mirror: NodeId) {
         let catalog_entries = self.nodes.get(&source).map_or(0, |node| node.applied_catalog_entries);
         let result = self.checkers.residency.check_send_allowed(

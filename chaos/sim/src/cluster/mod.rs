@@ -1,4 +1,4 @@
-//! The simulated cluster, which runs one history from one seed on a single-threaded scheduler.
+//! The simulated cluster, which performs one simulation run from one seed on a single-threaded scheduler.
 //!
 //! The cores, volume, index and state machines are production code. Time, the network, disks and the tasks that execute
 //! effects (in the same order as the shard task) are simulated. Raft is modelled as a sequence of commands that every

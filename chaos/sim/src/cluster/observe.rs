@@ -1,4 +1,4 @@
-//! Passes the actions of replicas to the checkers as they happen.
+//! Passes the appends, flushes and commits of simulated replicas to the invariant checkers as they happen.
 
 use std::collections::BTreeMap;
 

@@ -12,7 +12,7 @@ use crate::check::stored::StoredLog;
 use crate::node::Node;
 use crate::topology::{FIRST_TOPOLOGY_SEED, seed_changes_topology};
 
-/// Returns whether a seed overlaps rounds. These are the higher seeds that keep their topology.
+/// Returns whether a seed's crashes can have two write rounds in flight. Only high seeds with a fixed topology can.
 pub(super) fn seed_overlaps_write_rounds(seed: u64) -> bool {
     seed >= FIRST_TOPOLOGY_SEED && !seed_changes_topology(seed)
 }

@@ -472,7 +472,8 @@ impl SimCluster {
             led_shards,
             unplaced_shard_end_seqs,
         };
-        // Send to every node that this process knows, including survivors that have moved to another incarnation.
+        // Send the heartbeat to every node that this process knows, including nodes that have moved to a newer
+        // incarnation.
         let group = self.placement_group_of(pid.node);
         let is_recipient = |node: &&Node| node.placement_group == group || placement.node(node.id).is_some();
         let recipients: Vec<NodeId> = self.nodes.values().filter(is_recipient).map(|node| node.id).collect();

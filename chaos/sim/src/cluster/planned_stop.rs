@@ -9,7 +9,7 @@ use meridian_types::NodeId;
 
 use super::{ProcessId, SimCluster, SimEvent};
 
-/// Lower seeds have no planned stops, which preserves the histories that catch mutants.
+/// Lower seeds have no planned stops, so that the seeds known to expose mutants (injected bugs) still expose them.
 const FIRST_SEED_WITH_PLANNED_STOPS: u64 = 20_000;
 const MEAN_PLANNED_STOP_INTERVAL_US: u64 = 1_200_000;
 const LEADERSHIP_HANDOVER_TIMEOUT_US: u64 = 2_000_000;
@@ -113,7 +113,8 @@ fn led_shards(cluster: &SimCluster, id: NodeId) -> impl Iterator<Item = &ShardRo
     rows.filter(move |row| row.last_elected_leader.is_some_and(|elected| elected.node == id))
 }
 
-/// Returns whether node `id` leads a shard of which a majority of the replicas could lead instead.
+/// Returns whether node `id` leads a shard whose other available replicas form a majority, and so could elect a new
+/// leader.
 fn needs_leadership_handover(cluster: &SimCluster, id: NodeId) -> bool {
     let placement = &cluster.nodes[&id].placement;
     let can_lead =

@@ -20,7 +20,7 @@ pub(super) fn pick_relay(cluster: &mut SimCluster, pid: ProcessId, region: usize
     cluster.pick_random(&relays)
 }
 
-/// Returns whether a link's connection leads to a third region.
+/// Returns whether a link's connection leads to a relay region and not to the origin.
 pub(super) fn is_connection_relayed(cluster: &SimCluster, connection: u64) -> bool {
     cluster.connections.get(&connection).is_some_and(|connection| {
         connection
@@ -62,8 +62,8 @@ fn close_connection_later(cluster: &mut SimCluster, connection: u64) {
     cluster.schedule_after(delay_us, SimEvent::CloseConnection(connection));
 }
 
-/// Lets a random node fetch a restricted shard from a node of another region, as a mirror or as a repair would. The
-/// fetch stays open for a while, so the node's region may leave the shard's set during it.
+/// Lets a random node fetch a restricted shard from another region, as a mirror or a repair would. The fetch stays open
+/// for a while, so the node's region may lose the right to store the shard meanwhile.
 pub(super) fn attempt_restricted_shard_fetch(cluster: &mut SimCluster) -> Option<()> {
     let mut sources: Vec<(NodeId, ShardId)> = Vec::new();
     for node in cluster.nodes.values() {

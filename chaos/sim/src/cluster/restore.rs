@@ -75,8 +75,8 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     }
     let placement = &cluster.placement_groups[cluster.placement_group_index_by_region[region]].state;
     let mut survivors: Vec<NodeId> = placement.nodes().map(|(id, _)| id).collect();
-    // Surviving nodes may be paused only if there are few enough for each to get a replica. Otherwise the new replica
-    // set could omit a paused node, and with it that node's data.
+    // Allow pausing the surviving nodes only if the region is so small that every node gets a replica. Otherwise the
+    // new replica set could omit a paused node, and lose that node's data.
     let may_be_unreachable =
         survivors.len() <= cluster.randomised_config.replication_factors[region] as usize;
     // The placement group and every replica set must lose their majority, or they would keep running.
@@ -340,8 +340,8 @@ pub(super) fn shard_end_seq(cluster: &SimCluster, shard: ShardId) -> Seq {
     let nodes = cluster.nodes.values().filter(|node| cluster.region_must_store_shard(node.region, shard));
     let applied_seqs = nodes.filter_map(|node| {
         let applied_seq = node.process.as_ref()?.shard_hosts.get(&shard)?.replica.log_positions().applied_seq;
-        // A mirror skips deleted frames without a majority. If only a former member did, the members end before those
-        // frames, and lack no event.
+        // A mirror's replica can skip deleted frames without a majority. Ignore the frames that a former replica
+        // skipped: the current replicas may end before those frames without lacking any event.
         let is_member = node.placement.shard(shard).is_some_and(|row| row.members.contains(&node.id));
         let former_members_log = node.stored_logs.get(&shard).filter(|_| !is_member);
         Some(former_members_log.map_or(applied_seq, |log| log.last_unskipped_seq(applied_seq)))

@@ -1,4 +1,4 @@
-//! Simulates retention one step at a time: trims lanes, then compacts ("settles") and releases volume files.
+//! Simulates retention one step at a time: trims lanes, then compacts and releases volume files.
 //!
 //! Production code decides what is retained, where a file's frames go and which files are released. The simulation
 //! chooses which files to compact.

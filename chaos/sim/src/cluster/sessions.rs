@@ -1,5 +1,5 @@
-//! Simulates the source's end of links: the I/O that the mirror server performs around the feed core. A source serves
-//! only applied frames.
+//! Simulates the sending side of each link: the I/O that the mirror server performs for the feed state machine. A
+//! source serves only applied frames.
 
 use meridian_mirror::{DurableMark, DurableMarks, FeedEffect, FeedInput, LinkEffect, SourcePosition};
 use meridian_shard::{ReplicaInput, ReplicaSet, RequestId, ShardKind};
@@ -80,8 +80,8 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection_id: u64, requ
     step_feed_session(cluster, connection_id, input);
 }
 
-/// Returns whether `shard` is placed, but has no replica on this node. Production nodes make the same check. A replica
-/// that a production node would have erased does not count.
+/// Returns whether the placement gives this node no replica of `shard`, or the catalog requires the node to erase the
+/// shard. Production nodes make the same check.
 pub(super) fn is_shard_only_on_other_nodes(cluster: &SimCluster, pid: ProcessId, shard: ShardId) -> bool {
     let Some(node) = cluster.nodes.get(&pid.node) else { return false };
     let row = node.placement.shard(shard);
@@ -294,7 +294,7 @@ pub(super) fn on_feed_session_tick(cluster: &mut SimCluster, connection: u64, ti
     cluster.schedule_after(100_000, SimEvent::FeedSessionTick(connection, tick_count + 1));
 }
 
-/// Notifies all mirror sessions that a shard's applied mark has advanced.
+/// Notifies all mirror sessions that a shard's applied seq has advanced.
 pub(super) fn notify_feed_sessions(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(process) = cluster.process(pid) else { return };
     let Some(mark) = process.shard_hosts.get(&shard).map(source_position) else { return };

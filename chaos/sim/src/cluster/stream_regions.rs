@@ -61,7 +61,7 @@ pub(super) fn remove_region_from_stream(cluster: &mut SimCluster) -> Option<()> 
     set_stream_regions(cluster, &regions)
 }
 
-/// Returns the live regions whose state in the stream's set is `membership`.
+/// Returns the live regions whose membership of the stream's shard set is `membership`.
 pub(super) fn regions_with_membership(
     cluster: &SimCluster,
     membership: Option<ShardSetMembership>,
@@ -74,7 +74,7 @@ pub(super) fn regions_with_membership(
     regions
 }
 
-/// Returns `None` if the catalog rejects the change.
+/// Sets the regions that store the stream. Returns `None` if the catalog rejects the change.
 fn set_stream_regions(cluster: &mut SimCluster, regions: &[usize]) -> Option<()> {
     let stream = cluster.catalog.state.streams_of(TenantId::DEFAULT, None).next()?.clone();
     let names: BTreeSet<_> = regions.iter().copied().map(region_name).collect();

@@ -15,9 +15,9 @@ use crate::home_catalog::{
 
 /// The old home's response to `ReadFencedEnds`.
 pub struct FencedLaneEnds {
-    /// The revision of the home that began the move.
+    /// The home's catalog revision when the move began.
     pub home_revision: u64,
-    /// The epoch of the leader that responded. The fence does not bind a later leader.
+    /// The epoch of the old home's leader that responded. A later leader is not fenced.
     pub leader_epoch: u64,
     pub lane_ends: Cursor,
 }
@@ -29,7 +29,7 @@ pub struct Region {
     /// The node that leads the region's shards.
     pub leader_node: usize,
     pub leader_epoch: u64,
-    /// Whether a planned move took the home away, and the leader that was fenced for it still leads.
+    /// Whether this region lost the home in a planned move, and its leader has not changed since that move fenced it.
     pub is_fenced: bool,
     /// Regions reach each other only if they are on the same side of a network partition.
     network_partition_side: u8,
@@ -89,7 +89,7 @@ impl Node {
 pub struct CatalogProposal {
     node: usize,
     change: CatalogChange,
-    /// The fence on which the end of a planned move relies.
+    /// If the change finishes a planned move, the lane ends that the old home reported once it was fenced.
     fenced_lane_ends: Option<FencedLaneEnds>,
 }
 
@@ -122,7 +122,7 @@ impl HomeStreamSim<'_> {
         self.proposals.push_back(CatalogProposal { node, change, fenced_lane_ends });
     }
 
-    /// Commits one of the proposals, in any order. A proposal from a minority of the regions is lost.
+    /// Commits a random pending catalog proposal, or drops it if its proposer reaches only a minority of the regions.
     pub(super) fn commit_or_drop_random_proposal(&mut self) {
         let index = self.rng.random_range(0..self.proposals.len().max(1));
         let Some(CatalogProposal { node, change, fenced_lane_ends }) = self.proposals.remove(index) else {
@@ -225,7 +225,7 @@ impl HomeStreamSim<'_> {
         self.trace.write_line(self.step_count * 1000, format_args!("{fault} (node {node})"));
     }
 
-    /// Ends all faults except the wrong clocks.
+    /// Ends all faults except clock skew.
     pub(super) fn heal_all_faults(&mut self) {
         for region in &mut self.regions {
             (region.network_partition_side, region.is_mirroring_stalled) = (0, false);

@@ -37,13 +37,13 @@ pub enum HomeMutant {
     NoWriteFence,
     /// A reader that is past a cut continues without an error.
     ReaderNotToldOfCut,
-    /// A node delivers events to a reader whose cursor has a home that the node does not know yet.
+    /// A node serves a reader whose cursor includes events from a new home that the node does not know yet.
     LaggingNodeDelivers,
     /// The home does not append the events that arrive from earlier homes.
     LateEventsNotAppended,
 }
 
-/// The state of one history.
+/// The state of one run of the home stream simulation.
 struct HomeStreamSim<'a> {
     rng: Rng,
     mutant: Option<HomeMutant>,

@@ -1,4 +1,5 @@
-//! Models the write fence of `shard/task` and the mover of `admin/homes`, and checks that planned moves are complete.
+//! Models how a home stream's home moves: the old home stops accepting writes, and the new home finishes the move
+//! (`admin/homes`). Checks that a planned move leaves no event behind.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use crate::check::Invariant;
 use crate::home_catalog::{STREAM, change_to_begin_move, change_to_end_move, stream_home};
 
 impl HomeStreamSim<'_> {
-    /// Publishes an event at a node, which forwards it to the region that it takes to be the home.
+    /// Publishes an event at a node, which forwards it to the home according to its own catalog.
     pub(super) fn publish(&mut self, node: usize) {
         let target = region_index(stream_home(&self.nodes[node].catalog).origin.region);
         let (origin, leader) = (self.regions[target].origin, self.regions[target].leader_node);
@@ -106,7 +107,8 @@ impl HomeStreamSim<'_> {
                 .any(|(lane, _)| lane.origin != home.origin)
     }
 
-    /// Returns `None` unless the old home is reachable from `region`, and its leader knows of the move.
+    /// Returns the old home's lane ends, or `None` if it is unreachable from `region` or its leader does not know of
+    /// the move.
     fn read_fenced_lane_ends(&self, region: usize, home: &StreamHome) -> Option<FencedLaneEnds> {
         let index = region_index(home.origin.region);
         let old_home = &self.regions[index];
@@ -118,7 +120,7 @@ impl HomeStreamSim<'_> {
         })
     }
 
-    /// Returns the end of each lane in which `region` stores events that are not part of a segment yet.
+    /// Returns the end of each lane in which `region` stores events that are not yet part of the stream's order.
     fn ends_of_lanes_with_unordered_events(&self, region: usize, home: &StreamHome) -> Cursor {
         let (mut ends, origins) = (Cursor::start(STREAM), home.origins());
         for (lane, end) in self.regions[region].stored_lane_ends.lanes() {
@@ -129,7 +131,8 @@ impl HomeStreamSim<'_> {
         ends
     }
 
-    /// Records the last committed change, and checks that it left no event behind if it finished a planned move.
+    /// Logs the last committed catalog change. If it finished a planned move, checks that the move left no event
+    /// behind.
     pub(super) fn observe_catalog_commit(&mut self, before: &StreamHome, fence: Option<&FencedLaneEnds>) {
         let home = stream_home(self.committed_catalog());
         let new_segments = &home.segments[before.segments.len()..];

@@ -19,7 +19,7 @@ pub struct Reader {
     cursor: Cursor,
     /// The term in which the node last checked the cursor. 0 for a new subscription.
     term_of_last_cursor_check: u16,
-    /// The events of each partition as they arrived, except those that an error has told the reader to read again.
+    /// The events received in each partition, in arrival order. Events past a cut are removed when the reader rewinds.
     received_events_by_partition: [Vec<EventId>; MAX_PARTITIONS as usize],
 }
 
@@ -33,7 +33,7 @@ impl Reader {
         }
     }
 
-    /// Returns the cursor to resume from if the reader is past a cut, like the detail of BAD_CURSOR.
+    /// Returns the cursor to resume from if the reader has read past a cut, as a BAD_CURSOR error does in production.
     fn resume_cursor_if_past_cut(&self, home: &StreamHome) -> Option<Cursor> {
         let prefix = home.longest_prefix(&self.cursor);
         (!prefix.has_reached(&self.cursor)).then_some(prefix)
@@ -46,7 +46,8 @@ impl Reader {
         self.cursor = cursor;
     }
 
-    /// Whether the reader has events of a home that `home` does not list yet.
+    /// Whether the reader has received events from an origin that `home` does not yet list as a current or earlier
+    /// home.
     fn has_events_of_unknown_home(&self, home: &StreamHome) -> bool {
         let origins = home.origins();
         self.cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
@@ -99,8 +100,8 @@ impl HomeStreamSim<'_> {
         self.check_readers_agree(index);
     }
 
-    /// Compares a reader with the others. A reader whose node has not learnt of the last move cannot have been told of
-    /// its cut yet, so it is compared later.
+    /// Checks that a reader has the same order as the others. A reader is skipped until its node has learnt of the last
+    /// move, because only then can the reader be told of that move's cut.
     fn check_readers_agree(&mut self, index: usize) {
         let (term, reader) = (stream_home(self.committed_catalog()).term, &self.readers[index]);
         let mut others =

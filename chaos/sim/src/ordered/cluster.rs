@@ -29,7 +29,7 @@ pub struct Region {
     pub event_lane_ends: Cut,
     /// The region's own order lane.
     pub order_records: Vec<OrderRecord>,
-    /// Indexed by region, including this one.
+    /// This region's copy of each origin's lanes, indexed by region. The region itself has an entry too.
     pub mirrors: Vec<OriginMirrorState>,
     pub is_down: bool,
     /// Regions reach each other only if they are on the same side of a network partition.
@@ -64,13 +64,14 @@ impl Region {
 pub struct Node {
     /// Index of the last committed change that the node has applied.
     pub applied_catalog_index: usize,
-    /// The last records that the node has read, which may be older than its region's.
+    /// The last record that the node has read from each order lane. The node's region may already store newer records.
     pub last_order_records: LastOrderRecords,
     /// The cuts that the node knows to be decided.
     pub decided_cuts: Vec<Arc<Cut>>,
-    /// A record on its way to the region's order lane, with the offset that it must get.
+    /// An order record on its way to the region's order lane, with the offset at which it must be appended.
     pub pending_order_record: Option<(Offset, OrderRecord)>,
-    /// The revision of the move that the node is finishing, and whether the other region responded at its start.
+    /// The revision of the move that the node is finishing, and whether the other of two regions was reachable at its
+    /// start.
     pub move_revision_and_reachability: Option<(u64, bool)>,
     is_catalog_stalled: bool,
     clock_ms: u64,
@@ -93,7 +94,7 @@ impl Node {
         node / NODES_PER_REGION
     }
 
-    /// Forgets what the node holds in memory. A record that it has sent can still arrive.
+    /// Clears the node's in-memory state. An order record that the node has already sent can still arrive.
     fn restart(&mut self) {
         (self.last_order_records, self.decided_cuts, self.move_revision_and_reachability) =
             (LastOrderRecords::new(), Vec::new(), None);
@@ -140,7 +141,8 @@ impl OrderSim<'_> {
         event_lane_ends.advance(*origin, partition, end);
     }
 
-    /// Commits one of the proposals, in any order. A proposal from a minority of the regions and witnesses is lost.
+    /// Commits a random pending catalog proposal, or drops it if its proposer reaches only a minority of the regions
+    /// and witnesses.
     pub(super) fn commit_or_drop_random_proposal(&mut self) {
         if self.in_flight_catalog_proposals.is_empty() {
             return;
@@ -250,7 +252,8 @@ impl OrderSim<'_> {
         self.nodes.iter_mut().skip(region * NODES_PER_REGION).take(NODES_PER_REGION).for_each(Node::restart);
     }
 
-    /// Stops up to as many regions as the stream must survive. One of two regions can fail only if the other votes.
+    /// Stops as many regions as the stream must survive losing, or fewer. With two regions, one stops only if the other
+    /// is a voter.
     pub(super) fn stop_minority_of_regions(&mut self) {
         let (home, region_count) = (self.committed_home(), self.regions.len());
         for _ in 0..region_count / 2 {
@@ -273,7 +276,7 @@ impl OrderSim<'_> {
         self.witness_side_of_network_split = self.witness_side_of_network_split.and(Some(0));
     }
 
-    /// Ends all faults except the wrong clocks.
+    /// Ends all faults except clock skew.
     pub(super) fn heal_all_faults(&mut self) {
         self.reconnect_all_regions();
         for mirror in self.regions.iter_mut().flat_map(|region| &mut region.mirrors) {

@@ -1,7 +1,7 @@
 //! Simulates an ordered stream, using the production catalog and `meridian_order`.
 //!
 //! The rest is a model. An event lane is only its end offset, because the main simulation verifies that mirrors are
-//! prefixes of their lanes. Each step runs one random action, so any message can be delayed for any time. A history has
+//! prefixes of their lanes. Each step runs one random action, so any message can be delayed for any time. A run has
 //! three phases: random faults, an outage of a minority of the regions, and recovery.
 
 mod cluster;
@@ -24,12 +24,12 @@ use crate::coverage::Coverage;
 use crate::home_catalog::{MAX_PARTITIONS, NODES_PER_REGION, initial_catalog, stream_home};
 use crate::trace::Trace;
 
-/// At least the number of regions, so that each region has a reader.
+/// Number of readers. It is at least the number of regions, so that each region has a reader.
 const READER_COUNT: usize = 5;
 const FAULT_PHASE_STEPS_PER_REGION: u64 = 700;
 /// Number of steps at the start of the outage during which events are published.
 const PUBLISH_STEPS_DURING_OUTAGE: u64 = 100;
-/// Number of steps within which the outage and the recovery must each reach their goal.
+/// Maximum number of steps to wait, in the outage or recovery phase, for the readers to finish or the nodes to go idle.
 const MAX_STEPS_PER_PHASE: u64 = 50_000;
 
 /// A deliberate bug, which the model injects as a false input to the production code.
@@ -44,7 +44,7 @@ pub enum OrderMutant {
 /// The lane and offset of an event within its partition, or of an order record.
 type LogPosition = (Origin, Offset);
 
-/// The state of one history.
+/// The state of one run of the ordered stream simulation.
 struct OrderSim<'a> {
     rng: Rng,
     mutant: Option<OrderMutant>,
@@ -57,14 +57,14 @@ struct OrderSim<'a> {
     /// Commands on their way to the catalog's leader, each with the node that proposed it.
     in_flight_catalog_proposals: Vec<(usize, CatalogChange)>,
     regions: Vec<Region>,
-    /// The witness's side of a network partition. Only two regions have a witness.
+    /// The witness's side of a network partition. Only a cluster of two regions has a witness.
     witness_side_of_network_split: Option<u8>,
     /// The nodes of all regions, in the order of their regions.
     nodes: Vec<Node>,
     readers: Vec<OrderedStreamReader>,
     /// The voters of each term, starting with term 1.
     voters_by_term: Vec<BTreeSet<Origin>>,
-    /// The cuts that any node has taken to be decided.
+    /// The positions of the cuts that at least one node considers decided.
     decided_cut_positions: Vec<LogPosition>,
     /// The longest sequence of events that any reader has received in each partition.
     longest_event_sequence_by_partition: [Vec<LogPosition>; MAX_PARTITIONS as usize],

@@ -1,4 +1,4 @@
-//! Models the mover, the automatic failover and the voter changes of `admin/homes`.
+//! Models how an ordered stream's home changes (`admin/homes`): requested moves, automatic failover and voter changes.
 
 use meridian_metadata::catalog::{CatalogChange, possible_homes};
 use meridian_order::log::{cut_count_in_finished_terms, lane_offset_of_next_cut};
@@ -53,13 +53,15 @@ impl OrderSim<'_> {
         self.in_flight_catalog_proposals.extend(change.map(|change| (node, change)));
     }
 
-    /// Whether `region` does not reach the home, and is the first of the regions that it does reach.
+    /// Whether `region` should take over: it cannot reach the home, and has the lowest index of the regions that it can
+    /// reach.
     fn is_failover_successor(&self, region: usize, home: &StreamHome) -> bool {
         !self.is_connected(region, region_index(home.origin.region))
             && !(0..region).any(|other| self.is_connected(region, other))
     }
 
-    /// Whether the other one of two regions must stop voting, or has caught up and can vote again.
+    /// With two regions, whether the voters must change: the other region votes but is unreachable, or it does not vote
+    /// but has caught up.
     fn has_outdated_voters(&self, node: usize, home: &StreamHome) -> bool {
         if self.regions.len() != 2 {
             return false;
@@ -108,7 +110,7 @@ impl OrderSim<'_> {
         Some(change_to_end_move(home.revision, Some(&ends), &voters))
     }
 
-    /// Records the last committed change.
+    /// Logs the last committed change of the stream's home, and updates the model if the change ended a move.
     pub(super) fn record_committed_home_change(&mut self, before: &StreamHome) {
         let home = self.committed_home();
         let StreamHome { origin, term, revision, pending_move, voters, .. } = &*home;

@@ -20,7 +20,8 @@ pub struct OrderedStreamReader {
 }
 
 impl OrderSim<'_> {
-    /// Lets a reader receive a few events. It uses any node while there are faults, and those of one region afterwards.
+    /// Lets a random reader receive a few events. It reads from any node during faults, and from one fixed region
+    /// afterwards.
     pub(super) fn step_reader(&mut self) {
         let reader = self.rng.random_range(0..self.readers.len());
         let node = match self.injects_faults {

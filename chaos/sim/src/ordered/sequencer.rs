@@ -1,4 +1,5 @@
-//! Models the follower and the writer of `api/sequencer`, and checks each cut that a node takes to be decided.
+//! Models how each node reads and writes an ordered stream's order records (`api/sequencer`), and checks each cut that
+//! a node considers decided.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ impl OrderSim<'_> {
         &self.region_of_origin(origin).order_records[offset.0 as usize].lane_end_offsets
     }
 
-    /// Reads a cut in a node's region or in another that it reaches.
+    /// Reads a cut from an order lane, if the node's region or a region that it can reach stores that cut.
     fn read_cut(&self, node: usize, (origin, offset): LogPosition) -> Option<Arc<Cut>> {
         let is_stored = self
             .regions_reachable_from(Node::region_of(node))
@@ -32,8 +33,8 @@ impl OrderSim<'_> {
         is_stored.then(|| self.cut_at((origin, offset)).clone())
     }
 
-    /// Lets a node follow the order and write a record. Every node writes, because a deposed shard leader may not know
-    /// that it is deposed.
+    /// Lets a node read the decided cuts and write an order record. Every node writes, because a deposed shard leader
+    /// may not know that it is deposed.
     pub(super) fn run_sequencer(&mut self, node: usize) {
         self.read_last_order_records(node);
         self.read_decided_cuts(node);
@@ -45,7 +46,7 @@ impl OrderSim<'_> {
         }
     }
 
-    /// Reads the last record of most order lanes.
+    /// Updates a node's copy of each order lane's last record. Lanes are skipped at random, to simulate stale reads.
     fn read_last_order_records(&mut self, node: usize) {
         for index in 0..self.regions.len() {
             let origin = self.regions[index].origin;
@@ -75,7 +76,7 @@ impl OrderSim<'_> {
         }
     }
 
-    /// Returns the record that a node would write now, with its offset.
+    /// Returns the order record that a node would write now, with its offset.
     fn next_record_to_write(&self, node: usize) -> Option<(Offset, OrderRecord)> {
         let (home, last) = (stream_home(self.catalog_of(node)), &self.nodes[node].last_order_records);
         let Region { origin, event_lane_ends, .. } = &self.regions[Node::region_of(node)];
@@ -90,7 +91,7 @@ impl OrderSim<'_> {
         Some((self.known_end_of_order_lane(node, *origin), record))
     }
 
-    /// Appends a node's record, unless the lane has grown since the node read it.
+    /// Appends a node's pending order record, unless the order lane has grown since the node read it.
     fn append_order_record(&mut self, node: usize) {
         let Some((offset, record)) = self.nodes[node].pending_order_record.take() else { return };
         let index = Node::region_of(node);
@@ -129,7 +130,8 @@ impl OrderSim<'_> {
         if !cut.has_reached(&previous) {
             self.fail(Invariant::EveryEventOrdered, format!("cut {index} is behind its predecessor"));
         }
-        // The end of a finished term is decided by the move, for the voters of the next term.
+        // A cut in a finished term was decided by the move that ended the term, so the next term's voters must store
+        // it.
         let segment = home.segments.get(term_containing_cut(home, index).segment_index);
         let (term, deciding_term) =
             segment.map_or((home.term, home.term), |segment| (segment.term, segment.term + 1));
@@ -158,7 +160,8 @@ impl OrderSim<'_> {
         voters.iter().filter(|voter| stores(self.region_of_origin(**voter))).count() > voters.len() / 2
     }
 
-    /// Whether all regions vote, and all nodes know everything and have nothing to write. No step changes that state.
+    /// Whether the stream is permanently idle: all regions vote, and every node is up to date and has no record to
+    /// write.
     pub(super) fn is_idle(&self) -> bool {
         let home = self.committed_home();
         let is_node_idle = |node: usize| {

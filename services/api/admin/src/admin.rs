@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::gap_holders::RegionsByGapCache;
 use crate::unreachable_addresses::UnreachableAddresses;
 
-/// The gRPC addresses of the nodes in other regions, by the name of an extra listener.
+/// The gRPC addresses of the nodes in other regions, keyed by extra listener name and then by node.
 type EndpointsByListener = Mutex<BTreeMap<String, BTreeMap<NodeId, String>>>;
 
 #[derive(Default)]

@@ -14,7 +14,6 @@ use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_respons
 const MAX_COMPLETED_EVENTS_PER_RESTORE: u64 = 1 << 20;
 const MAX_QUEUE_JOBS_PER_RESTORE: usize = 1000;
 
-/// Implements BackupService.
 pub struct BackupApi(pub Admin);
 
 impl BackupApi {

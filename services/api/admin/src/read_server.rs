@@ -127,7 +127,8 @@ fn may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> bool {
     match state.node(node).map(|row| row.region) {
         Some(region) if region == admin.shard_host().local_origin().region => true,
         Some(region) => may_send_stream_to_region(&state, region, stream),
-        // The region of a node that has just registered is not known yet.
+        // The node has just registered, so its region is unknown. Allow the read only if there are no shard sets, which
+        // could restrict the stream.
         None => state.shard_sets().next().is_none(),
     }
 }
@@ -262,7 +263,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         if !may_read_stream(&admin, node, StreamId(request.stream_id)) {
-            // An error would make the caller avoid this node for all streams.
+            // Report the shards as not served here. An error would make the caller avoid this node for all streams.
             return Ok(Response::new(v1::ReadExtentsResponse {
                 lanes: Vec::new(),
                 not_here: request.shards,
@@ -364,7 +365,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let stream = StreamId(request.stream_id);
         let mut clients = admin.gateway().observed_clients().for_stream(stream);
         if !may_read_stream(&admin, node, stream) {
-            // The path of a violation can contain property names from an event.
+            // Clear the schema violations, because their text can contain property names from events that the caller's
+            // region may not store.
             clients.iter_mut().for_each(|client| client.last_violation.clear());
         }
         Ok(Response::new(v1::ListStreamClientsResponse { clients, unreachable_nodes: Vec::new() }))
@@ -411,7 +413,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let call = request.call.take();
         let (admin, node) = self.authenticate_any_region(call.as_ref(), &extensions)?;
         let (state, is_same_region) = (admin.catalog().state(), !admin.reads().is_node_in_other_region(node));
-        // A relay is checked too, because it is the caller of the region that answers.
+        // The calling node's region must store the tenant. This also applies to a node that only relays the request for
+        // another region.
         if state.node(node).is_some_and(|row| !stores_tenant(&state, row.region, TenantId(request.tenant))) {
             return Err(region_may_not_store_error(node).into());
         }

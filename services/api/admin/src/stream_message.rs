@@ -76,14 +76,16 @@ fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
     }
 }
 
-/// Returns the stream whose regions and priority `row` follows.
+/// Returns the stream from which `row` inherits its regions and priority: the first stream in its shard set, unless
+/// that is `row` itself.
 fn stream_to_inherit_regions_from<'a>(catalog: &'a Catalog, row: &StreamRow) -> Option<&'a StreamRow> {
     let ShardSetOwner::Streams(ids) = &catalog.shard_set_of(row)?.owner else { return None };
     let first = ids.iter().find_map(|id| catalog.stream(*id))?;
     (first.id != row.id).then_some(&**first)
 }
 
-/// Returns the state of each region of a stream's or tenant's shards. Empty if all regions store them.
+/// Lists the regions that store a stream's or tenant's shards, with the state of each. Empty if the shards are not
+/// restricted to certain regions.
 pub(crate) fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> Vec<v1::StreamRegion> {
     let set = catalog.shard_set(first_shard_in_range(shards));
     let Some((set, members)) = set.and_then(|set| Some((set, set.regions.as_ref()?))) else {

@@ -12,7 +12,7 @@ use super::stored::{GroupId, ROW_KIND_GROUP, decode_group};
 
 /// Compaction runs only if at least this many rows are obsolete, because it rewrites all retained rows.
 const MIN_OBSOLETE_ROWS_TO_COMPACT: usize = 1000;
-/// Compaction runs only if at least `1 / OBSOLETE_SHARE_DIVISOR` of the stored state rows are obsolete.
+/// Compaction runs only if at least `1 / MAX_TOTAL_TO_OBSOLETE_ROW_RATIO` of the stored state rows are obsolete.
 const MAX_TOTAL_TO_OBSOLETE_ROW_RATIO: usize = 3;
 
 /// The live groups, tombstones and row counts found by a scan of all rows.

@@ -69,8 +69,8 @@ impl Gateway {
             catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
         unconfirmed_nodes.remove(&self.local_node().node);
         if may_add_lanes && !unconfirmed_nodes.is_empty() {
-            // Wait for the catalog's read leases to expire. Until then, a node behind a new network partition trusts
-            // its old catalog, and reports the added stream partitions as not found.
+            // Wait for the catalog's read leases to expire. Until then, a node that has just been cut off trusts its
+            // old catalog, and reports the added partitions as not found.
             tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.read_lease_duration()))
                 .await;
         }

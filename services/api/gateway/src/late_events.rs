@@ -1,4 +1,5 @@
-//! Prepares the late events of a home stream for readers of both protocols.
+//! Prepares the late events of a home stream for gRPC and Kafka readers: adds a header that marks them as late, and
+//! identifies transactional batches, which count as aborted.
 
 use bytes::Bytes;
 use meridian_batch::{BatchView, Header, add_header_to_events};
@@ -8,14 +9,14 @@ use meridian_types::limits::BATCH_BYTES;
 
 use crate::gateway::Gateway;
 
-/// Whether a batch holds the events of a transaction. If such a batch is late, it counts as aborted, because the rest of
-/// its transaction may have been repeated in the next home.
+/// Whether a batch holds the events of a transaction. A late transactional batch counts as aborted, because the
+/// producer may have repeated the transaction in the stream's new home.
 pub fn is_transactional_data(batch: &[u8]) -> bool {
     BatchView::new(batch).is_ok_and(|view| view.is_transactional() && !view.is_control())
 }
 
-/// Adds the late header to each event of a batch that `origin` stored. Returns other batches unchanged: markers, batches
-/// of transactions, and those that have no room for the header.
+/// Adds `LATE_HEADER`, which names the region of `origin`, to each event of a late batch. Transaction markers,
+/// transactional batches and batches with no room for the header are returned unchanged.
 pub async fn add_late_event_headers(gateway: &Gateway, origin: Origin, batch: Bytes) -> Bytes {
     if !BatchView::new(&batch).is_ok_and(|view| !view.is_transactional() && !view.is_control()) {
         return batch;

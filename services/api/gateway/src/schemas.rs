@@ -14,7 +14,8 @@ pub fn with_schemas<T>(
     tenant: TenantId,
     inspect: impl FnOnce(KnownTenantSchemas<'_>) -> T,
 ) -> T {
-    // In this order, a version cannot be missed while it moves from the mirrored schemas to the catalog.
+    // Read the mirrored schemas before the catalog, so that a schema version that is moving from the former to the
+    // latter is not missed.
     let (mirrored, catalog) = (gateway.region().mirrored_schema_store(), gateway.catalog().state());
     inspect(KnownTenantSchemas {
         catalog_schemas: catalog.schemas().tenant(tenant),

@@ -309,7 +309,8 @@ impl GroupApi {
             }
             lag.events += group.queue_counts.as_ref().map_or(0, |counts| counts.redriven);
         }
-        // The estimator does not tell the groups of different regions apart.
+        // Estimate the catch-up time only for this region's groups, because the estimator would mix up groups with the
+        // same id in different regions.
         if remote_region.is_none() {
             lag.gone_in_ms =
                 self.0.catch_up_estimator().record_lag_and_estimate_ms(&id, lag.events, Instant::now());
@@ -405,7 +406,8 @@ impl GroupApi {
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {
                 continue;
             };
-            // A region that leaves a stream loses its regional groups. A global group continues in another region.
+            // Skip the group if the listed region or this region does not store its stream. When a region stops storing
+            // a stream, its regional groups are lost, and a global group continues in another region.
             if !stores_stream(&state, listed_region, row) || self.0.check_stores_stream(row).is_err() {
                 continue;
             }

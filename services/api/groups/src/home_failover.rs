@@ -1,7 +1,8 @@
-//! Moves a stream's global consumer groups to this region after its home was forced here.
+//! Moves a stream's global consumer groups to this region after the stream's home was moved here by force.
 //!
-//! The old home's transactions past the cut count as aborted. Their offset commits must not count either, or the
-//! application would never repeat that work. A takeover voids every commit that has not been mirrored yet.
+//! The old home's transactions after the cut count as aborted. Their offset commits must be discarded too, or the
+//! application would never repeat the aborted work. Taking over a group discards every commit that has not been
+//! mirrored yet.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

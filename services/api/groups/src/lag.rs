@@ -100,7 +100,7 @@ impl GroupManager {
         Ok(extents)
     }
 
-    /// Whether a cursor is before events that this region has deleted and that another region may still retain.
+    /// Whether any cursor still has to read events that this region has deleted but another region may retain.
     pub(crate) fn needs_remote_events(&self, extents: &[StoredLaneExtent], cursors: &[&Cursor]) -> bool {
         extents.iter().any(|extent| {
             let is_before_start = |cursor: &&Cursor| {
@@ -111,7 +111,7 @@ impl GroupManager {
         })
     }
 
-    /// Extends each extent back to the first untrimmed offset that another region still stores.
+    /// Extends each lane's stored offset range back to the first untrimmed offset that another region still stores.
     pub(crate) fn extend_ranges_to_remote_starts(
         &self,
         extents: &mut [StoredLaneExtent],
@@ -170,8 +170,8 @@ impl GroupManager {
     }
 }
 
-/// Extends a lane's extent back to the first untrimmed offset that another region still stores. The size of the added
-/// events is estimated from the extent's average event size.
+/// Extends a lane's stored offset range (`extent`) back to the first untrimmed offset that another region still stores.
+/// The size of the added events is estimated from the range's average event size.
 fn extend_range_to_remote_start(
     extent: &mut StoredLaneExtent,
     ranges: &[RemoteOffsetRange],

@@ -31,7 +31,7 @@ pub(crate) struct GroupRecord {
 }
 
 impl GroupRecord {
-    /// Returns the precedence of this record. The record with the greatest rank wins.
+    /// Returns the precedence of this record. If several logs have a record of the group, the highest precedence wins.
     pub fn precedence(&self) -> (u64, Reverse<RegionId>, Origin) {
         let Origin { region, .. } = self.shard.origin;
         (self.term(), Reverse(region), self.shard.origin)
@@ -85,7 +85,8 @@ impl GroupManager {
     /// Returns the shard of this region that stores a group.
     pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
         let (state, origin) = (self.catalog().state(), self.shard_host().local_origin());
-        // Use the tenant's shards even in a region that does not store them, so that nothing is written elsewhere.
+        // If the tenant has its own shard set, use it even in a region that does not store that set, so that the
+        // tenant's groups are never written to other shards.
         let shards = state
             .tenant(id.tenant)
             .and_then(|row| row.shard_set_shards)

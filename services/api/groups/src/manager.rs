@@ -43,7 +43,7 @@ impl GroupManager {
         self.with_gateway(self.gateway.for_internal_caller())
     }
 
-    /// Returns the same service, acting for the caller of `gateway`.
+    /// Returns a manager that shares this manager's state, but acts for the caller of `gateway`.
     pub fn with_gateway(&self, gateway: Gateway) -> Self {
         Self { gateway, state: self.state.clone() }
     }

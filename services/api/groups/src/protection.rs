@@ -120,7 +120,7 @@ pub(crate) async fn scan_groups(
     loop {
         let Some((_, rows)) = manager.reads().read_rows_from_leaders([shard].into(), &query).await?.pop()
         else {
-            // The shards of a new region are not mirrored here yet.
+            // A shard of a new region has no replicas here yet, so treat it as empty.
             if manager.region().readable_replicas(shard).replica_set_members.is_empty() {
                 return Ok(groups);
             }

@@ -27,7 +27,7 @@ const MOVE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a planned move waits after a queue's last worker request, so that the last acknowledgements are mirrored.
 const MIN_QUEUE_IDLE_MS_BEFORE_MOVE: u64 = 3000;
 
-/// A global consumer group or queue, with the record that made it active in its region.
+/// A global consumer group or queue, with its stored record from the region in which it is active.
 pub struct ActiveGlobalGroup {
     pub id: GroupId,
     record: GroupRecord,
@@ -83,7 +83,7 @@ pub async fn list_active_groups(
 }
 
 impl ActiveGlobalGroup {
-    /// Predicts the result of a planned move.
+    /// Predicts the result of moving the group to this region without force.
     pub async fn preview_move(&self, manager: &GroupManager, from: &RegionRow) -> GroupMoveOutcome {
         match manager.group_status_in(from.id, &self.id).await {
             Some(status) if !status.group.members.is_empty() => GroupMoveOutcome::Pending,
@@ -129,7 +129,8 @@ impl ActiveGlobalGroup {
         let follows_home = self.record.stored_group.queue.is_none()
             && was_home_just_force_moved_from(manager, self.id.stream, from.id);
         match manager.group_status_in(from.id, &self.id).await {
-            // The members would take the group back within seconds.
+            // Leave the group in the old region while it has members there, because they would take it back within
+            // seconds.
             Some(status) if !status.group.members.is_empty() && !follows_home => {
                 return Ok(MoveAttempt::Finished(GroupMoveOutcome::Pending));
             }
@@ -178,8 +179,9 @@ impl ActiveGlobalGroup {
         Ok(local_record.is_some_and(|record| record.precedence() > self.record.precedence()))
     }
 
-    /// Returns whether this region has mirrored the commits in the active region's `report`. A report does not list a
-    /// queue's acknowledgements, so a queue only has to be idle. An idle time of zero means that it is unknown.
+    /// Returns whether this region has mirrored the commits listed in `report`, the group's status in its active
+    /// region. The status omits a queue's acknowledgements, so they are assumed to be mirrored once the queue has been
+    /// idle for `MIN_QUEUE_IDLE_MS_BEFORE_MOVE`, or if its idle time is unknown (zero).
     async fn are_commits_mirrored(
         &self,
         manager: &GroupManager,

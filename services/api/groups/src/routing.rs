@@ -32,7 +32,7 @@ const DELAY_BEFORE_RELAY: Duration = Duration::from_millis(300);
 /// before release 0.3.0 omit it.
 pub(super) const DELETED_TERM_KEY: &str = "deleted_term";
 
-/// Another region's report on a group.
+/// A group's status, as another region reports it.
 pub(crate) struct RemoteGroupStatus {
     /// Whether the group is active in the reporting region.
     pub is_active: bool,
@@ -45,7 +45,7 @@ pub(crate) struct RemoteGroupStatus {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RegionUnreachable;
 
-/// The report of each other region. `Ok(None)` means that the region has no such group.
+/// A group's status in each other region. `Ok(None)` means that the region has no such group.
 pub(crate) type RegionStatuses = Vec<(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)>;
 
 impl GroupManager {
@@ -69,7 +69,7 @@ impl GroupManager {
         let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
         let is_transient = |error: &ApiError| match error.reason {
             Reason::NotLeader | Reason::ShardUnreachable => true,
-            // The coordinator may see a new stream slightly later than this node.
+            // Retry if this node knows the stream, because the coordinator may learn of a new stream slightly later.
             Reason::StreamNotFound => {
                 error.retry_after.is_some() && self.catalog().state().stream(id.stream).is_some()
             }
@@ -263,8 +263,8 @@ async fn first_some<T>(mut pending: FuturesUnordered<impl Future<Output = Option
     None
 }
 
-/// Whether the response settles if the group exists: it is either the group or GROUP_NOT_FOUND. Any other response
-/// means that the responding node does not know.
+/// Whether the response tells for certain whether the group exists: it is either the group or GROUP_NOT_FOUND. Any
+/// other response means that the responding node does not know.
 fn is_definitive_group_answer(response: &Answer) -> bool {
     match response {
         Answer::Group(_) => true,

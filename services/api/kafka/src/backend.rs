@@ -154,8 +154,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Returns a lane's idempotent and transactional producers, including all with an open transaction.
     fn producers(&self, lane: Lane) -> impl Future<Output = Result<Vec<v1::LaneProducer>, ApiError>> + Send;
 
-    /// Returns a reader's next offset in each stored lane of an ordered stream, if it is at `offset` of the topic's `lane`.
-    /// Omitted lanes are at 0.
+    /// Converts `offset` in the Kafka topic's `lane` to a cursor: the next offset in each of the ordered stream's
+    /// stored lanes. Omitted lanes are at 0.
     fn ordered_stream_cursor(
         &self,
         lane: Lane,
@@ -164,7 +164,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::ready(Ok(Cursor::start(lane.stream)))
     }
 
-    /// Returns the offset in an ordered stream's topic `lane` at which a reader with `cursor` continues.
+    /// Converts `cursor`, a position in an ordered stream's stored lanes, to the next offset to read in the Kafka
+    /// topic's `lane`.
     fn first_unread_offset(
         &self,
         _lane: Lane,
@@ -285,7 +286,7 @@ pub struct VisibleStreamNames {
 pub struct StreamVisibilityKey {
     /// The client's principal. Empty if authentication is off.
     pub principal: String,
-    /// Differs between clients of one principal whose access tokens name different groups.
+    /// Tells apart clients of one principal whose access tokens name different user groups.
     pub identity_hash: u64,
     /// Increases with every change to streams, regions or grants, and with some unrelated changes.
     pub revision: u64,
@@ -314,8 +315,9 @@ pub struct StreamView {
     pub partition_leaders: Vec<Option<NodeId>>,
     /// Rules that the topic configuration imposes on Kafka producers.
     pub topic_rules: TopicRules,
-    /// Set for a home stream. Its only writer region is then this one, with the home's `view_origin`, so that its topic
-    /// has stream offsets. An ordered stream appears as a home stream whose home is always this region, in term 1.
+    /// The stream's home, if it is a home stream. `writer_regions` then has only this region, with the home's
+    /// `view_origin`, so the topic uses stream-wide offsets instead of one lane's offsets. An ordered stream appears as
+    /// a home stream whose home is always this region, in term 1.
     pub home: Option<Arc<StreamHome>>,
     /// Whether this region is a home stream's home.
     pub is_home_region: bool,
@@ -361,8 +363,8 @@ impl WriterRegion {
 pub struct PublishRequest {
     pub stream: Arc<StreamView>,
     pub partition: Partition,
-    /// A v2 `RecordBatch` as the client encoded it. Its buffer holds little else, so it can be cached without a copy. If
-    /// its checksum is wrong, the BAD_BATCH error must have a `computed_crc` detail.
+    /// A v2 `RecordBatch` as the client encoded it. Its buffer holds little else, so the batch can be cached without a
+    /// copy. If the checksum is wrong, the backend's BAD_BATCH error must have a `computed_crc` detail.
     pub batch: Bytes,
     /// The client's request timeout.
     pub timeout: Duration,

@@ -26,7 +26,8 @@ pub(crate) fn to_kafka_error(error: &ApiError) -> ResponseError {
         Reason::BadBatch => ResponseError::InvalidRecord,
         Reason::Unauthenticated => ResponseError::SaslAuthenticationFailed,
         Reason::PermissionDenied => ResponseError::TopicAuthorizationFailed,
-        // Consumers retry or crash on POLICY_VIOLATION, but report this code to the application.
+        // Report a region restriction as an authorization failure, which consumers pass to the application.
+        // POLICY_VIOLATION would make them retry or crash.
         _ if error.allowed_regions().is_some() => ResponseError::TopicAuthorizationFailed,
         Reason::GroupNotFound => ResponseError::GroupIdNotFound,
         Reason::GroupExists => ResponseError::InconsistentGroupProtocol,

@@ -1,5 +1,5 @@
 //! An in-memory backend for tests, with a local region `us` and a remote region `eu`. Tests can append to the lanes of
-//! either, and register RPC handlers with [`FakeBackend::on`].
+//! either, and register RPC handlers with [`FakeBackend::on_rpc`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) const REMOTE_ORIGIN: Origin = Origin::first(RegionId(2));
 /// The node that handles the requests.
 pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
 
-/// The placeholder RPC path under which [`FakeBackend::called_rpc_paths`] records each call to
+/// The placeholder RPC path that [`FakeBackend::called_rpc_paths`] lists for each call to
 /// [`Caller::send_transaction_request`].
 pub(crate) const FAKE_TRANSACTION_RPC_PATH: &str = "transact";
 

@@ -12,7 +12,7 @@ use crate::messages::{CodecError, LENGTH_PREFIX_BYTES, codec_error, encode_respo
 
 /// First Fetch version with varint lengths and tagged fields.
 const FIRST_FLEXIBLE_VERSION: i16 = 12;
-/// Smaller batches are copied, which is cheaper than writing each as chunks of its own.
+/// Batches below this size are copied into the response buffer, which is cheaper than writing them as separate chunks.
 const MIN_ZERO_COPY_BATCH_BYTES: usize = 4096;
 /// Length of the start of a batch, up to and including its leader epoch.
 const BATCH_BYTES_THROUGH_LEADER_EPOCH: usize = LEADER_EPOCH_POSITION + size_of::<i32>();
@@ -22,25 +22,25 @@ const MAX_VARINT_BYTES: usize = 5;
 /// The batches of one partition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionRecords {
-    /// Each has at least a complete batch header.
+    /// The encoded batches. Each contains at least a complete batch header.
     pub batches: Vec<Bytes>,
-    /// The leader epoch in the metadata, which replaces that of each batch. Clients remember the newest epoch that they
-    /// have seen, and reject metadata with an older one.
+    /// The leader epoch that Metadata responses report. It overwrites the epoch in each batch, because clients remember
+    /// the newest epoch that they have seen and reject metadata with an older one.
     pub leader_epoch: i32,
 }
 
 /// One partition of a Fetch response.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionResponse {
-    /// Has an empty `records` field, and no tagged fields.
+    /// The partition's offsets and error code. Must have an empty `records` field and no tagged fields.
     pub data: PartitionData,
     pub records: PartitionRecords,
 }
 
-/// A Fetch response whose batches are kept separately.
+/// A Fetch response whose batches are kept outside the Kafka message, so that they can be sent without copying.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkedFetchResponse {
-    /// Has only empty `records` fields, and no tagged fields.
+    /// The response, with every `records` field empty and no tagged fields.
     pub response_without_records: FetchResponse,
     /// The records of each partition of `response_without_records`, in order.
     pub records: Vec<PartitionRecords>,
@@ -90,10 +90,11 @@ impl ChunkedFetchResponse {
         Ok(chunks)
     }
 
-    /// Returns where each partition's `records` field ends in the encoded `response_without_records`, which have `encoded_len` bytes.
+    /// Returns where each partition's `records` field ends in the encoded `response_without_records`, which is
+    /// `encoded_len` bytes long.
     ///
-    /// The topics are the last field of a response, the partitions of a topic, and the records of a partition. In
-    /// flexible versions, one byte follows each of them, which is the count of tagged fields.
+    /// A response ends with its topics, a topic with its partitions, and a partition with its records. In flexible
+    /// versions, each of these fields is followed by one byte: the count of tagged fields.
     fn records_field_end_positions(
         &self,
         encoded_len: usize,
@@ -115,7 +116,7 @@ impl ChunkedFetchResponse {
     }
 }
 
-/// Returns how many of a batch's first bytes are copied.
+/// Returns how many leading bytes of a batch are copied into the response buffer. The rest is sent without copying.
 fn batch_bytes_to_copy(batch: &[u8]) -> usize {
     if batch.len() < MIN_ZERO_COPY_BATCH_BYTES { batch.len() } else { BATCH_BYTES_THROUGH_LEADER_EPOCH }
 }
@@ -127,7 +128,7 @@ fn put_records_length(buffer: &mut BytesMut, length: usize, is_flexible: bool) -
         buffer.put_i32(length);
         return Ok(());
     }
-    // The value 0 means null.
+    // Flexible versions encode the length plus one, because 0 means null.
     let mut varint = length.unsigned_abs() + 1;
     while varint >= 0x80 {
         buffer.put_u8(varint as u8 | 0x80);

@@ -20,8 +20,8 @@ use meridian_wire::v1::stalled_transaction::State;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// For this long after a client is notified of a gap, its next offset lookup sees the partition begin where the gap
-/// ends.
+/// How long a gap notice stays valid. During this time, the notified client's next offset lookup reports the end of the
+/// gap as the partition's start.
 const GAP_NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices that a node remembers. If a client's notice is dropped, the client restarts from the
 /// beginning of the partition and reaches the gap again.
@@ -44,7 +44,7 @@ type ClientKey = (Option<IpAddr>, Vec<u8>);
 /// End offset and report time of each gap.
 type GapNoticeMap = HashMap<(ClientKey, Lane), (Offset, Instant)>;
 
-/// When each transaction was reported to each client.
+/// When each client was last notified of each stalled or skipped transaction.
 #[derive(Default)]
 struct StalledTransactionNotices {
     sent_at: HashMap<(ClientKey, Lane, State, Offset), Instant>,

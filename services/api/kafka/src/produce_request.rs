@@ -1,8 +1,8 @@
 //! Decodes Produce requests, which are frequent and can be large. Memory use is bounded by the input size.
 //!
-//! A batch that fills its request takes over the request's buffer. Everything else is copied out of the request. Each
-//! batch is then the only user of its buffer, so the shard stamps its offset in place, and caching it keeps no other
-//! data alive.
+//! A batch that makes up almost all of its request takes over the request's buffer. Everything else is copied out of
+//! the request. Each batch is then the only user of its buffer, so the shard can write the batch's offset in place, and
+//! caching the batch keeps no other data in memory.
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -17,7 +17,8 @@ const FIRST_FLEXIBLE_VERSION: i16 = 9;
 const MAX_LIST_ENTRIES: u32 = 100_000;
 /// A request of at least this size must have a buffer of its own. Smaller requests can share one.
 pub(crate) const DEDICATED_BUFFER_THRESHOLD_BYTES: usize = 16 << 10;
-/// A batch takes over its request's buffer only if the header and the rest of the body are each at most this large.
+/// A batch takes over its request's buffer only if the request header and the rest of the body are each at most this
+/// many bytes.
 pub(crate) const MAX_WASTED_BUFFER_BYTES: usize = 1 << 10;
 
 /// Decodes versions 3 to 12, as defined in Kafka's `ProduceRequest.json`. Tagged fields are skipped, because none is
@@ -62,7 +63,7 @@ pub(crate) fn decode_produce_request(bytes: Bytes, version: i16) -> Result<Produ
 /// Reads fields from the remaining bytes of a request.
 struct FieldReader {
     bytes: Bytes,
-    /// Shorter fields are copied.
+    /// Fields shorter than this are copied out of the request's buffer.
     min_zero_copy_bytes: usize,
     is_flexible: bool,
     list_entries_until_limit: u32,

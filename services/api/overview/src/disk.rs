@@ -9,7 +9,8 @@ use meridian_wire::v1::NodeUsage;
 /// because usage grows in steps as volume files are preallocated.
 const FORECAST_WINDOW_MS: u64 = 10 * 60_000;
 const MIN_FORECAST_HISTORY_MS: u64 = 60_000;
-/// The forecast ignores this time after the first sample, because a starting node preallocates files.
+/// The forecast ignores the samples taken within this time of the first one, because a starting node preallocates
+/// files.
 const FORECAST_WARM_UP_MS: u64 = 2 * 60_000;
 
 /// A node's disk usage, in bytes.

@@ -1,5 +1,5 @@
-//! Forecasts when a paused or limited link starts to lose events, because the origin deletes them before the link has
-//! mirrored them.
+//! Forecasts when a paused or bandwidth-limited link starts to lose events, because the origin deletes them before the
+//! link has mirrored them.
 //!
 //! The forecast is the earliest time at the current publish rate. It assumes that all events go to one lane of the
 //! stream, and that they do not compress.
@@ -15,9 +15,9 @@ pub struct GapForecast {
     pub retention_hold_bytes: u64,
     backlog_bytes: f64,
     backlog_age_secs: f64,
-    /// 0 if the link is not paused, and infinite if the pause has no end.
+    /// Seconds until the link resumes. 0 if the link is not paused, and infinite if the pause has no end.
     secs_until_pause_ends: f64,
-    /// Infinite if the link has no limit.
+    /// The link's bandwidth limit. Infinite if it has none.
     link_limit_bytes_per_sec: f64,
 }
 
@@ -34,7 +34,8 @@ impl GapForecast {
             origin.history.iter().filter_map(|sample| Some(sample.published?.bytes)).collect();
         let mean_rate = past_rates.iter().sum::<f64>() / past_rates.len().max(1) as f64;
         let backlog = link.and_then(|link| link.link.as_ref()?.backlog).unwrap_or_default();
-        // A node with a full disk retains nothing for other regions.
+        // Limit each node's retention hold to its free disk space, because a node with a full disk retains nothing for
+        // other regions.
         let usages = origin.nodes.iter().filter_map(|node| node.usage.as_ref());
         let holds = usages.filter_map(|usage| Some(usage.held_limit_bytes?.min(usage.disk_free_bytes)));
         Some(Self {
@@ -47,12 +48,14 @@ impl GapForecast {
         })
     }
 
-    /// Returns the time until a stream with this retention at the origin gets a gap, or `None` if it gets none.
+    /// Returns the milliseconds until the origin deletes events that the link has not mirrored, for a stream with the
+    /// given retention. `None` if that never happens.
     pub fn ms_until_gap(&self, retention_ms: Option<u64>, retention_bytes: Option<u64>) -> Option<u64> {
         let by_size = retention_bytes.and_then(|bytes| self.secs_until_backlog_exceeds(bytes as f64));
         let by_age = retention_ms.and_then(|ms| {
             let retention = ms as f64 / 1e3;
-            // With few publishes, the size of the backlog says little, and only its age delays the gap.
+            // No gap can occur before the backlog's oldest event expires. At a low publish rate, this bound is more
+            // reliable than the backlog's size.
             let first_expiry = retention - self.backlog_age_secs;
             let time =
                 self.secs_until_backlog_exceeds(self.publish_bytes_per_sec * retention)?.max(first_expiry);
@@ -62,7 +65,8 @@ impl GapForecast {
         by_size.into_iter().chain(by_age).map(|seconds| (seconds * 1e3) as u64).min()
     }
 
-    /// Returns the time at which the backlog outgrows `unexpired_bytes` and the hold together.
+    /// Returns the seconds until the backlog exceeds `unexpired_bytes` plus the origin's retention hold, or `None` if
+    /// it never does.
     fn secs_until_backlog_exceeds(&self, unexpired_bytes: f64) -> Option<f64> {
         let headroom = (unexpired_bytes + self.retention_hold_bytes as f64 - self.backlog_bytes).max(0.0);
         let time_if_paused = if headroom > 0.0 { headroom / self.publish_bytes_per_sec } else { 0.0 };

@@ -1,8 +1,8 @@
 //! The last 24 hours of a region's status, sampled by the region itself and included in its reports.
 //!
-//! The last hour has a sample every ten seconds. Older samples are merged into one per five minutes. A merged sample has
-//! the time of the newest sample that it replaces, so "the samples after this time" is always what a receiver lacks.
-//! Receivers merge by the same rule. Releases before 0.3.0 discard whatever is older than an hour.
+//! The last hour has a sample every ten seconds. Older samples are merged into one per five minutes. A merged sample
+//! has the time of the newest sample that it replaces, so a receiver only ever needs the samples after its own newest
+//! one. Receivers merge by the same rule. Releases before 0.3.0 discard samples older than an hour.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -71,7 +71,7 @@ fn mean_rate(rates: impl Iterator<Item = Rate>) -> Option<Rate> {
     (count > 0.0).then(|| Rate { events: events / count, bytes: bytes / count })
 }
 
-/// Samples in the order of their times.
+/// A series of samples in time order.
 #[derive(Clone, Debug)]
 struct SampleSeries<T> {
     /// At most one sample per bucket. All are older than the samples in `recent_samples`.
@@ -108,7 +108,8 @@ impl<T: Sample> SampleSeries<T> {
 
     fn merge_oldest_bucket(&mut self, bucket: u64) {
         let mut samples = Vec::new();
-        // A part of the bucket can be merged already if the clock was set back into it.
+        // If the clock was set back, this bucket may already have a merged sample. Include that sample in the new
+        // merge.
         if self.downsampled_samples.back().is_some_and(|newest| newest.time_bucket_index() == bucket) {
             samples.extend(self.downsampled_samples.pop_back());
         }
@@ -135,7 +136,7 @@ fn is_sample_expired(sample_ms: u64, now_ms: u64) -> bool {
 }
 
 /// Merges adjacent samples of each link if the overview would otherwise be too large for clients. The number of links
-/// grows with the square of the number of regions: 24 hours fit unchanged for up to nine regions.
+/// grows with the square of the number of regions. With up to nine regions, 24 hours of samples fit without merging.
 pub fn downsample_link_histories(links: &mut [WorldLink]) {
     let sample_count: usize = links.iter().map(|link| link.history.len()).sum();
     let chunk_len = sample_count.div_ceil(MAX_OVERVIEW_LINK_SAMPLES);

@@ -16,7 +16,7 @@ pub struct RegionStatusParts {
     pub region: Region,
     /// The links into the region.
     pub inbound_links: Vec<Link>,
-    /// The links out of the region, as reported by their other ends.
+    /// The links out of the region, as reported by the mirroring regions.
     pub outbound_links: Vec<Link>,
     /// The data that would be lost if the region were lost.
     pub data_at_risk: Option<AtRisk>,

@@ -17,7 +17,7 @@ pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 const SKIPPED_TRANSACTION_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Tracks the lanes that this node sees stalled by open transactions. Stall times are kept only in memory, so a restart
-/// resets them. The only effect is that a stalled transaction is skipped later.
+/// resets them, which only delays the skipping of a stalled transaction.
 #[derive(Debug, Default)]
 pub struct StallTracker {
     /// Since when each origin has been unreachable.
@@ -54,7 +54,8 @@ impl StallTracker {
         self.blocked_offset_and_time_by_lane = blocked.into_iter().map(with_start_time).collect();
     }
 
-    /// Whether an origin has been unreachable for long enough to tell readers.
+    /// Whether an origin has been unreachable for at least `STALL_THRESHOLD`, after which readers are told about the
+    /// outage.
     pub fn is_unreachable(&self, region: RegionId, now: Timestamp) -> bool {
         self.unreachable_for(region, now) >= STALL_THRESHOLD
     }

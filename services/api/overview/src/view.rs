@@ -33,7 +33,8 @@ impl RegionReport {
         let mut region =
             WorldRegion { id, name, incarnation, shards, unreachable: unreachable_reason, ..reported_status };
         if !self.is_reachable() {
-            // Nodes that were live in the stale report may have died since.
+            // Mark the nodes' liveness as unknown, because nodes that were live in the stale report may have died
+            // since.
             region.nodes.iter_mut().flat_map(|node| &mut node.node).for_each(|node| node.live = None);
         }
         region

@@ -42,7 +42,8 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
         let mirrors =
             other_regions.iter().enumerate().filter(|(_, row)| catalog.may_store_shard(row.id, shard.id.no));
         let mirrors: Vec<_> = mirrors.collect();
-        // Events that are restricted to this region would count as at risk forever, and hide the real lag.
+        // Skip shards that are restricted to this region. Their events would count as at risk forever, and hide the
+        // real lag.
         let is_restricted_to_one = mirrors.is_empty() && !other_regions.is_empty();
         if is_restricted_to_one
             || !catalog.may_store_shard(reads.shard_host().local_origin().region, shard.id.no)
@@ -75,7 +76,8 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
             is_backlog_known[index] &= missing_frames.totals.event_count == 0;
             add_missing_frames(&mut region_backlogs[index], &missing_frames, &event_ages);
         }
-        // A region that has not reported may have the events that the others skipped.
+        // Count the events that every reporting region skipped. A non-zero count is trusted only if all regions have
+        // reported, because a region that has not may store those events.
         let skipped = reads
             .never_mirrored_offsets_cache()
             .never_mirrored_totals(&event_ages.reader, &catalog, &shard, &copies)

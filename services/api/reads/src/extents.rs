@@ -16,7 +16,7 @@ pub struct StoredLaneExtent {
     pub start_offset: Offset,
     pub end_offset: Offset,
     pub retained_bytes: u64,
-    /// The first offset at or after the requested time, or `end` if there is none.
+    /// The first offset at or after the requested time, or `end_offset` if there is none.
     pub offset_at_time: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
     pub last_stable_offset: Offset,

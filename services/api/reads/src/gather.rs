@@ -142,7 +142,7 @@ impl ReadRouter {
         }
     }
 
-    /// Like [`Self::gather`], but fails if a shard is unreachable.
+    /// Like [`Self::gather_from_shards`], but fails if a shard is unreachable.
     pub async fn gather_from_all_shards<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,

@@ -48,7 +48,7 @@ impl RemoteRangesCache {
     }
 }
 
-/// One read of a lane.
+/// The parameters of a read of one lane. The read fetches events that this region lacks from other regions.
 pub struct LaneReader<'a> {
     pub read_router: &'a ReadRouter,
     pub lane: Lane,

@@ -9,7 +9,7 @@ use tokio_stream::{StreamExt as _, StreamMap};
 
 use crate::context::NodeContext;
 
-/// Selects all ordered streams in a watch on another node. No stream has this id.
+/// A placeholder stream id that asks another node to watch all ordered streams. No real stream has this id.
 pub const ALL_ORDERED_STREAMS: StreamId = StreamId(0);
 
 /// The lanes that have new events.

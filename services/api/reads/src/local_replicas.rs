@@ -73,7 +73,7 @@ impl ReadRouter {
                 let lane_reader = reader.clone();
                 let lane_read = run_blocking(move || lane_reader.lane_frames(lane, from, limit)).await?;
                 if reader.has_pending_read_ahead() {
-                    // Read and verify the following frames while these are being delivered.
+                    // Read ahead: read and verify the next frames while the current ones are being delivered.
                     drop(tokio::task::spawn_blocking(move || reader.read_ahead()));
                 }
                 lane_read
@@ -106,8 +106,8 @@ impl ReadRouter {
         let (Some(first_batch), Some(last_batch)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, end_offset) =
             (self.shard_host().reader(), first_batch.base_offset, last_batch.next_offset());
-        // Read the lane's start offset after the outcomes. Deleting events also deletes their transaction rows, so
-        // this order reveals any outcome that was deleted in the meantime.
+        // Read the lane's start offset after the transaction outcomes. Deleting events also deletes their outcomes, so
+        // a later start offset shows which outcomes may be missing.
         let look_up_outcomes = move || {
             Ok((
                 reader.transaction_outcomes(lane, from, end_offset)?,

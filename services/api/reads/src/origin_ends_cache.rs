@@ -1,5 +1,5 @@
-//! Caches the ends of a stream's lanes in their origin region. All readers on a node share the cache, with one lookup
-//! in flight at a time.
+//! Caches the end offsets that a stream's lanes have in their origin region. All readers on a node share the cache,
+//! with one lookup in flight at a time.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reads ordered events or cuts that this region lacks from the stream's other regions.
+//! Reads an ordered stream's events or cuts from other regions, when this region does not have them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,11 +19,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct RemoteRead {
     /// The batches that start closest to the requested offset. None is part of an open transaction.
     pub batches: Vec<LaneBatch>,
-    /// The lane's highest end, if a node of every region responded and none has the offset.
+    /// The lane's highest end offset in any other region. Set only if every region responded and none has the requested
+    /// offset.
     pub highest_lane_end: Option<Offset>,
 }
 
-/// Asks the nodes of all other regions for a lane's batches, and returns as soon as one has those at `from`.
+/// Asks the nodes of all other regions for a lane's batches, and returns as soon as one node has the batch at offset
+/// `from`.
 pub async fn read_from_other_regions(
     reads: &ReadRouter,
     lane: Lane,

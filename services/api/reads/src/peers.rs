@@ -24,7 +24,8 @@ use crate::reads::ReadRouter;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_types::RegionId;
 
-/// How often a peer's heartbeat is checked during a call. A stopped process keeps its connections open.
+/// How often a peer's heartbeat is checked during a call. The connection alone is no proof of life, because a suspended
+/// process keeps its connections open.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for calls that read little data.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,8 +61,8 @@ pub enum PeerError {
 impl From<Status> for PeerError {
     fn from(status: Status) -> Self {
         match ApiError::from_status(&status) {
-            // Pass only damage and invalid arguments on to the client. Any other error is internal to the cluster, so
-            // another node may succeed.
+            // Pass only DAMAGED and INVALID_ARGUMENT errors on to the client. Any other error is internal to the
+            // cluster, so another node may succeed.
             Some(error) if matches!(error.reason, Reason::Damaged | Reason::InvalidArgument) => {
                 Self::Rejected(error)
             }
@@ -276,7 +277,8 @@ impl PeerReadClient<'_> {
         }
     }
 
-    /// Returns the final extents of a moving home's lanes, in the shards that `node` leads.
+    /// While a stream's home is being moved, returns the final offset ranges of the old home's lanes, in the shards
+    /// that `node` leads.
     pub async fn final_extents_of_old_home(
         self,
         node: NodeId,
@@ -448,7 +450,8 @@ impl PeerReadClient<'_> {
         self.await_unless_unreachable(node, response).await
     }
 
-    /// Returns the ends of a node's logs, and of the lanes that would be lost with the region `lanes_of`.
+    /// Returns the end positions of a node's logs. If `lanes_of` is set, also returns the ends of the lanes that would
+    /// be lost if that region were destroyed.
     pub async fn log_end_positions(
         self,
         node: NodeId,

@@ -14,8 +14,8 @@ use crate::shard_ages::FrameAgesByShard;
 use crate::skipped_history::NeverMirroredOffsetsCache;
 use crate::unreachable_nodes::UnreachableNodes;
 
-/// Memory for the lanes whose digests are being computed, shared by all calls. It is a little more than one full-size
-/// digest pass needs.
+/// Memory limit for the per-lane state of digest computations, shared by all calls. It is slightly more than one digest
+/// pass of the maximum size needs.
 const DIGEST_STATE_MEMORY_LIMIT_BYTES: u64 = 32 << 20;
 /// The total memory for computing lane digests, including the buffer for reading frames.
 pub const TOTAL_DIGEST_MEMORY_BYTES: u64 = DIGEST_STATE_MEMORY_LIMIT_BYTES + MAX_MESSAGE_BYTES as u64;

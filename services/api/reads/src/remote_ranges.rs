@@ -50,9 +50,8 @@ impl MissingOlderEvents {
             .rev()
             .filter(|gap| gap.lane == lane && gap.newest_event_received_at >= self.retention_cutoff_time)
         {
-            // Ignore a gap that begins before the time `retention_cutoff_time` if another region stores the last events
-            // of the gap. That region knows the exact offset at which the events from `retention_cutoff_time` onwards
-            // start.
+            // Ignore a gap that begins before `retention_cutoff_time` if another region stores the gap's last events.
+            // That region's start offset is more exact, because it is the first offset after the cutoff.
             let is_stored_remotely = gap.earliest_event_received_at() < self.retention_cutoff_time
                 && remote_start_offset.is_some_and(|first| first < gap.end_offset);
             if gap.end_offset >= offset && !is_stored_remotely {

@@ -29,8 +29,8 @@ pub fn stores_tenant(catalog: &Catalog, region: RegionId, tenant: TenantId) -> b
     )
 }
 
-/// Whether a node of `region` may be sent a stream's events or offsets. A stream that the catalog does not know may be
-/// restricted, unless the cluster has no shard sets.
+/// Whether a node of `region` may be sent a stream's events or offsets. A stream that the catalog does not know is
+/// treated as restricted, unless the cluster has no shard sets.
 pub fn may_send_stream_to_region(catalog: &Catalog, region: RegionId, stream: StreamId) -> bool {
     match catalog.stream(stream).or_else(|| catalog.stream_deletion(stream).map(|row| &row.stream)) {
         Some(row) => stores_stream(catalog, region, row),

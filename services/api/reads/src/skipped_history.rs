@@ -1,5 +1,5 @@
-//! Counts the events of this region that no other region stores, although one reports their frames as durable. A region
-//! that was added with `--from` has only checkpoints in the place of older events.
+//! Counts this region's events that no other region stores, even though another region reports their frames as durable.
+//! This happens when a region was added with `--from`: it stores checkpoints instead of the older events.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,8 +10,8 @@ use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, TenantId, Timestamp};
 use parking_lot::Mutex;
 
-/// Returns the ranges below the highest end of `copies` that no copy covers, in ascending order. A copy covers nothing
-/// if it starts after its end.
+/// Returns the holes between the ranges in `copies`, from 0 up to their highest end, in ascending order. A range that
+/// starts after its end covers nothing.
 pub fn uncovered_ranges(mut copies: Vec<Range<u64>>) -> Vec<Range<u64>> {
     let highest_end = copies.iter().map(|copy| copy.end).max().unwrap_or_default();
     copies.retain(|copy| !copy.is_empty());
@@ -29,25 +29,26 @@ pub fn uncovered_ranges(mut copies: Vec<Range<u64>>) -> Vec<Range<u64>> {
 
 /// Another region's copy of a shard.
 pub(crate) struct ShardMirror {
-    /// The time before which the region skips events. `None` if it copies all.
+    /// The region does not mirror events from before this time. `None` if it mirrors all events.
     pub history_start_time: Option<Timestamp>,
     pub durable_seq: Seq,
 }
 
-/// The events that a shard received in some periods.
+/// The time periods whose events no other region has mirrored, and the offset ranges that a shard's lanes received in
+/// those periods.
 #[derive(Default)]
 struct NeverMirroredOffsets {
     periods_ms: Vec<Range<u64>>,
     lane_ranges: Vec<(Lane, Range<Offset>)>,
 }
 
-/// Caches the skipped offsets of each shard, because finding them takes a search of each lane.
+/// Caches each shard's never-mirrored offset ranges, because finding them requires a search of each lane.
 #[derive(Default)]
 pub(crate) struct NeverMirroredOffsetsCache(Mutex<BTreeMap<ShardId, NeverMirroredOffsets>>);
 
 impl NeverMirroredOffsetsCache {
-    /// Returns the retained events of `shard` that precede the highest durable seq of `copies`, but are in none of them.
-    /// The bytes are estimated from each lane's mean event size. Blocks.
+    /// Counts the retained events of `shard` that none of the mirrors in `copies` stores, up to the mirrors' highest
+    /// durable seq. The bytes are estimated from each lane's mean event size. Blocks on disk I/O.
     pub fn never_mirrored_totals(
         &self,
         reader: &LogReader,
@@ -87,7 +88,7 @@ impl NeverMirroredOffsetsCache {
     }
 }
 
-/// Returns the periods, in milliseconds since the Unix epoch, whose events none of `copies` has.
+/// Returns the time periods, in milliseconds since the Unix epoch, whose events none of the mirrors in `copies` stores.
 fn never_mirrored_periods(
     reader: &LogReader,
     shard: &ShardHandle,
@@ -110,7 +111,8 @@ fn never_mirrored_periods(
     Ok(uncovered_ranges(periods))
 }
 
-/// Returns the offsets that the shard's lanes received in `periods_ms`. Every region copies the system tenant's lanes.
+/// Returns the offset ranges that the shard's lanes received during `periods_ms`. Omits the system tenant's lanes,
+/// because every region mirrors those in full.
 fn offset_ranges_in_periods(
     reader: &LogReader,
     shard: ShardId,

@@ -14,8 +14,8 @@ use crate::local_replicas::run_blocking;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
 
-/// How long a read that should be confirmed as current by the shard's leader waits for that leader, before it falls
-/// back to any replica.
+/// How long a read of state rows waits for the shard's leader to confirm its leadership, before it falls back to any
+/// replica.
 const LEADER_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A query for one page of state rows from each shard.

@@ -1,4 +1,5 @@
-//! Reduces a chunk of subscription responses to its matches. This is CPU work, and performs no I/O.
+//! Filters a chunk of subscription responses down to the events that match a search. This is CPU work, and performs no
+//! I/O.
 
 use std::cell::Cell;
 
@@ -16,7 +17,7 @@ use crate::scan::ScanUpdate;
 
 pub(crate) struct FilteredChunk {
     pub scan_updates: Vec<ScanUpdate>,
-    /// Whether an event has the id of a schema that this node does not know.
+    /// Whether an event in the chunk names a schema id that this node does not know.
     pub has_unknown_schema: bool,
 }
 
@@ -92,7 +93,8 @@ struct PayloadDecoder<'a> {
 }
 
 impl PayloadDecoder<'_> {
-    /// Returns `None` if the part has no registered schema, or cannot be decoded with it.
+    /// Decodes an event's key or value to JSON. Returns `None` if it has no registered schema, or cannot be decoded
+    /// with that schema.
     fn to_json(&self, event: &v1::StoredEvent, part: EventPart) -> Option<String> {
         let (data, header_name) = match part {
             EventPart::Key => (event.key.as_deref()?, KEY_SCHEMA_ID_HEADER),

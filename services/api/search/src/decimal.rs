@@ -4,7 +4,7 @@
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decimal {
     is_negative: bool,
-    /// Has no leading or trailing zeros.
+    /// The significant digits, without leading or trailing zeros.
     digits: String,
     exponent: i128,
 }

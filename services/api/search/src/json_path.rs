@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
-/// Each segment parses the value that the previous one selected, so this limits the work per event.
+/// Maximum number of segments in a path. It limits the work per event, because each segment parses the value that the
+/// previous one selected.
 const MAX_PATH_SEGMENTS: usize = 32;
 
 #[derive(Debug, PartialEq, Eq)]

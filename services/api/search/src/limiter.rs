@@ -28,7 +28,7 @@ pub(crate) struct SearchPermit {
 }
 
 impl Default for SearchLimiter {
-    /// Lets searches match events on half of the cores.
+    /// Allows searches to use half of the CPU cores for matching events.
     fn default() -> Self {
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
         Self { running_search_tenants: Arc::default(), thread_permits: Arc::new(Semaphore::new(threads)) }
@@ -60,7 +60,7 @@ impl SearchLimiter {
 }
 
 impl SearchPermit {
-    /// Runs `work` on a blocking thread, in turn with the other searches.
+    /// Runs `work` on a blocking thread, once one of the threads that all searches share is free.
     pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -1,6 +1,7 @@
 //! Tracks the position of a search, and decides when it ends. Performs no I/O.
 //!
-//! The cursor never passes the end that the stream had when the search started, nor a match that was not sent.
+//! The cursor never moves past the end that the stream had when the search started, or past a match that has not been
+//! sent.
 
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use meridian_wire::v1;
 use meridian_wire::v1::search_events_response::Response;
 use meridian_wire::v1::search_progress::End;
 
-/// How long a search that has read everything else waits for open transactions.
+/// How long a search waits for open transactions to end, once it has read all other events.
 const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a search waits for any other events that its subscription does not deliver.
+/// How long a search waits without progress for events that its subscription has not delivered. Open transactions use
+/// `OPEN_TRANSACTION_TIMEOUT` instead.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The end of the searched partitions when the search started.
@@ -57,7 +59,7 @@ impl ScanProgress {
         }
     }
 
-    /// Moves past a step, and returns the response to send for it, if any.
+    /// Advances the search's cursor by one scan update, and returns the response to send for it, if any.
     pub fn apply(&mut self, step: ScanUpdate) -> Option<Response> {
         if self.match_count >= self.match_limit {
             return None;
@@ -93,7 +95,7 @@ impl ScanProgress {
         }
     }
 
-    /// Records time that has passed while no quota throttled the search.
+    /// Adds to the time spent without progress. The caller excludes time during which a quota throttled the search.
     pub fn add_stall_time(&mut self, time: Duration) {
         self.stalled_for += time;
     }

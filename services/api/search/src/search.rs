@@ -76,7 +76,7 @@ impl Search {
         let end = Box::pin(find_search_end(&gateway, &stream, &request.partitions)).await?;
         let from = match request.from_ms {
             _ if !request.cursor.is_empty() => StartPosition::Cursor(request.cursor),
-            // Seeking to a time needs every shard.
+            // Seek to the start time only if all shards responded, because seeking needs every shard.
             Some(time_ms) if !end.may_omit_events => StartPosition::TimeMs(time_ms),
             _ => StartPosition::Earliest(v1::Earliest {}),
         };
@@ -130,13 +130,15 @@ impl Search {
         send_chunk(&self.gateway, out, progress_chunk(&self.scan_progress, End::Unspecified)).await?;
         let mut progress_ticker =
             interval_at(Instant::now() + PROGRESS_REPORT_INTERVAL, PROGRESS_REPORT_INTERVAL);
-        // Ticks measure stalls, so those that are missed while the client reads slowly must not count.
+        // Do not catch up on ticks missed while the client reads slowly, because each tick counts as time without
+        // progress.
         progress_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if let Some(end) = self.scan_progress.end_reason() {
                 return Ok(end);
             }
-            // The choice is random, so that slow progress messages cannot starve the scan, or the reverse.
+            // `select!` picks a ready branch at random, so slow progress messages cannot starve the scan, or the
+            // reverse.
             tokio::select! {
                 _ = progress_ticker.tick() => {
                     if self.gateway.caller_quotas(self.stream.tenant).throttle_time(&[QuotaLimitKind::EgressRate]).is_zero() {

@@ -1,4 +1,4 @@
-//! The RPC of `SearchService`.
+//! Implements the `SearchEvents` RPC of `SearchService`.
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -32,7 +32,8 @@ impl v1::search_service_server::SearchService for SearchApi {
         let (out, chunks, final_status) =
             response_stream::<ResponseChunk>(1, reset_handle, self.gateway.config().slow_reader_timeout);
         tokio::spawn(search.run(out));
-        // The messages bypass tonic, which sends only the final status, so that each keeps its memory permit until it is sent.
+        // Send the messages outside tonic, so that each keeps its memory permit until it is sent. tonic sends only the
+        // final status.
         let mut response = Response::new(final_status.map(Err).boxed());
         response.extensions_mut().insert(ResponseMessages::new(chunks));
         Ok(response)

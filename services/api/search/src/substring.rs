@@ -1,4 +1,5 @@
-//! Finds a byte string in linear time (Knuth-Morris-Pratt), so that no combination of text and event is slow.
+//! Finds a byte string in linear time (Knuth-Morris-Pratt), so that no search text or event content can make a search
+//! slow.
 
 /// A byte string to search for, ignoring the case of ASCII letters.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
-//! Reads and caches a stream's decided cuts, and searches them. Every lane offset increases along the log, so any
-//! position can be found by binary search.
+//! Reads, caches and searches an ordered stream's decided cuts. Lane offsets never decrease from one cut to the next,
+//! so any position can be found by binary search.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -19,11 +19,11 @@ use tokio::time::Instant;
 
 use crate::records::{order_lane, parse_order_record};
 
-/// The number of cuts in a window, and in a sequential read.
+/// Maximum number of consecutive cuts that one lookup returns, or that one sequential read loads.
 pub(crate) const CUTS_PER_READ: u64 = 64;
 const MAX_CACHE_BYTES: usize = 1 << 20;
 const MIN_CACHED_CUTS: usize = 2 * CUTS_PER_READ as usize;
-/// How long the log remembers that no reachable region has its earlier cuts.
+/// How long the cut log remembers that no reachable region has the cuts before some index.
 const FIRST_AVAILABLE_INDEX_TTL: Duration = Duration::from_secs(30);
 
 /// A decided cut.
@@ -46,7 +46,7 @@ impl CutLogEntry {
 struct CutCache {
     entries: BTreeMap<u64, CutLogEntry>,
     insertion_order: VecDeque<u64>,
-    /// The index before which no reachable region had a cut, and when that was checked.
+    /// The index of the earliest cut that any reachable region had, and when that was checked.
     first_available_index_and_time: Option<(u64, Instant)>,
 }
 
@@ -88,7 +88,8 @@ impl CutLog {
         Self { read_router, stream, cache: Mutex::default() }
     }
 
-    /// Returns the last of `count` decided cuts, and caches those from `from` on that follow each other up to it.
+    /// Returns the last of the `count` decided cuts. Also caches the most recent cuts before it, going back no further
+    /// than index `from`.
     ///
     /// # Errors
     /// The cut cannot be read now.
@@ -117,8 +118,8 @@ impl CutLog {
         entry.ok_or_else(|| self.unavailable_error())
     }
 
-    /// Returns the window that starts at the first cut for which `is_after` holds, and when its home stored that cut. The
-    /// condition must hold for every later cut too, and for `last`.
+    /// Returns consecutive cuts, starting at the first one for which `is_after` holds, and the time at which the home
+    /// stored that cut. `is_after` must also hold for every later cut, including `last`.
     ///
     /// # Errors
     /// A cut cannot be read now.
@@ -133,7 +134,8 @@ impl CutLog {
         while low < first.index {
             let mut probe = self.cache.lock().entry_near_middle(low..first.index);
             if probe.is_none() {
-                // Most readers continue where their last window ended.
+                // Read sequentially on the first attempt, because most readers continue where their last window of cuts
+                // ended. Also do so if the remaining range is small.
                 let is_run = std::mem::take(&mut is_first_read) || first.index - low <= CUTS_PER_READ;
                 let (from, max_bytes) =
                     if is_run { (low, run_bytes) } else { (low.midpoint(first.index), 1) };
@@ -163,7 +165,7 @@ impl CutLog {
         Ok((self.build_cut_window(base, first.index, vec![first.cut], last), first.stored_at))
     }
 
-    /// Builds a window from `cuts` and the cached cuts that follow them.
+    /// Builds a window (a run of consecutive cuts) from `cuts` and the cached cuts that follow them.
     fn build_cut_window(
         &self,
         preceding_cut: Arc<Cut>,
@@ -178,7 +180,8 @@ impl CutLog {
         ConsecutiveCuts { preceding_cut, first_cut_index, cuts }
     }
 
-    /// Caches the first cuts in a range that this region retains, or else that another region does. Returns the first.
+    /// Reads and caches the first retained cuts in `indexes`, and returns the first one. Reads from other regions if
+    /// `may_leave_region` is set, or if the cuts have not been mirrored yet.
     async fn load(
         &self,
         home: &StreamHome,
@@ -222,7 +225,8 @@ impl CutLog {
         Ok(None)
     }
 
-    /// Stands in for a cut that was lost with the only voter. It repeats the last cut that survived, so it orders nothing.
+    /// Returns a substitute for a cut that was lost when the stream's only voter was lost. The substitute repeats the
+    /// last surviving cut, so it orders no events.
     async fn replace_lost_cut(
         &self,
         home: &StreamHome,

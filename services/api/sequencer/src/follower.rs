@@ -1,4 +1,5 @@
-//! Follows a stream's order lanes, and publishes the cuts that become decided.
+//! Reads an ordered stream's order lanes, which hold each region's cuts and votes, and notifies readers of the cuts
+//! that become decided.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::state::{DecidedOrder, OrderedStreamState};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Keeps `state` up to date. Never returns.
+/// Reads new order records and keeps the decided order in `state` up to date. Never returns.
 pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
     loop {
         let result = refresh_decided_order(state).await;

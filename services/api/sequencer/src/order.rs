@@ -17,14 +17,17 @@ use tokio::time::{Instant, timeout};
 
 use crate::state::{DecidedOrder, OrderedStreamState};
 
-/// How long a lane that lacks ordered events must stand still before they are read from another region.
+/// If this region lacks events that are already ordered, how long their lane must make no progress before they are read
+/// from another region.
 const DELAY_BEFORE_REMOTE_READ: Duration = Duration::from_millis(300);
-/// Limits a read from other regions, because each of their nodes may respond with as much.
+/// Size limit of a read from other regions. It is small because every node that is asked may return this many bytes.
 const MAX_REMOTE_READ_BYTES: usize = 64 * 1024;
-/// How long a lookup waits for a position that another node has already given to the client.
+/// How long a lookup waits for this node to learn the order up to a client's offset, which another node may have given
+/// to the client.
 const WAIT_FOR_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An event that was ordered this long after it was stored still expires together with its neighbours in the order.
+/// The longest delay between storing and ordering an event that still counts as normal. When such an event expires, the
+/// partition's start offset moves past it.
 const MAX_ORDERING_DELAY: Duration = Duration::from_secs(30);
 
 /// A handle to one ordered stream. The node follows the stream's order for as long as a handle exists.
@@ -79,12 +82,12 @@ impl StreamOrder {
             .await;
     }
 
-    /// Waits until more is decided than when this method last returned. Cancel safe.
+    /// Waits until the decided order has advanced since this method last returned. Cancel safe.
     pub async fn changed(&mut self) {
         let _ = self.decided_order_rx.changed().await;
     }
 
-    /// Returns how far this region stores each lane, up to its first open transaction.
+    /// Returns each lane's last stable offset in this region: its end, or the start of its first open transaction.
     ///
     /// # Errors
     /// The stream was deleted, or a lane is damaged.
@@ -92,13 +95,13 @@ impl StreamOrder {
         self.state.stable_end_offsets().await
     }
 
-    /// Returns the last record of each region, as this node knows them.
+    /// Returns the last order record (cut or vote) of each region that this node has read.
     pub fn last_order_records(&self) -> LastOrderRecords {
         self.state.last_order_records.lock().clone()
     }
 
-    /// Returns the window that starts at the first cut for which `is_after` holds. It is empty if there is none. The
-    /// condition must hold for every later cut too.
+    /// Returns consecutive cuts, starting at the first one for which `is_after` holds. The result is empty if no cut
+    /// qualifies. `is_after` must also hold for every later cut.
     ///
     /// # Errors
     /// A cut cannot be read now.
@@ -110,7 +113,8 @@ impl StreamOrder {
         Ok(self.cut_window_with_stored_time(decided, is_after).await?.0)
     }
 
-    /// Like [`StreamOrder::cut_window`], but also returns when the first cut was stored, or the last one if there is none.
+    /// Like [`StreamOrder::cut_window`], but also returns when the window's first cut was stored. For an empty window,
+    /// returns when the last decided cut was stored.
     pub(crate) async fn cut_window_with_stored_time(
         &self,
         decided: &DecidedOrder,
@@ -135,7 +139,8 @@ impl StreamOrder {
         }
     }
 
-    /// Returns the next offset in each lane for a reader at a stream offset, or at the end of the order if that is lower.
+    /// Converts stream offset `offset` to the next offset in each lane. An offset past the end of the decided order is
+    /// treated as that end.
     ///
     /// # Errors
     /// The order cannot be read now.
@@ -147,8 +152,8 @@ impl StreamOrder {
         Ok(window.lane_offsets_at(partition, offset))
     }
 
-    /// Returns the stream offset of a reader's next event, or the end of the order. `position` gives the reader's next
-    /// offset in a lane.
+    /// Returns the stream offset of a reader's next event, or the end of the decided order if the reader has caught up.
+    /// `position` returns the reader's next offset in an origin's lane.
     ///
     /// # Errors
     /// The order cannot be read now.
@@ -163,12 +168,12 @@ impl StreamOrder {
         Ok(window.first_unread_offset(partition, &position))
     }
 
-    /// Returns the stream offset at which a partition starts, given the first retained offset and the retained bytes of
-    /// each of its lanes. That is after the last event that expired or exceeded the size limit, so that a reader from the
-    /// start meets no gaps.
+    /// Returns the stream offset at which a partition starts. `lanes` gives each lane's first retained offset and
+    /// retained bytes. The start is just after the last event that retention deleted by age or size, so that a reader
+    /// from the start meets no gaps.
     ///
-    /// Events that were trimmed, or that expired soon after they were ordered because their region was cut off, do not
-    /// count. They would hide newer events.
+    /// Two kinds of deleted event are ignored, because starting after them would hide retained events: trimmed events,
+    /// and events that were ordered late because their region was unreachable, and so expired soon afterwards.
     ///
     /// # Errors
     /// The order cannot be read now.
@@ -205,8 +210,9 @@ impl StreamOrder {
         Ok(start)
     }
 
-    /// Returns ordered events at `from` that this region lacks, once its lane has ended at `local_end` for a while. They
-    /// come from another region, because their origin may be down. The result is a gap if no region has them any more.
+    /// Reads ordered events at `from` that this region lacks from another region, because their origin may be down.
+    /// Returns nothing until the local lane has stayed at `local_end` for `DELAY_BEFORE_REMOTE_READ`. Returns a gap if
+    /// no region has the events any more.
     pub async fn read_missing_events(
         &self,
         lane: Lane,
@@ -239,7 +245,7 @@ impl StreamOrder {
         if has_events_at_offset { read.batches } else { Vec::new() }
     }
 
-    /// Estimates the byte limit with which a read returns `event_count` events, and few more.
+    /// Estimates the byte limit for a read that should return `event_count` events and not many more.
     pub fn estimate_read_bytes(&self, event_count: u64) -> usize {
         let bytes = event_count.saturating_mul(self.state.mean_bytes_per_event.load(Ordering::Relaxed));
         usize::try_from(bytes.saturating_add(bytes / 4)).unwrap_or(usize::MAX)

@@ -1,4 +1,4 @@
-//! Converts order records to and from the batches of an order lane.
+//! Converts an ordered stream's order records (cuts and votes) to and from the batches in which they are stored.
 
 use std::sync::Arc;
 

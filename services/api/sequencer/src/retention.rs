@@ -1,4 +1,5 @@
-//! Releases the order records of events that this region has deleted, so that the cleaner deletes them too.
+//! Lets the cleaner delete an ordered stream's order records (cuts and votes), once this region has deleted the events
+//! that they order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use crate::records::order_lane;
 use crate::sequencer::Sequencer;
 
 const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The time between two streams of a pass, which bounds the work for many idle streams.
+/// Pause before each stream is checked, which limits the load when there are many idle streams.
 const PAUSE_BETWEEN_STREAMS: Duration = Duration::from_millis(100);
 
-/// Checks each ordered stream in turn. Never returns.
+/// Periodically checks each ordered stream for order records that are no longer needed. Never returns.
 pub async fn run_order_retention(sequencer: Sequencer) {
-    // The number of deleted events of each stream at its last two checks. The cleaner may keep released records at
-    // first, until the other regions have them.
+    // The number of deleted events of each stream at its last two checks. A stream is checked twice after each change,
+    // because the cleaner may at first keep released order records until other regions have them.
     let mut deleted_counts: BTreeMap<StreamId, [u64; 2]> = BTreeMap::new();
     loop {
         tokio::time::sleep(RETENTION_CHECK_INTERVAL).await;
@@ -60,17 +61,19 @@ async fn expire_order_records(
     let decided = order.decided_order().await?;
     let (window, stored_at) =
         order.cut_window_with_stored_time(&decided, |cut| !starts.has_reached(cut)).await?;
-    // The cut before the first retained event says where that event's range starts.
+    // Also keep the preceding cut, because it marks where the first retained cut's events start.
     let first_needed = window.first_cut_index.saturating_sub(1);
     let (_, home) = order.state.stream_row_and_home()?;
-    // A region whose record is newer than this node's catalog may have been the home since, so its votes may be cuts.
+    // Skip a region whose last order record is newer than this node's catalog. That region may have become the home, so
+    // records that look like votes may be cuts that are still needed.
     for (origin, last) in
         order.last_order_records().into_iter().filter(|(_, last)| last.record.home_revision <= home.revision)
     {
         let last_offset = Offset(last.lane_end.0 - 1);
         let needed_from = lane_offset_of_next_cut(&home, origin, first_needed)
             .map_or(last_offset, |first| first.min(last_offset));
-        // Votes are kept as long as the cuts around them. Deleting them earlier would only fragment the volume.
+        // Keep votes for as long as the cuts stored at the same time. Deleting them earlier would only fragment the
+        // volume.
         reads.shard_host().reader().retention_holds().set_order_lane_trim_limit(
             order_lane(row.id, origin),
             needed_from,

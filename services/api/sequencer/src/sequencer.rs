@@ -14,7 +14,7 @@ use crate::order::StreamOrder;
 use crate::state::OrderedStreamState;
 use crate::writer::run_order_writer;
 
-/// How long a stream's task outlives its last reader and its last event.
+/// How long a stream's task keeps running after its last reader has left and its last event has arrived.
 const STREAM_TASK_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 struct OrderedStreamTask {

@@ -1,4 +1,5 @@
-//! Reports an ordered stream whose order stands still although this region stores events that have no place in it.
+//! Detects and reports a stalled ordered stream: this region stores events that are not ordered yet, and the order is
+//! not advancing.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 /// Counts the stream in `meridian_stalled_ordered_streams` while it is stalled.
 pub(crate) struct StallMonitor<'a> {
     state: &'a OrderedStreamState,
-    /// The number of ordered events, and the time since which others have waited behind them.
+    /// The number of ordered events, and the time since which unordered events have waited without that number
+    /// changing. `None` if no events are waiting.
     ordered_count_and_wait_start: Option<(u64, Instant)>,
     is_stalled: bool,
 }
@@ -22,7 +24,8 @@ impl<'a> StallMonitor<'a> {
         Self { state, ordered_count_and_wait_start: None, is_stalled: false }
     }
 
-    /// Compares the order with what this region stores. Returns when to do so again, if events are waiting.
+    /// Updates the stall state by comparing the decided order with the lanes' `stable_ends`. Returns the time of the
+    /// next check if unordered events are waiting.
     pub fn update(&mut self, stable_ends: &Cut) -> Option<Instant> {
         let cut = self
             .state

@@ -1,4 +1,4 @@
-//! Defines what a node knows of one ordered stream while the stream is in use.
+//! Defines the in-memory state that a node keeps for an ordered stream while the stream is in use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::cut_log::{CutLog, CutLogEntry};
 /// The part of a stream's order that readers may receive. It only grows.
 #[derive(Clone, Debug)]
 pub struct DecidedOrder {
-    /// The end of the order in each lane.
+    /// The last decided cut: for each lane, the offset up to which events are ordered.
     pub end_cut: Arc<Cut>,
-    /// `None` if nothing is ordered yet.
+    /// The last decided cut, or `None` if nothing is ordered yet.
     pub(crate) last_cut_entry: Option<CutLogEntry>,
     pub(crate) home: Arc<StreamHome>,
 }
@@ -38,12 +38,13 @@ pub(crate) struct OrderedStreamState {
     pub decided_order: watch::Sender<Option<DecidedOrder>>,
     /// Notified when an order lane has grown, or the home has changed.
     pub follower_wakeup: Notify,
-    /// Notified when this region may have to write a record.
+    /// Notified when this region may have to write an order record (a cut or a vote).
     pub writer_wakeup: Notify,
     pub last_used_at: Mutex<Instant>,
-    /// The lanes that lack ordered events, each with its end in this region and the time since which it has that end.
+    /// The lanes in which this region lacks events that are already ordered. Each entry has the lane's local end
+    /// offset, and the time since which that offset has not changed.
     pub lanes_missing_ordered_events: Mutex<BTreeMap<Lane, (Offset, Instant)>>,
-    /// The mean stored size of the events that were read last.
+    /// The mean stored size of the events in the most recent read.
     pub mean_bytes_per_event: AtomicU64,
 }
 
@@ -91,7 +92,8 @@ impl OrderedStreamState {
             .collect())
     }
 
-    /// Remembers an origin's record, unless a later one is known. Replicas differ in how far they have got.
+    /// Stores an origin's last order record, unless a later one is already known. An older record can arrive from a
+    /// replica that lags.
     pub fn set_last_order_record(&self, origin: Origin, last: LastOrderRecord) {
         let mut records = self.last_order_records.lock();
         if records.get(&origin).is_none_or(|known| known.lane_end < last.lane_end) {

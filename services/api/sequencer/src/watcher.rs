@@ -109,7 +109,8 @@ impl OrderWatcher {
         self.shards = ordered_stream_shards(&self.sequencer, &self.catalog);
         self.update_read_sources();
         for (stream, home) in self.catalog.homes().iter_ordered_streams() {
-            // A new stream or partition may have received events before this node knew of it.
+            // Wake the stream if it is new, its home changed or it gained partitions, because it may have received
+            // events before this node knew of the change.
             let partitions = |catalog: &Catalog| catalog.stream(stream).map(|row| row.settings.partitions);
             if previous
                 .homes()
@@ -144,7 +145,7 @@ impl OrderWatcher {
         }
     }
 
-    /// Watches each shard on this node if it can, and otherwise on a node that serves it.
+    /// Chooses where to watch each shard: on this node if it serves the shard, and otherwise on a node that does.
     fn update_read_sources(&mut self) {
         let reads = self.sequencer.read_router.clone();
         let known_shards: BTreeSet<ShardId> = self.read_sources.keys().chain(&self.shards).copied().collect();
@@ -204,7 +205,8 @@ impl OrderWatcher {
         }
     }
 
-    /// Notifies a stream's task. Starts one if this node writes the region's records.
+    /// Wakes a stream's task. If this node writes the region's order records for the stream, starts the task if
+    /// necessary.
     fn wake_stream(&self, stream: StreamId, has_order_changed: bool) {
         let reads = &self.sequencer.read_router;
         let shard = reads.shard_of(order_lane(stream, reads.shard_host().local_origin()));

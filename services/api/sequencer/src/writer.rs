@@ -1,4 +1,5 @@
-//! Appends this region's cuts or votes to its order lane. The node that leads that lane's shard does this.
+//! Appends this region's cuts or votes for an ordered stream to its order lane, the lane that records the stream's
+//! order. Runs on the node that leads that lane's shard.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,21 +17,22 @@ use crate::records::{order_lane, record_to_publish_request};
 use crate::stall::StallMonitor;
 use crate::state::OrderedStreamState;
 
-/// The mean time between two records of a busy stream. It bounds the CPU time and the space that ordering takes.
+/// The mean time between two order records of a busy stream. It limits the CPU time and disk space that ordering uses.
 const MIN_ORDER_RECORD_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_ORDER_RECORD_INTERVAL: Duration = Duration::from_millis(200);
-/// How much unused time may add up, so that the records for an occasional event are written without delay.
+/// How much idle time the writer may save up against the minimum interval between order records. The saved time lets an
+/// occasional event be ordered without delay.
 const WRITE_BURST_ALLOWANCE: Duration = Duration::from_millis(80);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the time to leave after a record of `lane_count` lanes that covers `event_count` new events. Large records
-/// are written less often, and so are those of a stream under heavy load, whose events each wait in longer queues anyway.
+/// Returns the delay after writing an order record that lists `lane_count` lanes and covers `event_count` new events.
+/// Large records get a longer delay. So do streams under heavy load, whose events already wait in longer queues.
 fn delay_after_order_record(lane_count: usize, event_count: u64) -> Duration {
     let extra = Duration::from_micros((lane_count as u64 * 20).saturating_add(event_count.min(5000) * 10));
     (MIN_ORDER_RECORD_INTERVAL + extra).min(MAX_ORDER_RECORD_INTERVAL)
 }
 
-/// Writes each record that becomes due. Never returns.
+/// Writes the stream's order records (cuts or votes) as they become due. Never returns.
 pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
     let (mut next_write_at, mut stable_ends) = (Instant::now(), Cut::default());
     let mut stall = StallMonitor::new(state);
@@ -59,7 +61,7 @@ pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
     }
 }
 
-/// Appends a record if one is due, and returns the time to leave before the next attempt.
+/// Appends an order record if one is due, and returns the delay before the next attempt.
 async fn write_next_order_record(
     state: &OrderedStreamState,
     stable_ends: &mut Cut,

@@ -1,4 +1,5 @@
-//! Serves reads of the view of a home stream or an ordered stream from the stored lanes, and passes other reads through.
+//! Serves reads of home streams and ordered streams, by combining each partition's stored lanes into one lane, the
+//! *view*. Reads of other streams pass through unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,24 +23,27 @@ use crate::ordered_reads::{OrderedRead, ordered_partition_extents};
 use crate::read::{FetchedLane, LaneExtent, LaneFetch};
 use crate::session::ProtocolSession;
 
-/// How the results of the reads of stored lanes make up the result of one requested read.
+/// How one requested read is split into reads of stored lanes, and how their results are combined.
 enum ReadPlan {
-    /// One read, whose result needs no change.
+    /// A single read of a stored lane, whose result is returned unchanged.
     Direct,
-    /// A read of the span, followed by one of the bounds of each stored lane.
+    /// For a home stream: one read of the span (a run of events in one stored lane), then one bounds lookup per stored
+    /// lane.
     HomeStream(Arc<StreamHome>, Span),
     OrderedStream(OrderedRead),
     Rejected(ApiError),
 }
 
 impl ProtocolSession {
-    /// Returns the order of the stream if `lane` is a view of an ordered stream.
+    /// Returns the stream's order if `lane` is the view of an ordered stream: the single lane that combines a
+    /// partition's stored lanes.
     pub(crate) fn order_if_ordered_stream(&self, lane: Lane) -> Option<StreamOrder> {
         let sequencer = self.0.read_call.gateway().sequencer();
         StreamHome::is_view_origin(lane.origin).then(|| sequencer.order_of(lane.stream)).flatten()
     }
 
-    /// Returns the home of the stream if `lane` is a view of a home stream.
+    /// Returns the stream's home if `lane` is the view of a home stream: the single lane that combines a partition's
+    /// stored lanes.
     pub(crate) fn home_if_home_stream(&self, lane: Lane) -> Result<Option<Arc<StreamHome>>, ApiError> {
         if !StreamHome::is_view_origin(lane.origin) {
             return Ok(None);
@@ -54,8 +58,9 @@ impl ProtocolSession {
         check_current_home_term(home, lane).map(|()| Some(home.clone()))
     }
 
-    /// Reads lanes or views without waiting for new events, and returns one result for each. A result has no batches if
-    /// there are no new events, the node lacks memory, or the session has greatly exceeded a quota.
+    /// Reads stored lanes, or views that combine them, without waiting for new events. Returns one result per fetch. A
+    /// result has no batches if there are no new events, the node lacks memory, or the session has greatly exceeded a
+    /// quota.
     pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
         if !fetches.iter().any(|fetch| StreamHome::is_view_origin(fetch.lane.origin)) {
             return self.read_stored_lanes(fetches).await;
@@ -96,7 +101,8 @@ impl ProtocolSession {
                     Some(Box::pin(combine_home_stream_reads(gateway, fetch, &home, span, reads)).await)
                 }
             };
-            // The home may have moved during the read, and cut off the events that were read.
+            // Discard the batches if a move of the home now pauses readers, because the move may have cut off the
+            // events that were read.
             results.extend(result.map(|result| {
                 let (home, mut read) = (self.home_if_home_stream(fetch.lane)?, result?);
                 if home.is_some_and(|home| home.pauses_readers()) {
@@ -129,8 +135,8 @@ impl ProtocolSession {
         ReadPlan::HomeStream(home, span)
     }
 
-    /// Waits until one of these lanes or views has new events since this session read it up to the given offset. May
-    /// return spuriously.
+    /// Waits until one of these stored lanes, or views that combine them, has new events since this session read it up
+    /// to the given offset. May return spuriously.
     pub async fn wait_for_events(&self, positions: &[(Lane, Offset)]) {
         let (mut stored, mut ordered) = (Vec::with_capacity(positions.len()), BTreeMap::new());
         for &(lane, offset) in positions {
@@ -157,7 +163,8 @@ impl ProtocolSession {
         }
     }
 
-    /// Like [`ProtocolSession::stored_lane_extents`], but returns views instead of lanes if the stream has them.
+    /// Like [`ProtocolSession::stored_lane_extents`], but for a home stream or an ordered stream, returns one combined
+    /// lane (view) per partition.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
@@ -267,7 +274,7 @@ async fn combine_home_stream_reads(
     Ok(read)
 }
 
-/// Whether readers keep the last value of each key, which a late event would overwrite.
+/// Whether the stream is compacted. Its readers keep the last value of each key, which a late event would overwrite.
 fn is_compacted(gateway: &Gateway, stream: StreamId) -> bool {
     let catalog = gateway.catalog().state();
     catalog.stream(stream).is_some_and(|row| CleanupPolicy::effective(&row.settings.labels, false).compact)

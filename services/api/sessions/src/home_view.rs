@@ -1,4 +1,5 @@
-//! Presents each partition of a home stream as one lane, the *view*, whose offsets are stream offsets. Performs no I/O.
+//! Presents each partition of a home stream as one lane, the *view*. The view uses stream offsets, which number a
+//! partition's events across all its stored lanes. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ pub(crate) struct OffsetBounds {
     pub end_offset: Offset,
 }
 
-/// Checks that a request for a view was made in the current term. An earlier term's offsets may mean other events.
+/// Checks that a request for a home stream's partition (`view`) was made in the home's current term. Offsets from an
+/// earlier term may refer to different events.
 ///
 /// # Errors
 /// NOT_LEADER, which makes the client refresh its metadata and validate its position.
@@ -25,12 +27,13 @@ pub(crate) fn check_current_home_term(home: &StreamHome, view: Lane) -> Result<(
     Err(ApiError::new(Reason::NotLeader, "the stream's home has just moved; try again"))
 }
 
-/// Iterates over the stored lanes behind a view.
+/// Iterates over the stored lanes that make up `view`, one partition of a home stream.
 pub(crate) fn stored_lanes(home: &StreamHome, view: Lane) -> impl Iterator<Item = Lane> + use<> {
     home.origins().into_iter().map(move |origin| Lane { origin, ..view })
 }
 
-/// Combines the bounds of the stored lanes. The view ends where this region lacks the rest of a span.
+/// Combines the bounds of a partition's stored lanes into stream offsets. The partition ends at the first event that
+/// this region does not have yet.
 pub(crate) fn home_partition_bounds(
     home: &StreamHome,
     view: Lane,
@@ -42,7 +45,7 @@ pub(crate) fn home_partition_bounds(
     };
     let end_offset = offset_of(|_, lane| lane.end_offset);
     let start_offset = offset_of(|_, lane| lane.start_offset).min(end_offset);
-    // Late transactions count as aborted, so they block nothing.
+    // Transactions among late events count as aborted, so they do not hold back the stable offset.
     let stable = offset_of(|span, lane| if span.is_late { lane.end_offset } else { lane.stable_offset });
     OffsetBounds { start_offset, stable_offset: stable.clamp(start_offset, end_offset), end_offset }
 }

@@ -1,4 +1,5 @@
-//! Looks up offsets and producers in a lane or a view. Any node in the region that stores the lane can answer.
+//! Looks up offsets and producers in a lane, or in a view that combines a partition's lanes. Any node in the region
+//! that stores the lane can answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +60,8 @@ impl ProtocolSession {
         if let Some(order) = self.order_if_ordered_stream(lane) {
             let own_lane = Lane { origin: self.0.read_call.gateway().shard_host().local_origin(), ..lane };
             let mut producers = self.query_lane_index(own_lane, request).await?.producers;
-            // An open transaction is ordered after everything that is ordered now.
+            // Report each open transaction as starting at the end of the decided order, because its events will be
+            // ordered after that point.
             let end = order.decided_order().await?.end_cut.stream_offset(lane.partition);
             producers
                 .iter_mut()
@@ -78,7 +80,7 @@ impl ProtocolSession {
         Ok(producers)
     }
 
-    /// Returns the position in the stored lanes of a reader that is at `offset` of an ordered stream's view.
+    /// Converts `offset` in an ordered stream's combined lane `view` to a position in the stored lanes.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, NOT_READY.
@@ -93,7 +95,8 @@ impl ProtocolSession {
         Ok(cursor)
     }
 
-    /// Returns the offset in an ordered stream's view at which a reader with `cursor` continues.
+    /// Converts `cursor`, a position in an ordered stream's stored lanes, to the next offset to read in the combined
+    /// lane `view`.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, NOT_READY.

@@ -19,21 +19,23 @@ use crate::read::{FetchedLane, LaneExtent, LaneFetch};
 /// How long a lookup of the end offsets waits until the events that this region has acknowledged are ordered.
 const LOCAL_EVENTS_ORDERING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One read of a view.
+/// A read of one partition of an ordered stream, which interleaves the partition's stored lanes in the decided order.
 pub(crate) struct OrderedRead {
     order: StreamOrder,
     fetch: LaneFetch,
     end_offset: Offset,
-    /// The spans to read. Empty if only the bounds are wanted, or if nothing can be read.
+    /// The spans (runs of events from one stored lane) to read, in stream order. Empty if only the bounds are wanted,
+    /// or if nothing can be read.
     spans_to_read: Vec<Span>,
     /// The origins of the stored lanes, in the order in which they are read.
     origins: BTreeSet<Origin>,
-    /// The first stream offset whose order is retained, if that is past the requested offset.
+    /// The first stream offset whose cuts are still retained. Set only if the cuts for the requested offset have been
+    /// deleted.
     first_offset_with_known_order: Option<Offset>,
 }
 
 impl OrderedRead {
-    /// Looks up the order after the requested offset.
+    /// Plans the read: looks up which stored lanes hold the events from the requested offset on, and in what order.
     pub async fn plan(order: StreamOrder, fetch: LaneFetch, local_origin: Origin) -> Result<Self, ApiError> {
         let (decided, partition, from) =
             (order.decided_order().await?, fetch.lane.partition, fetch.from_offset);
@@ -66,7 +68,7 @@ impl OrderedRead {
         })
     }
 
-    /// Returns the reads of the stored lanes.
+    /// Returns one fetch request for each stored lane.
     pub fn stored_lane_fetches(&self) -> impl ExactSizeIterator<Item = LaneFetch> {
         self.origins.iter().map(|origin| {
             let (lane, is_own) =
@@ -79,7 +81,7 @@ impl OrderedRead {
             let from_offset = first.lane_offset(self.fetch.from_offset);
             let max_bytes =
                 self.order.estimate_read_bytes(last.lane_end.0 - from_offset.0).min(self.fetch.max_bytes);
-            // Only finished transactions are ordered, so every reader waits for their markers.
+            // Always read as `read_committed`, because a transaction's events are ordered only after it has ended.
             LaneFetch {
                 lane,
                 from_offset,
@@ -150,7 +152,8 @@ impl OrderedRead {
         }
     }
 
-    /// Moves the batches to `view` in their order, up to the first that was not read.
+    /// Moves the batches from `reads` to the combined result `view`, in stream order. Stops at the first batch that is
+    /// missing from `reads`.
     fn interleave(
         &self,
         reads: &mut BTreeMap<Origin, FetchedLane>,
@@ -195,8 +198,8 @@ impl OrderedRead {
     }
 }
 
-/// Converts the extents of an ordered stream's lanes to those of its views. Omits the partitions that lack one of the
-/// `origin_count` lanes. `has_time` says whether the extents were requested with a time.
+/// Combines the offset ranges of an ordered stream's stored lanes into one range per partition. Omits partitions with
+/// fewer than `origin_count` lanes. `has_time` says whether the ranges were requested with a timestamp.
 pub(crate) async fn ordered_partition_extents(
     order: &StreamOrder,
     extents: Vec<LaneExtent>,
@@ -222,7 +225,8 @@ pub(crate) async fn ordered_partition_extents(
             .map(|stored| (stored.lane.origin, (stored.start_offset, stored.retained_bytes)))
             .collect();
         let start_offset = order.start_offset(partition, &starts).await?.min(end_offset);
-        // The events that this region has not mirrored yet may match the time too.
+        // If a lane has no match, use its end offset, because events that this region has not mirrored yet may match
+        // the time.
         let first_candidate =
             |stored: &LaneExtent| (stored.lane.origin, stored.offset_at_time.unwrap_or(stored.end_offset));
         let at_time = lanes.iter().filter(|_| has_time).map(first_candidate).collect();

@@ -14,7 +14,8 @@ use meridian_gateway::publish::durability::FramePosition;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
 
-/// Kafka's offset -1, for an event that has no stream offset yet: one of an ordered stream, or past a forced cut.
+/// Kafka's offset -1, for an event that has no stream offset yet: an event of an ordered stream, or a late event after
+/// a forced cut.
 const UNKNOWN_OFFSET: Offset = Offset(u64::MAX);
 
 impl ProtocolSession {
@@ -66,7 +67,8 @@ impl ProtocolSession {
         let late_frame =
             require_regions.then(|| under_replicated_frames.lock().get(&shard).copied()).flatten();
         if let Some(frame) = late_frame {
-            // A region that skipped the earlier frame can still store this batch.
+            // Clear the frame's tenant and HLC, so that a region that skipped the earlier frame still counts. That
+            // region can store this batch.
             let frame = FramePosition { tenant_and_hlc: None, ..frame };
             gateway.wait_for_regions(frame, min_regions, deadline).await;
             if gateway.regions_storing_frame(frame).len() < min_regions as usize {

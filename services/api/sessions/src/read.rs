@@ -122,8 +122,8 @@ impl ProtocolSession {
     ) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
         let mut remaining = fetches.iter().zip(self.lane_bounds(fetches).await);
-        // Only a caller that holds no memory may wait for some, so read one lane at a time until one has batches. That
-        // lane cannot be starved by the later ones.
+        // Read one lane at a time until one returns batches, because only a caller that holds no memory permit may wait
+        // for one. The later lanes therefore cannot starve that first lane.
         for (fetch, bounds) in remaining.by_ref() {
             let result = self.fetch_lane(fetch, bounds, false).await;
             let has_batches = result.as_ref().is_ok_and(|lane| !lane.batches.is_empty());

@@ -362,7 +362,8 @@ impl ProtocolSession {
             .tenant_by_name(&tenant)
             .map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
         if gateway.check_stores_tenant(tenant).is_err() {
-            // This node then rejects the group's requests. Without a coordinator, the client would retry forever.
+            // This region does not store the tenant's groups. Name this node as the coordinator, so that it can reject
+            // the group's requests. Without a coordinator, the client would retry forever.
             return Some(gateway.local_node().node);
         }
         // Any stream id will do, because the stream does not affect which shard stores a group.

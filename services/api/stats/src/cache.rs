@@ -22,7 +22,7 @@ struct Entry<T> {
 
 pub struct Cache<T> {
     entry: Mutex<Option<Entry<T>>>,
-    /// The task that loads the value holds the only permit.
+    /// Allows one load at a time: the task that loads the value holds the only permit.
     load_permit: Arc<Semaphore>,
 }
 
@@ -58,7 +58,7 @@ impl<T: Send + Sync + 'static> Cache<T> {
         }
         if let Ok(permit) = self.load_permit.clone().try_acquire_owned() {
             let cache = self.clone();
-            // A task of its own finishes the load even if the caller is cancelled.
+            // Load in a separate task, so that the load finishes even if the caller is cancelled.
             tokio::spawn(async move {
                 if let Some((value, ttl)) = load.await {
                     let (expires_at, is_cheap) = (Instant::now() + ttl, ttl < 2 * MIN_TTL);

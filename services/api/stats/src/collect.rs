@@ -15,7 +15,7 @@ use crate::peers::{NodeResponses, read_all_stats};
 use crate::stats::{StatsCollector, unavailable_error};
 use crate::tenant_cache::TenantStats;
 
-/// Each stream and group extends the time to live by this much: 10 s for 100,000 streams.
+/// Each stream and group adds this much to the time to live of a tenant's cached statistics: 10 s for 100,000 streams.
 const CACHE_TTL_PER_STREAM_OR_GROUP: Duration = Duration::from_micros(100);
 
 /// Returns the recent statistics of a tenant.
@@ -51,7 +51,8 @@ async fn collect_tenant_stats(stats: StatsCollector, tenant: TenantId) -> Option
     Some((merged, ttl))
 }
 
-/// Reads a region's groups from this region's logs, in place of the nodes that did not report.
+/// Reads a region's group statistics from this region's replicas or mirrors of its logs. Used when some of that
+/// region's nodes did not report.
 async fn group_stats_from_logs(
     stats: &StatsCollector,
     region: RegionId,

@@ -1,6 +1,7 @@
-//! One node's history of stream traffic and group lag. After each sample, the two fit in 32 MiB together.
+//! One node's history of stream traffic and group lag. After each sample, the two histories together take at most 32
+//! MiB.
 //!
-//! All times are in milliseconds on the node's monotonic timeline, which `Stats` converts to the wall clock.
+//! All times are in milliseconds on the node's monotonic clock, which `StatsCollector` converts to the wall clock.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -12,10 +13,12 @@ use meridian_wire::v1;
 use crate::series::{PeakLag, Series, fit_series_to_memory_budget, time_slot_at};
 use crate::summary::TrafficSummary;
 
-/// Memory for the summaries and series of streams. The series get what the summaries leave.
+/// Memory limit for the streams' traffic summaries and time series. The series get the memory that the summaries do not
+/// use.
 const MAX_STREAM_HISTORY_BYTES: usize = 24 << 20;
 const MAX_GROUP_HISTORY_BYTES: usize = 8 << 20;
-/// Beyond this number of active streams, those that grew least lose their summary.
+/// Maximum number of streams with a traffic summary. Beyond it, the streams with the fewest bytes published in 24 hours
+/// lose theirs.
 const MAX_TRAFFIC_SUMMARIES: usize = 120_000;
 /// Memory per summary, including its entry in a half-full hash table.
 const ESTIMATED_BYTES_PER_SUMMARY: usize = size_of::<TrafficSummary>() + 36;
@@ -41,8 +44,8 @@ impl StreamHistory {
         self.last_sampled_at_ms
     }
 
-    /// Adds the traffic since the previous sample to the slot of that sample. This is exact if a sample is taken at the
-    /// start of every slot.
+    /// Records the traffic since the previous sample, in the time slot of that previous sample. This is exact if a
+    /// sample is taken at the start of every slot.
     pub fn record(&mut self, now_ms: u64, sample: &[(StreamId, TrafficSample)]) {
         let (previous_ms, now_ms) = (self.last_sampled_at_ms, now_ms.max(self.last_sampled_at_ms));
         self.last_sampled_at_ms = now_ms;

@@ -3,7 +3,7 @@
 //! Each node samples only itself ([`StatsCollector`]) and serves its samples to other nodes ([`NodeStatsServer`]). The node that
 //! receives a client's request collects and merges the samples of all nodes ([`StatsApi`]).
 //!
-//! The modules `series`, `summary`, `history`, `resample`, `merge` and `paging` are pure cores.
+//! The modules `series`, `summary`, `history`, `resample`, `merge` and `paging` perform no I/O.
 
 mod cache;
 mod collect;

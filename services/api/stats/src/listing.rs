@@ -50,7 +50,7 @@ pub struct GroupHistoryLocator {
 
 /// One caller's view of a tenant's statistics.
 pub struct StatsListing {
-    /// Acts on behalf of the caller.
+    /// The gateway that acts on behalf of the caller.
     pub gateway: Gateway,
     pub catalog: Arc<Catalog>,
     pub tenant: TenantId,
@@ -67,7 +67,7 @@ impl StatsListing {
             let stream = self.catalog.stream(group.stream).map(Arc::as_ref)?;
             let resource =
                 Resource::ConsumerGroup(self.tenant_name.clone(), stream.name.clone(), group.name.clone());
-            // A region that leaves a stream loses its groups.
+            // Hide a group whose region no longer stores its stream, because the region has lost that group.
             let exists = stream.tenant == self.tenant && stores_stream(&self.catalog, group.region, stream);
             (exists && self.gateway.can_see(&resource)).then_some((group, stream))
         });
@@ -166,7 +166,7 @@ impl StatsListing {
     }
 }
 
-/// Returns `None` if streams are sorted by name.
+/// Returns a stream's numeric sort key, or `None` if streams are sorted by name.
 fn stream_sort_key(
     sort: StreamSort,
     stream: &StreamRow,
@@ -196,7 +196,7 @@ fn compare_groups(sort: GroupSort, descending: bool, a: VisibleGroup<'_>, b: Vis
     })
 }
 
-/// Returns a text or a number, depending on `sort`. An unknown number comes first.
+/// Returns a group's sort key, which is a string or a number depending on `sort`. An unknown number sorts first.
 fn group_sort_key(sort: GroupSort, (group, stream): VisibleGroup<'_>) -> (&str, Option<u64>) {
     let stats = &group.stats;
     match sort {

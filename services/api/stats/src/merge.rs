@@ -61,8 +61,8 @@ pub fn merge_streams(reports: &[(RegionId, v1::ReadStatsResponse)]) -> HashMap<S
 
 /// Returns one row for each global group, and one per region for each regional group.
 ///
-/// A global group is active in the region with the highest term. Otherwise, a coordinator's sample is preferred to
-/// stored figures, which have no health, and a later sample to an earlier one.
+/// If several reports list a group, the highest term wins for a global group. Next, a coordinator's sample wins over
+/// figures read from the log, which have no health. Finally, the later sample wins.
 pub fn merge_groups(reports: Vec<(RegionId, v1::ReadStatsResponse)>) -> Vec<GroupStatsRow> {
     let mut candidates = Vec::new();
     for (region, report) in reports {

@@ -45,7 +45,7 @@ impl PageRequest {
         &rows[..size]
     }
 
-    /// Returns those of the page's messages that fit in a response, and the token of the next page.
+    /// Returns as many of the page's messages as fit in a response, and the token of the next page.
     pub fn fill_page<M: Message>(
         self,
         messages: impl Iterator<Item = M>,

@@ -1,4 +1,4 @@
-//! Queries all nodes of the cluster concurrently, including this one.
+//! Queries all nodes of the cluster concurrently, including this one, for their statistics and history.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::stats::StatsCollector;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node that takes this long to fail is skipped by later queries. Quicker failures cost little to repeat.
 const SLOW_NODE_THRESHOLD: Duration = Duration::from_millis(500);
-/// Enough for a day of history of a full page.
+/// Maximum size of a node's response. It fits a day of history for a full page of streams or groups.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The responses to one query, each with the region of its node.
@@ -109,7 +109,8 @@ async fn run_query<T>(
     let result =
         result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node did not respond in time")));
     stats.slow_nodes().record(node, result.is_err() && started_at.elapsed() >= SLOW_NODE_THRESHOLD);
-    // A node of a release before 0.3.0 returns UNIMPLEMENTED, and is missing like any other.
+    // A node of a release before 0.3.0 returns UNIMPLEMENTED, and is reported as missing like any other node that
+    // fails.
     result.inspect_err(|error| tracing::debug!(%node, %error, "failed to read the statistics of a node")).ok()
 }
 

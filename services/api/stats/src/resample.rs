@@ -1,5 +1,5 @@
-//! Combines the series of several nodes on one grid of intervals. Their samples can differ in length, because a node
-//! that is short of memory lowers its resolution.
+//! Resamples the time series of several nodes onto one grid of time intervals. The nodes' samples can cover different
+//! durations, because a node that is short of memory lowers its resolution.
 
 use std::ops::Range;
 
@@ -11,12 +11,12 @@ const TREND_POINT_COUNT: u64 = 60;
 const TREND_INTERVAL_MS: u64 = 60_000;
 pub const TREND_DURATION_MS: u64 = TREND_POINT_COUNT * TREND_INTERVAL_MS;
 
-/// Consecutive intervals, in milliseconds since the Unix epoch. None is empty.
+/// Consecutive, non-empty time intervals, in milliseconds since the Unix epoch.
 pub struct TimeGrid(Vec<Range<u64>>);
 
 impl TimeGrid {
-    /// Returns the cells from the one that contains `since_ms` to the present, without the time before the nodes'
-    /// history starts.
+    /// Returns a grid whose intervals get wider with age, from the interval that contains `since_ms` to the present.
+    /// The grid omits the time before `history_start_ms`.
     pub fn with_age_based_resolution(since_ms: u64, history_start_ms: u64, now_ms: u64) -> Self {
         let now = time_slot_at(now_ms);
         let mut slot = bucket_containing_time_slot(time_slot_at(since_ms), now)
@@ -28,7 +28,7 @@ impl TimeGrid {
             let end = bucket_containing_time_slot(slot, now).end;
             let interval = time_slot_start_ms(slot)..time_slot_start_ms(end).min(now_ms + 1);
             match intervals.last_mut() {
-                // The rate of a slot that has just started would be erratic.
+                // Merge a slot that has just started into the previous interval, because its rate would be erratic.
                 Some(last) if interval.end - interval.start < TIME_SLOT_DURATION_MS / 2 => {
                     last.end = interval.end
                 }
@@ -39,7 +39,7 @@ impl TimeGrid {
         Self(intervals)
     }
 
-    /// Returns the last hour in intervals of a minute. The last one includes the current slot.
+    /// Returns a grid of one-minute intervals over the last hour. The last interval includes the current time slot.
     pub fn for_trend(now_ms: u64) -> Self {
         let start_ms = time_slot_start_ms(time_slot_at(now_ms) + 1).saturating_sub(TREND_DURATION_MS);
         let starts = (0..TREND_POINT_COUNT).map(|index| start_ms + index * TREND_INTERVAL_MS);
@@ -58,7 +58,8 @@ impl TimeGrid {
         for series in all_series {
             let (values, _) = series.values.as_chunks::<N>();
             for ((at_ms, interval_ms), values) in series.at_ms.iter().zip(&series.interval_ms).zip(values) {
-                // The current slot ends in the future, and so may the samples of a node whose clock is ahead.
+                // Clamp the sample's end to the grid, because the current slot ends in the future, and so may the
+                // samples of a node whose clock is ahead.
                 let end = (*at_ms).clamp(1, last.end);
                 let start = at_ms.saturating_sub(*interval_ms).min(end - 1);
                 let first = self.0.partition_point(|interval| interval.end <= start);
@@ -121,7 +122,8 @@ impl TimeGrid {
         samples.collect()
     }
 
-    /// Returns the lag in events from the group's first sample on. An interval without a sample repeats the last.
+    /// Returns the lag in events for each interval, starting at the group's first sample. An interval without a sample
+    /// repeats the previous value.
     pub fn lag_trend(&self, all_series: &[&v1::NodeSeries]) -> Vec<f32> {
         let mut trend: Vec<f32> = Vec::new();
         for lag in self.highest_lags(all_series) {

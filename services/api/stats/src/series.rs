@@ -15,9 +15,10 @@ pub const TIME_SLOT_DURATION_MS: u64 = 10_000;
 const TIME_SLOTS_PER_MINUTE: u32 = 6;
 pub const TIME_SLOTS_PER_QUARTER_HOUR: u32 = 15 * TIME_SLOTS_PER_MINUTE;
 const TIME_SLOTS_PER_HOUR: u32 = 60 * TIME_SLOTS_PER_MINUTE;
-/// A day, plus the cell in which it starts.
+/// Number of time slots that a series retains: 24 hours, plus the 15-minute interval in which those 24 hours start.
 const RETAINED_TIME_SLOTS: u32 = 24 * TIME_SLOTS_PER_HOUR + TIME_SLOTS_PER_QUARTER_HOUR;
-/// Two samples of a group refer to the same oldest event if its computed times differ by less than this.
+/// Two lag samples of a group refer to the same oldest event if the storage times computed for it differ by less than
+/// this.
 const OLDEST_EVENT_TIME_TOLERANCE_MS: u64 = 1_000;
 /// Memory of a series' entry in a half-full `BTreeMap`, excluding the heap memory of its key.
 const ESTIMATED_BYTES_PER_MAP_ENTRY: usize = 112;
@@ -30,8 +31,8 @@ pub fn time_slot_start_ms(slot: u32) -> u64 {
     u64::from(slot) * TIME_SLOT_DURATION_MS
 }
 
-/// Returns the cell that contains `slot`: 10 s wide in the last 10 minutes, a minute wide in the last hour, and 15
-/// minutes wide before that.
+/// Returns the cell (range of time slots) that contains `slot`. Cells are 10 s wide in the last 10 minutes, a minute
+/// wide in the last hour, and 15 minutes wide before that.
 pub fn bucket_containing_time_slot(slot: u32, now: u32) -> Range<u32> {
     let tier_start =
         |length: u32, next_width: u32| aligned_time_slot_range(now.saturating_sub(length), next_width).start;
@@ -50,13 +51,15 @@ fn aligned_time_slot_range(slot: u32, width: u32) -> Range<u32> {
     start..start + width
 }
 
-/// The values of one bucket.
+/// The values that a time series stores for one time interval (bucket).
 pub trait BucketValues: Copy {
     /// Returns the values of an interval that covers both `self` and the `later` values.
     fn combine(self, later: Self) -> Self;
-    /// Measures the activity in a bucket of `slots` slots. The least active series are degraded first.
+    /// Measures the activity in a bucket of `slots` slots. When memory is short, the least active series lose
+    /// resolution first.
     fn activity_score(&self, slots: u32) -> u64;
-    /// Appends the values in the order of `NodeSeries.values`, as they were `slots_earlier` slots before a run's end.
+    /// Appends the values in the order of `NodeSeries.values`. For a bucket of unchanged samples, appends the values as
+    /// they were `slots_earlier` slots before the bucket's end.
     fn append_to(&self, values: &mut Vec<u64>, slots_earlier: u32);
 }
 
@@ -127,7 +130,7 @@ impl BucketValues for PeakLag {
 #[derive(Debug)]
 struct Bucket<V> {
     start_time_slot: u32,
-    /// The slot after the last one.
+    /// The time slot after the bucket's last slot.
     end_time_slot: u32,
     /// Whether the bucket is a run of unchanged samples, which may span many cells. `values` is then the last sample.
     covers_unchanged_samples: bool,
@@ -148,13 +151,14 @@ impl<V> Default for Series<V> {
 impl<V: BucketValues> Series<V> {
     fn push(&mut self, start_time_slot: u32, end_time_slot: u32, values: V) {
         if self.buckets.len() == self.buckets.capacity() {
-            // Doubling would waste up to half of the memory budget.
+            // Grow by an eighth, because doubling the capacity would waste up to half of the memory budget.
             self.buckets.reserve_exact(1 + self.buckets.len() / 8);
         }
         self.buckets.push(Bucket { start_time_slot, end_time_slot, covers_unchanged_samples: false, values });
     }
 
-    /// Drops expired buckets, and merges those that are in the same cell, or in the same hour if `is_hourly`.
+    /// Drops expired buckets, and merges buckets that fall into the same cell (time interval), or into the same hour if
+    /// `is_hourly`.
     fn compact(&mut self, now: u32, is_hourly: bool) {
         self.buckets.retain(|bucket| bucket.end_time_slot > now.saturating_sub(RETAINED_TIME_SLOTS));
         self.buckets.dedup_by(|later, earlier| {
@@ -191,7 +195,8 @@ impl<V: BucketValues> Series<V> {
             / u64::from(age.max(TIME_SLOTS_PER_QUARTER_HOUR))
     }
 
-    /// Returns the samples that end after the start of slot `since`. A run becomes one sample per cell.
+    /// Returns the samples that end after the start of slot `since`. A bucket of unchanged samples is split into one
+    /// sample per cell (time interval).
     pub fn export(&self, since: u32, now: u32) -> v1::NodeSeries {
         let since = since.max(now.saturating_sub(RETAINED_TIME_SLOTS));
         let mut series = v1::NodeSeries::default();
@@ -218,7 +223,7 @@ impl<V: BucketValues> Series<V> {
 }
 
 impl Series<TrafficSample> {
-    /// Adds traffic to `slot`, or to the last bucket if that is later.
+    /// Adds traffic to the bucket for `slot`, or to the last bucket if that bucket is later.
     pub fn add_traffic(&mut self, slot: u32, traffic: TrafficSample) {
         match self.buckets.last_mut() {
             Some(last) if last.end_time_slot > slot => last.values = last.values.combine(traffic),
@@ -228,8 +233,8 @@ impl Series<TrafficSample> {
 }
 
 impl Series<PeakLag> {
-    /// Adds a sample in `slot`. If the series also has a sample of the previous pass, which was in `previous_slot`, the
-    /// new sample covers the time between the two.
+    /// Adds a lag sample in `slot`. If the previous sampling pass, in `previous_slot`, also sampled this group, the new
+    /// sample covers the time between the two passes.
     pub fn add_lag(&mut self, previous_slot: u32, slot: u32, lag: PeakLag) {
         let Some(last) = self.buckets.last_mut().filter(|last| last.end_time_slot > previous_slot.min(slot))
         else {
@@ -247,7 +252,8 @@ impl Series<PeakLag> {
             let start = last.end_time_slot;
             self.push(start, slot + 1, lag);
         } else if last.covers_unchanged_samples && last.start_time_slot < slot {
-            // The run ends before this slot.
+            // The lag changed within this slot, so end the bucket of unchanged samples before the slot and start a new
+            // bucket.
             let combined = last.values.combine(lag);
             last.end_time_slot = slot;
             last.values.oldest_event_age_ms =
@@ -260,8 +266,9 @@ impl Series<PeakLag> {
     }
 }
 
-/// Compacts all series and fits them into `budget_bytes`. If they exceed it, the most active series keep their
-/// resolution and share half of the budget. The next ones are reduced to hourly buckets, and the rest are dropped.
+/// Compacts all series and fits them into `budget_bytes`. If they are too large, the most active series keep their
+/// resolution and share half of the budget. Less active series are reduced to hourly buckets, and those that still do
+/// not fit are dropped.
 pub fn fit_series_to_memory_budget<K: Ord, V: BucketValues>(
     all_series: &mut BTreeMap<K, Series<V>>,
     now: u32,

@@ -21,7 +21,7 @@ const MAX_HISTORY_MS: u64 = 24 * 3_600_000;
 /// Implements StatsService for one call.
 pub struct StatsApi {
     collector: StatsCollector,
-    /// Acts on behalf of the caller.
+    /// The gateway that acts on behalf of the caller.
     gateway: Gateway,
 }
 
@@ -92,7 +92,8 @@ impl StatsApi {
     ) -> ClusterHistory {
         let since_ms = self.gateway.clock().now().0.saturating_sub(length_ms);
         let request = v1::ReadHistoryRequest {
-            // The grid starts with the whole cell that contains `since_ms`.
+            // Request an extra 15 minutes of history, because the time grid's first interval can start that long before
+            // `since_ms`.
             since_ms: since_ms.saturating_sub(time_slot_start_ms(TIME_SLOTS_PER_QUARTER_HOUR)),
             stream_ids,
             groups,
@@ -218,7 +219,8 @@ impl StatsApi {
     }
 }
 
-/// Adds the nodes that are missing from a list's trends. Its other figures may have been cached before those nodes failed.
+/// Adds to `coverage` the nodes that did not return history for a list's trends. The list's other figures may have been
+/// cached before those nodes failed.
 fn add_missing_nodes(coverage: &mut v1::StatsCoverage, nodes: &[v1::UnheardNode]) {
     for node in nodes {
         if !coverage.missing_nodes.contains(node) {

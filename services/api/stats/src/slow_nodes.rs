@@ -7,7 +7,7 @@ use meridian_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A node is no longer skipped this long after its last slow failure.
+/// How long queries skip a node after its last slow failure.
 const SLOW_NODE_SKIP_DURATION: Duration = Duration::from_secs(60);
 
 struct SlowNode {
@@ -19,7 +19,7 @@ struct SlowNode {
 pub struct SlowNodes(Mutex<HashMap<NodeId, SlowNode>>);
 
 impl SlowNodes {
-    /// Returns `None` unless `node` is slow. Otherwise, returns whether the caller must start a probe.
+    /// Returns `None` if `node` is not marked as slow. Otherwise, returns whether the caller must start a health probe.
     pub fn try_start_health_probe(&self, node: NodeId) -> Option<bool> {
         let mut slow_nodes = self.0.lock();
         slow_nodes.retain(|_, slow_node| slow_node.failed_at.elapsed() < SLOW_NODE_SKIP_DURATION);

@@ -1,4 +1,4 @@
-//! Defines [`StatsCollector`], which samples this node's streams and groups and reads those samples.
+//! Defines [`StatsCollector`], which samples this node's streams and groups, and returns those samples on request.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,11 +21,12 @@ use crate::series::{TIME_SLOT_DURATION_MS, time_slot_at};
 use crate::slow_nodes::SlowNodes;
 use crate::tenant_cache::TenantCaches;
 
-/// A pass over the index or the groups is valid for this many times its duration, so that passes take at most 5 % of
-/// the time.
+/// The result of a scan of the index or the groups stays valid for this many times the scan's duration, so that scans
+/// take at most 5 % of the time.
 const SCAN_RESULT_TTL_MULTIPLIER: u32 = 20;
 const MAX_SCAN_RESULT_TTL: Duration = Duration::from_secs(300);
-/// A pass over the groups is valid for at most this long, plus [`GROUP_STATS_TTL_PER_PARTITION`] for each partition of each group.
+/// The result of a scan of the groups stays valid for at most this long, plus [`GROUP_STATS_TTL_PER_PARTITION`] for
+/// each partition of each group.
 const BASE_GROUP_STATS_TTL: Duration = Duration::from_secs(5);
 const GROUP_STATS_TTL_PER_PARTITION: Duration = Duration::from_millis(20);
 /// A request takes a new sample of the traffic if the last one is older than this.
@@ -35,7 +36,7 @@ const TIME_SLOTS_BETWEEN_PRUNES: u32 = 60;
 /// Number of client requests that may build their responses at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 
-/// The retained bytes and offsets of each stream.
+/// Each stream's retained bytes and number of retained offsets.
 type StreamSizes = HashMap<StreamId, (u64, u64)>;
 
 /// A clock that starts at the wall clock's time and never jumps.
@@ -57,8 +58,8 @@ impl MonotonicClock {
     }
 }
 
-/// Returns what to add to a time on the timeline to get the wall clock's time. It is a whole number of slots, so that
-/// samples stay aligned to the clock.
+/// Returns the offset that converts a time on the monotonic clock to wall-clock time. It is a whole number of time
+/// slots, so that samples stay aligned to the clock.
 fn wall_clock_offset_ms(wall_clock_ms: u64, timeline_ms: u64) -> i64 {
     let slot_ms = TIME_SLOT_DURATION_MS.cast_signed();
     (wall_clock_ms.cast_signed() - timeline_ms.cast_signed() + slot_ms / 2).div_euclid(slot_ms) * slot_ms
@@ -178,8 +179,8 @@ impl StatsCollector {
         tokio::task::spawn_blocking(record).await.ok()
     }
 
-    /// Sums the lanes of the shards and mirrors that this node leads. Each has one leader per region, so the sizes of a
-    /// region's nodes add up to one copy.
+    /// Sums each stream's size over the shards and mirrors that this node leads. Each shard has one leader per region,
+    /// so the sums of a region's nodes add up to one copy of the stream.
     async fn scan_stream_sizes(self) -> Option<(StreamSizes, Duration)> {
         let (started_at, host) = (Instant::now(), self.admin().shard_host().clone());
         let scan = move || {
@@ -293,7 +294,9 @@ fn scan_result_ttl(duration: Duration) -> Duration {
     (duration * SCAN_RESULT_TTL_MULTIPLIER).clamp(MIN_TTL, MAX_SCAN_RESULT_TTL)
 }
 
-/// A small pass is slow only if it waits, for example for an unreachable node. That must not freeze the lag for minutes.
+/// Returns how long the result of a scan of the groups stays valid. The limit depends on `partitions`, so that a small
+/// scan that was slow only because it waited, for example for an unreachable node, does not freeze the reported lag for
+/// minutes.
 fn group_scan_result_ttl(duration: Duration, partitions: u32) -> Duration {
     scan_result_ttl(duration).min(BASE_GROUP_STATS_TTL + GROUP_STATS_TTL_PER_PARTITION * partitions)
 }

@@ -1,19 +1,19 @@
-//! The fixed-size totals from which a stream's rates and 24-hour growth are computed. They do not depend on the
-//! stream's series, which may be dropped to save memory.
+//! Keeps fixed-size traffic totals for a stream, from which its rates and 24-hour growth are computed. The totals are
+//! independent of the stream's time series, which may be dropped to save memory.
 
 use meridian_gateway::gateway::stream_counts::TrafficSample;
 
-/// A rate is the mean over the current period and the previous one.
+/// Length of one averaging period. A traffic rate is the mean over the current period and the previous one.
 const RATE_AVERAGING_PERIOD_MS: u64 = 30_000;
-/// A rate covers at least this long, so that the first events after startup do not appear as a spike.
+/// Minimum time over which a rate is averaged, so that the first events after startup do not appear as a spike.
 const MIN_RATE_WINDOW_MS: u64 = 1_000;
 const HOUR_MS: u64 = 3_600_000;
 const HOURS_PER_DAY: u64 = 24;
 
-/// Finished totals are floats, which halves the size and is accurate to seven digits.
+/// A stream's recent traffic totals. Most are stored as `f32`, which halves their size and is accurate to seven digits.
 #[derive(Clone, Debug, Default)]
 pub struct TrafficSummary {
-    /// A time within the current period and the current hour.
+    /// Time of the last update. It determines the current averaging period and the current hour.
     updated_at_ms: u64,
     current_period_traffic: [f32; 4],
     previous_period_traffic: [f32; 4],
@@ -39,7 +39,8 @@ impl TrafficSummary {
             let finished_period = std::mem::take(&mut self.current_period_traffic);
             self.previous_period_traffic = if elapsed_periods == 1 { finished_period } else { [0.0; 4] };
         }
-        // The first finished hour gets the current total, and the later ones get 0.
+        // Store the running total in the hour of the last update. Any hours that have passed since then had no traffic,
+        // and get 0.
         for hour in (self.updated_at_ms / HOUR_MS..now_ms / HOUR_MS).take(HOURS_PER_DAY as usize + 1) {
             self.bytes_by_hour_of_day[(hour % HOURS_PER_DAY) as usize] =
                 std::mem::take(&mut self.current_hour_bytes) as f32;
@@ -58,7 +59,7 @@ impl TrafficSummary {
         let rates = std::array::from_fn(|index| {
             (summary.previous_period_traffic[index] + summary.current_period_traffic[index]) / window_seconds
         });
-        // Part of the oldest hour is more than 24 hours ago.
+        // Scale down the oldest hour's total, because part of that hour is more than 24 hours ago.
         summary.bytes_by_hour_of_day[(now_ms / HOUR_MS % HOURS_PER_DAY) as usize] *=
             1.0 - (now_ms % HOUR_MS) as f32 / HOUR_MS as f32;
         let past_bytes = summary.bytes_by_hour_of_day.iter().map(|bytes| *bytes as u64);

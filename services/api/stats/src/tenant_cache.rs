@@ -1,4 +1,4 @@
-//! The cache of each tenant's statistics. They are not filtered by anyone's permissions.
+//! Caches each tenant's statistics. The cached statistics are not filtered by any caller's permissions.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use crate::cache::Cache;
 use crate::merge::{GroupStatsRow, StreamTotals};
 
-/// Memory for the cached statistics of all tenants. Those of the most recently used tenant may exceed it.
+/// Memory limit for the cached statistics of all tenants. The most recently used tenant's statistics are kept even if
+/// they exceed it.
 const MAX_CACHE_BYTES: usize = 32 << 20;
 /// Estimated memory per cached tenant, stream and group.
 const ESTIMATED_BYTES_PER_TENANT: usize = 4_096;

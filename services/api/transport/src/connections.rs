@@ -242,8 +242,8 @@ impl ConnectionLimitLogState {
         self.rejected_count == Some(1)
     }
 
-    /// Records an accepted connection. Once more than a tenth of the slots are free again, returns how many connections
-    /// were rejected since the limit was reached. The margin prevents repeated logging near the limit.
+    /// Records an accepted connection. Returns how many connections were rejected since the limit was reached, but only
+    /// once more than a tenth of the slots are free again. This margin prevents repeated logging near the limit.
     fn on_admitted(&mut self, free_slots: usize) -> Option<u64> {
         if free_slots > self.max_connections / 10 { self.rejected_count.take() } else { None }
     }

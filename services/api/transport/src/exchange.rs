@@ -43,16 +43,16 @@ impl CallResetHandle {
         let _ = self.0.client_read_timeout.set(timeout);
     }
 
-    /// Waits until the drain timeout is set, and then sleeps for that timeout.
+    /// Waits until the client read timeout is set, and then sleeps for that timeout.
     async fn wait_for_client_read_timeout(&self) {
         let timeout = *self.0.client_read_timeout.wait().await;
         tokio::time::sleep(timeout).await;
         tracing::info!("cancelling a call: the client is not reading the end of the response");
     }
 
-    /// Waits until the call must be reset, either on request or because the client has stopped reading the response.
-    /// For servers that cannot report being blocked on the client: the client counts as stalled when `poll_count`, the
-    /// number of polls of the response body, stops growing.
+    /// Waits until a reset is requested or the client stops reading the response. Meant for HTTP servers that cannot
+    /// report a blocked write: the client counts as stalled when `poll_count`, the number of polls of the response
+    /// body, stops growing.
     pub async fn wait_for_reset(&self, poll_count: &AtomicU64) {
         let wait_for_stall = async {
             let timeout = *self.0.client_read_timeout.wait().await;
@@ -133,7 +133,7 @@ pub(crate) async fn serve_request<S>(
 /// Sends a response body as fast as the client's flow-control window allows. Stops if the client cancels.
 ///
 /// # Errors
-/// Fails if the body fails or the drain timeout expires.
+/// Fails if the body fails or the client read timeout expires.
 async fn send_body(
     send_stream: &mut SendStream<Bytes>,
     mut body: Body,

@@ -186,7 +186,7 @@ impl RequestBody {
         self.message_count += 1;
         let bytes = if self.call_kind.bypasses_tonic() { Vec::with_capacity(len) } else { Vec::new() };
         self.partial_message = Some(PartialMessage { remaining_bytes: len, memory_permit, bytes });
-        // A streamed message that has already arrived needs no deadline.
+        // In a streaming call, a message that has already arrived in full needs no deadline.
         if self.call_kind.has_single_request_message() || self.unparsed_bytes.len() < len {
             self.set_deadline(MESSAGE_RECEIVE_TIMEOUT + Duration::from_secs(len as u64 >> 20));
         }

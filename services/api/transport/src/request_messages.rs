@@ -45,7 +45,7 @@ impl RequestMessages {
         self.0.lock().messages.push_back(message);
     }
 
-    /// Takes the gate, if one is set. The next message must not be read until the gate completes.
+    /// Takes the future that must complete before the next message is read, if one is set.
     pub fn take_next_message_delay(&self) -> Option<NextMessageDelay> {
         self.0.lock().next_message_delay.take()
     }

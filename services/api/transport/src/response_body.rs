@@ -22,7 +22,7 @@ const MAX_CHUNK_BYTES: usize = 64 * 1024;
 /// A message of at least this size is passed on directly instead of being copied together with others.
 const MIN_ZERO_COPY_BYTES: usize = 16 * 1024;
 
-/// Messages with their gRPC prefixes in one buffer, and their permit.
+/// Encoded response messages in one buffer, each with its gRPC length prefix, and the buffer's memory permit.
 type FramedMessages = (Bytes, BytePermit);
 
 /// Response messages that bypass tonic's encoder, because tonic's buffer grows to the largest message and never shrinks

@@ -18,7 +18,7 @@ use crate::exchange::CallResetHandle;
 
 /// A response body that is dropped when its call is reset.
 pub struct ResettableResponseBody {
-    /// `None` once the body has been revoked.
+    /// `None` once a reset of the call has dropped the body.
     inner: Arc<Mutex<Option<TonicBody>>>,
     /// How many times the server has polled the body.
     poll_count: Arc<AtomicU64>,

@@ -21,7 +21,7 @@ pub(crate) struct BillingAccount<'a> {
     /// The month in which the organisation was created.
     pub(crate) first_month: Month,
     history: &'a OrganisationHistory,
-    /// Loaded on first use, because the ledger may have to read them from disk.
+    /// The organisation's sealed invoices and credit notes. Loaded on first use, because they may be on disk.
     sealed_documents: OnceCell<SealedDocuments>,
     /// For each tenant, the latest version of the organisation in which the tenant is listed, and the tenant's entry in
     /// that version.

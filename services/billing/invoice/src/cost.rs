@@ -44,7 +44,7 @@ impl<'a> GroupBy<'a> {
             "region" => Self::Region,
             "principal" => Self::Principal,
             "day" => Self::Day,
-            // The prefix lets a label have the same name as a built-in dimension.
+            // The optional `label:` prefix selects a label that has the same name as a built-in dimension.
             key => Self::Label(key.strip_prefix("label:").unwrap_or(key)),
         }
     }
@@ -68,7 +68,8 @@ pub fn cost_report(
     let is_requested = |account: &BillingAccount| {
         is_visible(account.organisation_id) && ["", account.name()].contains(&request.organisation.as_str())
     };
-    // Not collected, because each account holds its organisation's invoices in memory.
+    // Iterate lazily instead of collecting the accounts, because each account holds its organisation's invoices in
+    // memory.
     let accounts = || BillingAccount::all_accounts(ledger).filter(is_requested);
     if accounts().next().is_none() && !request.organisation.is_empty() {
         return Err(BillingAccount::not_found_error(&request.organisation));

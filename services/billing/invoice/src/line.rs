@@ -13,7 +13,7 @@ use meridian_wire::{ApiError, Reason, v1};
 /// The placeholder tenant id for the part of an invoice line that is charged to the organisation and not to a tenant.
 pub(crate) const NO_TENANT: TenantId = TenantId(0);
 
-/// The item and date range that an invoice line bills. An adjustment or correction uses the same subject as the line it
+/// The item and date range that an invoice line bills. An adjustment or correction has the same key as the line it
 /// amends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InvoiceLineKey {

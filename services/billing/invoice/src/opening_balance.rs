@@ -1,7 +1,7 @@
 //! An organisation's opening balance in a cluster restored from a backup: the totals that the original cluster invoiced
 //! to the organisation.
 //!
-//! The totals exclude credit notes, because rating also ignores credit notes in a cluster that was never restored.
+//! The totals exclude credit notes, as the totals of a cluster that was never restored do.
 
 use meridian_rating::{ChargeItem, Currency, InvoicedMonthCharges, PreviouslyInvoicedTotals};
 use meridian_wire::{ApiError, Reason, v1};

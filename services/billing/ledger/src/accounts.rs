@@ -30,16 +30,19 @@ const MAX_LISTED_ADJUSTMENTS_PER_MONTH: usize = 10_000;
 struct TenantAccount {
     /// The tenant's current stored bytes and stream count, indexed by [`GaugeMeter`].
     current_gauge_values: [i128; 2],
-    /// The sums for each day that had activity. For an archived month, only the usage that arrived later.
+    /// The usage sums for each day that had activity. For an archived month, holds only the usage that arrived after
+    /// archiving.
     daily_sums: Vec<(Day, UsageSums)>,
-    /// The newest archived month, and the list of all archived months. A month with late usage is listed repeatedly.
+    /// The newest archived month, and the list of all archived months. A month is listed again if its late usage is
+    /// archived.
     archived_months: Option<(Month, Archived<Vec<ArchivedMonth>>)>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 struct ArchivedMonth {
     month: Month,
-    /// The net change in `daily_sums`, indexed by [`GaugeMeter`]. With it, a query reads only its own month.
+    /// The month's net change in stored bytes and stream count, indexed by [`GaugeMeter`]. It spares a query for a
+    /// later month from loading this month's `daily_sums`.
     net_gauge_changes: [i128; 2],
     daily_sums: Archived<Vec<(Day, UsageSums)>>,
 }
@@ -102,8 +105,8 @@ impl IntervalUsage {
         SealedUsage { region, tenant, meter, start_time, end_time, quantity }
     }
 
-    /// Returns the `LedgerEvent::UsageAdded` event for this span if its meter accrues over time (storage or streams).
-    /// Returns `None` for other meters, whose events are emitted for the frames that report the usage.
+    /// Returns the `LedgerEvent::UsageAdded` event for this interval if its meter accrues over time (storage or
+    /// streams). Returns `None` for other meters, whose events are emitted for the frames that report the usage.
     fn to_usage_added_event(
         &self,
         frame: UsageFramePosition,
@@ -382,7 +385,7 @@ impl RegionUsageAccounts {
     }
 
     pub fn archive_before(&mut self, end: Month, archive: &LedgerArchive) -> io::Result<()> {
-        // Sorted, so that equal ledgers have equal archives.
+        // Sort the tenants, so that equal ledgers write identical archives.
         let accounts = BTreeMap::from_iter(&mut self.tenants);
         accounts.into_values().try_for_each(|account| account.archive_before(end, archive))
     }

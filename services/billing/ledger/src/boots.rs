@@ -55,7 +55,8 @@ struct NodeBootReports {
     /// When a gap in the report numbers was first seen, and whether a region restore explains it. `None` if no report
     /// is missing.
     missing_since_and_after_restore: Option<(Timestamp, bool)>,
-    /// Whether this node boot still has missing reports that were already missing when a usage window was sealed.
+    /// Whether usage reports of this node boot (one run of a node) were missing when a usage window was sealed. Cleared
+    /// once none is missing.
     missed_window_seal: bool,
 }
 

@@ -24,7 +24,7 @@ const ALLOCATION_OVERHEAD_BYTES: usize = 16;
 const B_TREE_NODE_CAPACITY: usize = 11;
 const ESTIMATED_ENTRIES_PER_B_TREE_NODE: usize = 6;
 
-/// A part of the ledger's state.
+/// A part of the ledger's state that can be encoded for a snapshot or the archive, and decoded again.
 pub(crate) trait Persist: Sized {
     fn persist(&self, out: &mut Vec<u8>);
 
@@ -215,7 +215,7 @@ persist_struct!(Origin { region, incarnation });
 persist_struct!(ShardId { origin, no });
 persist_enum!(Meter { Ingress = 0, Egress = 1, Transfer = 2, Storage = 3, Streams = 4, Requests = 5 });
 
-/// Implements [`Persist`] for protobuf messages, each with the heap bytes that it needs per encoded byte.
+/// Implements [`Persist`] for protobuf messages. The number after each type estimates its heap bytes per encoded byte.
 macro_rules! persist_messages {
     ($($type:ty => $expansion:literal),+ $(,)?) => {$(
         impl Persist for $type {

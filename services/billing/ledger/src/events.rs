@@ -58,7 +58,7 @@ pub enum UsageSource {
     /// A gateway's usage report.
     GatewayReport {
         node: NodeId,
-        /// The boot of the node that sent the report.
+        /// Identifies the run (boot) of the node that sent the report.
         boot: Boot,
         /// The report's sequence number within that boot.
         report_number: u64,

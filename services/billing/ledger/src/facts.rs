@@ -43,12 +43,14 @@ struct RegionHistory {
 #[derive(Clone, Debug, PartialEq)]
 struct StreamLifecycleEvent {
     fact_number: u64,
-    /// `None` for all regions. A creation then applies only to the regions that were already metered.
+    /// The region in which the stream was created or deleted. `None` means all regions or, for a creation, all regions
+    /// that were metered at the time.
     region: Option<RegionId>,
     creation_or_deletion: v1::StreamLife,
 }
 
-/// Names, organisations, rate cards and invoices, including deleted ones.
+/// The history built from billing facts: region, tenant and stream names, organisations, rate cards and invoices.
+/// Includes deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BillingHistory {
     last_applied_fact_number: u64,

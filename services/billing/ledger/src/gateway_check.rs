@@ -79,8 +79,8 @@ pub(crate) enum KnownMismatchCause {
     MeteringStart,
     Restore,
     MissingNodeReports,
-    /// A node's first usage report comes from a later boot than its first. An earlier boot may therefore have been
-    /// killed before it reported its usage. This is common when metering begins.
+    /// The first usage report received from a node is not from the node's first run (boot). An earlier run may have
+    /// been killed before it reported its usage. This is common when metering begins.
     UnreportedEarlierBoots,
 }
 
@@ -184,8 +184,8 @@ impl IngressComparisonPass {
                 unexplained_bytes[side] -= excused_bytes;
                 *allowance_bytes -= excused_bytes;
             }
-            // The allowance covers a mismatch that new traffic may still hide. Drop the allowance once it is used up,
-            // or once the stream is idle and so can hide nothing.
+            // New traffic can hide a mismatch, so keep the allowance for later comparisons. Drop it once it is used up
+            // or the stream is idle.
             allowance.take_if(|allowance| is_idle || allowance.bytes == 0);
         }
         current_totals.allowed_log_excess_bytes += discrepancy[0];

@@ -1,4 +1,5 @@
-//! A region's metering state for one lane: high-water marks and stored bytes.
+//! A region's metering state for one lane: the end offset, appended bytes and stored bytes from the lane's usage
+//! readings.
 
 use meridian_types::{Incarnation, Offset, Seq, ShardNo, Timestamp};
 use meridian_wire::v1;

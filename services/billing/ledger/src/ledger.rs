@@ -38,7 +38,7 @@ pub struct FrameOutOfOrderError {
 pub struct DailyUsage {
     pub region: RegionId,
     pub meter: Meter,
-    /// The usage on each day of the month, indexed by [`Day::index`](meridian_rating::Day::index).
+    /// The usage on each day of the month, indexed by [`Day::index_in_month`](meridian_rating::Day::index_in_month).
     pub daily_quantities: [UsageQuantity; 31],
 }
 
@@ -74,8 +74,8 @@ impl Ledger {
         Self { archive: Some(archive), ..Self::default() }
     }
 
-    /// Moves the invoices, and each region's months before the previous one, from memory to the archive, if the ledger
-    /// has one. The results of queries do not change.
+    /// Moves invoices and old usage from memory to the archive, if the ledger has one. A region's last two months stay
+    /// in memory. The results of queries do not change.
     ///
     /// # Errors
     /// The archive cannot be written. The ledger remains valid.
@@ -204,8 +204,8 @@ impl Ledger {
         self.regions.get(&region).map(RegionLedger::watermark).unwrap_or_default()
     }
 
-    /// Returns the time before which the region records no more usage in windows. This is its watermark or, if the
-    /// region was added later than that, the start of its first window.
+    /// Returns the time before which the region's usage windows can receive no more usage. This is the region's
+    /// watermark or, for a region that was added later, at least the start of its first window.
     pub fn usage_complete_through(&self, region: RegionId) -> Timestamp {
         let history = &self.billing_history;
         let first_window = history.metering_config().and_then(|metering| {

@@ -56,7 +56,7 @@ pub(crate) struct Organisations {
     /// Each tenant's periods of ownership, in the order of the billing facts that started them.
     ownership_periods: BTreeMap<TenantId, Vec<OwnershipPeriod>>,
     /// The days that have been invoiced, for each tenant and month. Each entry is an organisation's ID and a bitmask of
-    /// the days invoiced to that organisation, indexed by [`Day::index`]. No day is in two masks.
+    /// the days invoiced to that organisation, indexed by [`Day::index_in_month`]. No day is in two masks.
     invoiced_day_bitmasks: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
 }
 

@@ -1,4 +1,4 @@
-//! Collects one frame's usage by tenant before it is posted to the accounts.
+//! Sums one usage frame's usage by tenant, before it is added to the tenants' accounts.
 
 use std::ops::AddAssign;
 

@@ -157,8 +157,8 @@ impl RegionLedger {
         self.record_deferred_frames(MAX_DEFERRED_FRAME_BYTES, watcher);
     }
 
-    /// Records the usage of the parked (deferred) frames, oldest first, until at most `max_parked_bytes` of frames
-    /// remain parked.
+    /// Records the usage of the deferred (future-dated) frames, oldest first, until at most `max_parked_bytes` of them
+    /// remain.
     fn record_deferred_frames(&mut self, max_parked_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
         while self.deferred_frame_bytes > max_parked_bytes
             && let Some((frame, timed_frame, frame_bytes)) = self.deferred_frames.pop_front()
@@ -201,8 +201,8 @@ impl RegionLedger {
                 self.record_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
                     let scanned_through = self.shard_scan_times.entry(*shard).or_default();
-                    // Cap `scanned_through` at the latest plausible time. This discards progress that a clock reported
-                    // while running ahead, once that clock is corrected.
+                    // Cap `scanned_through` at the latest plausible time. This undoes a future scan time from a fast
+                    // clock, once that clock is corrected.
                     *scanned_through =
                         clamp_covered_time(readings.through_ms).max(*scanned_through).min(max_allowed_time);
                 }

@@ -58,9 +58,9 @@ pub struct UsageReporter {
     last_report_number: u64,
     /// Counts not yet reported, by the start of their usage window.
     unreported_counts: BTreeMap<Timestamp, UsageCountsByKey>,
-    /// All usage counted before this time has been passed to `add`.
+    /// All usage counted before this time has been passed to `add_counts`.
     counted_through: Option<Timestamp>,
-    /// The creation time of the last report, and the time up to which it was complete.
+    /// When the last usage report was created, and the time up to which it covered all usage.
     last_report_time_and_watermark: Option<(Timestamp, Timestamp)>,
 }
 

@@ -4,8 +4,8 @@
 //! "MERLEDGR" | format: u32 | XXH3 of the body: u64 | body: source, archive marker, ledger        (little endian)
 //! ```
 //!
-//! The marker refers to the newest record of the archive. Reading it shows that the archive is the one that the
-//! snapshot was taken with, and is not truncated. Other records are checked when they are read.
+//! The archive marker refers to the archive's newest record. Reading that record proves that the archive belongs to
+//! this snapshot and is not truncated. Other records are checked when they are read.
 
 use std::io;
 

@@ -69,7 +69,7 @@ pub(crate) struct StreamUsage {
     pub lanes: Vec<((Origin, Partition), LaneReadingState)>,
     created_at: Option<Timestamp>,
     pub deleted_at: Option<Timestamp>,
-    /// For an archived month, only the usage that arrived later.
+    /// The stream's usage by month. For an archived month, holds only the usage that arrived after archiving.
     usage_by_month: Vec<(Month, StreamMonthUsage)>,
     ingress_comparison: StreamIngressComparison,
 }
@@ -154,7 +154,7 @@ pub(crate) struct UsageByStream {
     /// Interned principal names, shared between rows.
     interned_principal_names: BTreeSet<Arc<str>>,
     oldest_retained_month: Option<Month>,
-    /// A month with late usage is listed repeatedly.
+    /// Each tenant's archived months. A month is listed again if its late usage is archived.
     archived_months: IdMap<TenantId, Vec<ArchivedMonth>>,
 }
 
@@ -357,7 +357,7 @@ impl UsageByStream {
         }
     }
 
-    /// Moves the months before `end` to the archive. An error leaves each tenant either done or unchanged.
+    /// Moves the months before `end` to the archive. After an error, each tenant is either fully archived or unchanged.
     pub fn archive_before(&mut self, end: Month, archive: &LedgerArchive) -> io::Result<()> {
         let is_old = |(month, _): &(Month, StreamMonthUsage)| *month < end;
         let old_streams = self
@@ -388,7 +388,8 @@ impl UsageByStream {
         Ok(())
     }
 
-    /// Returns all usage since `first_month` of the tenant's streams that have archived usage in that period.
+    /// Returns the usage since `first_month` of each of the tenant's streams, by month. Omits streams that have no
+    /// archived usage in that period.
     fn load_months(
         &self,
         tenant: TenantId,

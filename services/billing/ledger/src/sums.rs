@@ -1,5 +1,5 @@
-//! The two kinds of usage: flows, such as ingress bytes, which are summed, and levels, such as stored bytes, which are
-//! integrated over time.
+//! Sums a tenant's usage. Counters, such as ingress bytes, are added up. Gauges, such as stored bytes, are integrated
+//! over time.
 
 use meridian_rating::{Meter, UsageQuantity};
 use meridian_types::Timestamp;
@@ -16,7 +16,7 @@ pub(crate) enum CounterMeter {
 }
 
 impl CounterMeter {
-    /// The meter of each kind of summed usage, indexed by `Flow as usize`.
+    /// The meter of each kind of summed usage, indexed by `CounterMeter as usize`.
     pub const METERS: [Meter; 4] = [Meter::Ingress, Meter::Egress, Meter::Transfer, Meter::Requests];
 }
 
@@ -27,7 +27,7 @@ pub(crate) enum GaugeMeter {
 }
 
 impl GaugeMeter {
-    /// The meter of each kind of usage that accrues over time, indexed by `Level as usize`.
+    /// The meter of each kind of usage that accrues over time, indexed by `GaugeMeter as usize`.
     pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
 }
 
@@ -41,7 +41,7 @@ impl GaugeMeter {
 pub(crate) struct GaugeChanges {
     /// The sum of the changes.
     pub net_change: i128,
-    /// The sum of `change × Unix time in seconds` over all changes, from which the level's integral over time is
+    /// The sum of `change × Unix time in seconds` over all changes, from which the gauge's integral over time is
     /// computed.
     time_weighted_sum: i128,
 }

@@ -38,9 +38,9 @@ pub struct UsageWriterInputs {
     pub nodes: Vec<NodeId>,
     /// The region's own and mirrored shards, all of which are expected to send readings.
     pub shards: Vec<ShardId>,
-    /// The billing change records that the catalog still retains, ordered by number.
+    /// The billing facts that the catalog still retains, ordered by number.
     pub pending_facts: Vec<Arc<v1::BillingFact>>,
-    /// The number of the catalog's newest billing change record.
+    /// The number of the catalog's newest billing fact.
     pub last_fact_number: u64,
     /// The monotonic time since this writer started.
     pub writer_uptime: Duration,

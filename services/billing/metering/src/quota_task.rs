@@ -21,7 +21,8 @@ use meridian_gateway::gateway::quota_table::allowance::{PeerQuotaDemands, QuotaL
 use meridian_gateway::gateway::quota_table::limit::QuotaLimitKind;
 use meridian_transport::metrics::QuotaLabel;
 
-/// Allowance for the time until the last history that a region has copied is metered.
+/// How long after a joining region becomes active its transfer stays exempt from quotas, because the last history that
+/// it copied is metered with a delay.
 const JOINING_REGION_METERING_DELAY_MS: u64 = 3_600_000;
 /// Interval at which the ledger is read and the gauges are updated.
 const QUOTA_USAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -234,9 +235,9 @@ async fn update_quota_usage_from_ledger(
         .await
 }
 
-/// Returns the transfer in `usage` that does not count towards a quota, because `region` may have been copying history.
-/// Otherwise an operator who adds a region could stop a tenant's publishers. The ledger sums whole days, so this is all
-/// transfer through the day on which the region became active.
+/// Returns the transfer bytes in `usage` that are exempt from quotas, because `region` was joining and may have been
+/// copying history. Otherwise adding a region could stop a tenant's publishers. The ledger sums whole days, so all
+/// transfer is exempt up to the end of the day on which the region became active.
 fn transfer_bytes_while_joining(region: &RegionRow, month: Month, usage: &DailyUsage) -> UsageQuantity {
     if usage.meter != Meter::Transfer || region.added_at.is_none() {
         return 0;

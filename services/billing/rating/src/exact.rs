@@ -142,7 +142,7 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
     Some((quotient, remainder))
 }
 
-/// An unrounded sum of money: `whole_units + remainder / divisor`, in units of 10⁻¹⁸.
+/// An unrounded sum of money: `whole_part + remainder / divisor`, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnroundedMoneySum {
     /// The whole part of the sum, in units of 10⁻¹⁸. `None` after an overflow.

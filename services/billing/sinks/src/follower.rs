@@ -33,8 +33,8 @@ pub(crate) struct UsageStreamFollower<'a, S> {
     ledger: Ledger,
     rejected_records_file: RetryFile,
     has_retried_rejected_records: bool,
-    /// The number of organisation versions and the current day when usage without an organisation was last retried. A
-    /// change in either value triggers another retry.
+    /// The number of organisation versions, and the day, at the last retry of the usage whose tenant has no
+    /// organisation. A change in either value triggers another retry.
     last_retry_version_count_and_day: Option<(usize, Day)>,
     /// The origins for which a warning has already been logged that their lane ends before the sink's export position.
     origins_warned_as_truncated: BTreeSet<Origin>,
@@ -213,8 +213,8 @@ impl<'a, S: UsageStreamSource> UsageStreamFollower<'a, S> {
         Ok(())
     }
 
-    /// Sends the usage that removed regions had not sealed. The export position counts these records as those of a
-    /// frame after the end of the region's lane.
+    /// Sends the usage that removed regions had not sealed. No usage frame carries these records, so the export
+    /// position treats them as one extra frame after the end of the region's lane.
     async fn send_usage_of_removed_regions(
         &mut self,
         extent: &UsageStreamInfo,

@@ -21,7 +21,7 @@ pub(crate) struct LanePosition {
     /// The offset of the first usage frame that is not fully delivered.
     #[serde(rename = "next")]
     pub next_offset: Offset,
-    /// The number of records already delivered from the frame at `next`.
+    /// The number of records already delivered from the usage frame at `next_offset`.
     #[serde(rename = "done")]
     pub records_delivered_from_frame: usize,
 }
@@ -31,7 +31,8 @@ pub(crate) struct LanePosition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AdjustmentExportProgress {
     pub origin: Origin,
-    /// The offset at which the repair ends: the lane's end offset when the late usage frames were noticed.
+    /// The lane's end offset when the late usage frames were noticed. The adjustments cover the frames before this
+    /// offset.
     #[serde(rename = "until")]
     pub end_offset: Offset,
     /// The number of adjustments already delivered.

@@ -59,8 +59,8 @@ impl UsageEntry {
     }
 }
 
-/// A usage entry or an invoice number, from which a `ExportRecord` is built. Rejected records are stored in this form, so
-/// that each retry looks up the tenant and region names again.
+/// A usage entry or an invoice number, from which an `ExportRecord` is built. Rejected records are stored in this form,
+/// so that each retry looks up the tenant and region names again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum UnresolvedExportRecord {

@@ -16,8 +16,9 @@ use crate::retry_file::RetryFile;
 use crate::source::{UsageStreamInfo, UsageStreamSource, read_usage_frames};
 use crate::state::{SinkFailure, StateFile, StateFileContents};
 
-/// Runs the sinks concurrently. The future may be dropped at any time, because the next run resends what was in flight.
-/// If [`SinkRunOptions::run_once_retry_timeout`] is set, returns the sinks that failed once all have stopped.
+/// Runs the sinks concurrently. The future may be dropped at any time, because the next run resends the records that
+/// were in flight. If [`SinkRunOptions::run_once_retry_timeout`] is set, waits until all sinks have stopped and returns
+/// those that failed.
 pub async fn run_sinks(
     config: &SinksFileConfig,
     source: &impl UsageStreamSource,
@@ -100,7 +101,7 @@ pub struct SinkStatus {
     /// The number of records skipped because they do not apply to this sink.
     #[serde(rename = "passed_over")]
     pub skipped_records: u64,
-    /// The number of rejected records that wait in `refused_file`.
+    /// The number of rejected records that wait in `rejected_records_file`.
     #[serde(rename = "set_aside")]
     pub rejected_records: u64,
     /// The file that stores the rejected records.

@@ -26,7 +26,8 @@ pub struct UsageStreamInfo {
     pub stream: StreamId,
     /// The end offset of each lane.
     pub lane_ends: BTreeMap<Origin, Offset>,
-    /// Whether the connected region is still copying the cluster's history, so that even ended lanes may grow.
+    /// Whether the connected region is still copying the cluster's history. If so, even lanes that are no longer
+    /// written may grow.
     pub is_region_joining: bool,
 }
 

@@ -66,7 +66,8 @@ fn find_config_problems(file: &Path) -> Vec<String> {
             problems.push(format!("{file}: invalid TLS configuration for the {listener} listener: {error}"));
         }
     }
-    // Only a warning, because a proxy in front of the listener may present its own certificate.
+    // A host that is missing from the certificate is only a warning, because a proxy in front of the listener may
+    // present its own certificate.
     for host in hosts_missing_from_certificate(&config) {
         eprintln!(
             "warning: {file}: listen.extra advertises {host}, but tls.client_cert is not valid for that host; \
@@ -87,7 +88,7 @@ pub fn render_example_config() -> String {
         if keys.is_empty() {
             continue;
         }
-        // The header of an optional table would enable it, so the whole table is a comment.
+        // Comment out an optional table entirely, because its header alone would enable the feature.
         let prefix =
             if matches!(section.header.as_str(), "[[listen.extra]]" | "[[auth.oidc]]") { "# " } else { "" };
         example_toml += &format!("\n{}{prefix}{}\n", wrap_comment(&section.description), section.header);

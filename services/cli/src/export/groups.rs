@@ -23,7 +23,7 @@ pub(super) async fn add_group_resources(
     let summaries = match admin.list_groups(None).await {
         // Older nodes do not support groups.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(true),
-        // The tenant is restricted to other regions, which have its groups.
+        // The tenant is restricted to other regions, so only those regions can list its groups.
         Err(error) if error.allowed_regions().is_some() => return Ok(false),
         summaries => summaries?,
     };

@@ -103,7 +103,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     if args.tenant.is_none() {
         add_link_resources(&mut document, &admin).await?;
         let home_tenants = match admin.list_home_tenants().await {
-            // Older nodes do not support home tenants.
+            // Older nodes do not support home tenants (a principal's default tenant).
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
             home_tenants => home_tenants?,
         };

@@ -21,7 +21,7 @@ pub struct QueueDetails {
     /// Dead letters that have not been redriven.
     #[serde(rename = "dead")]
     dead_letter_count: u64,
-    /// Number of events lost: those in `dropped`, plus dead letters whose stream was deleted.
+    /// Number of events lost: `events_deleted_unprocessed`, plus dead letters whose stream was deleted.
     #[serde(rename = "lost")]
     lost_events: u64,
     /// Events deleted by retention or a trim before a worker processed them.

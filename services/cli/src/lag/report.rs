@@ -22,7 +22,7 @@ pub(super) struct LinkLagRow {
     pub origin: String,
     pub region: String,
     pub state: &'static str,
-    /// Whether the backlog is known. If not, `events` and `bytes` are `None`.
+    /// Whether the backlog is known. If not, `backlog_events` and `backlog_bytes` are `None`.
     #[serde(rename = "backlog")]
     pub backlog_certainty: ValueCertainty,
     #[serde(rename = "events")]
@@ -83,10 +83,11 @@ pub(super) struct DataAtRiskRow {
     /// Number of events known to be stored in no other region.
     pub events: u64,
     pub bytes: u64,
-    /// The part of `events` that the other regions skipped, because they were added with `--from`.
+    /// The number of events at risk that the other regions never mirrored, because those regions were added with
+    /// `--from`. Included in `events`.
     #[serde(rename = "skipped_events")]
     pub events_skipped_by_mirrors: u64,
-    /// Age of the oldest other event at risk, in seconds. `None` if unknown.
+    /// Age of the oldest event at risk, in seconds, ignoring `events_skipped_by_mirrors`. `None` if unknown.
     #[serde(rename = "seconds")]
     pub oldest_event_age_seconds: Option<f64>,
     /// Number of shards whose data at risk is unknown and not included.

@@ -66,7 +66,7 @@ pub struct QueueWorkerArgs {
 struct JobCommandRunner {
     command: Vec<OsString>,
     with_metadata: bool,
-    /// `None` without `--decode`.
+    /// The decoder for events. `None` without `--decode`.
     decoder: Option<tokio::sync::Mutex<EventDecoder>>,
     regions: RegionNames,
     /// Stops all workers when cancelled.

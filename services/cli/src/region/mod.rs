@@ -51,7 +51,8 @@ pub struct SetReplicationArgs {
     connection: ConnectionFlags,
 }
 
-/// Rejects a node that could not start before its region is added, because a region's name is never released.
+/// Builds the add-node request for a node of a new region. A configuration with which the node could not start is
+/// rejected now, because a region's name can never be reused once the region is added.
 fn read_added_node_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), CommandFailure> {
     let config = NodeConfig::load(file).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
     if config.region_by_name(&config.node.region).is_some() {

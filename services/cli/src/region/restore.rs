@@ -282,7 +282,8 @@ fn find_replica_set_without_majority<'a, S: Iterator<Item = &'a SurvivingNodeRep
         .map(<[u32]>::to_vec)
 }
 
-/// Returns the numbers of an origin's shards in shard sets of which any node has frames, in ascending order.
+/// Returns, in ascending order, the numbers of `origin`'s shards that belong to a shard set and have frames on any
+/// surviving node.
 fn surviving_shards_in_shard_sets(origin: v1::Origin, reports: &[SurvivingNodeReport]) -> Vec<u32> {
     let shards = reports.iter().flat_map(|report| &report.shards.shards);
     let surviving = shards.filter(|shard| shard.origin == Some(origin) && shard.applied > 0);

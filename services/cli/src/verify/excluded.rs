@@ -26,7 +26,7 @@ pub enum ExcludedRegionStatus {
     Empty,
     /// The region was removed from the stream, and has not finished erasing its copy.
     Erasing,
-    /// `bytes` is the sum over the region's nodes.
+    /// The region stores events of the stream. `bytes` is the sum over the region's nodes.
     HoldsEvents {
         bytes: u64,
     },

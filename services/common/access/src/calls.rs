@@ -14,8 +14,8 @@ pub enum PermissionScope {
     Stream,
     /// The permission is checked on the consumer group that the request names, whether or not the group exists.
     Group,
-    /// The stream that the request's schema subject is named after (`NAME`, `NAME-key` or `NAME-value`), whether or not
-    /// it exists. The tenant, for any other subject.
+    /// The permission is checked on stream `NAME` if the request's schema subject is `NAME`, `NAME-key` or
+    /// `NAME-value`, whether or not the stream exists. For any other subject, it is checked on the tenant.
     Subject,
     /// The permission is checked on the resource to which the grant in the request applies.
     Grant,

@@ -144,7 +144,7 @@ fn is_usage_stream(resource: &Resource) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants {
     by_principal: NameRadixTree<PrincipalGrants>,
-    /// The groups that have grants. A token can name hundreds of others.
+    /// The user groups that have grants. An access token can name hundreds of groups that have none.
     user_groups_with_grants: Arc<BTreeSet<PrincipalName>>,
 }
 
@@ -265,7 +265,7 @@ impl Grants {
         self.by_principal.get(name.as_str().as_bytes())
     }
 
-    /// Returns the subject's groups that have any grant.
+    /// Returns the subject's user groups that have any grant.
     pub fn user_groups_with_grants_for<'a>(
         &'a self,
         subject: &'a impl AuthorizationSubject,
@@ -282,7 +282,7 @@ impl Grants {
         names.filter_map(|name| self.grants_of(name))
     }
 
-    /// Whether any group has a permission on anything in a tenant.
+    /// Whether any user group has a permission on anything in a tenant.
     pub fn allows_any_user_group_in_tenant(&self, permission: Permission, tenant: &TenantName) -> bool {
         self.user_groups_with_grants
             .iter()
@@ -395,8 +395,9 @@ impl Grants {
         Some(tenants.into_iter().collect())
     }
 
-    /// Returns the tenants that a request could mean if it names none, or `None` if only the principal's cluster-wide
-    /// grant applies. A group's grants only add candidates, so they can make a request ambiguous, but never redirect it.
+    /// Returns the candidate tenants for a request that names no tenant, or `None` if only the principal's cluster-wide
+    /// grant applies. A user group's grants only add candidates, so they can make a request ambiguous, but never send
+    /// it to another tenant.
     pub fn default_tenant_candidates(
         &self,
         subject: &impl AuthorizationSubject,
@@ -408,7 +409,8 @@ impl Grants {
         };
         let mut groups =
             self.user_groups_with_grants_for(subject).filter_map(|name| self.grants_of(name)).peekable();
-        // An automatic home tenant is chosen without knowing the principal's groups, so it cannot overrule them.
+        // An explicit home tenant overrides the grants of the principal's user groups. An automatic one does not,
+        // because it was chosen without knowing those groups.
         if groups.peek().is_none() || home.is_some_and(|home| !home.is_automatic) {
             return own_tenants;
         }
@@ -469,8 +471,8 @@ impl PrincipalGrants {
         roles
     }
 
-    /// Whether a grant on one of a stream's groups allows `permission` on the stream. A group's members must be able to
-    /// read their stream.
+    /// Whether a grant on one of a stream's consumer groups allows `permission` on the stream itself. This lets a
+    /// group's members read their stream.
     fn allows_via_consumer_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
         let grants_permission = |path_roles: &RolesAtPath| path_roles.exact_path_roles.allows(permission);

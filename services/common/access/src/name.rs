@@ -54,7 +54,8 @@ impl PrincipalName {
             }
             PrincipalKind::User => has_valid_name_chars(bare_name, "@+"),
             PrincipalKind::Service => has_valid_name_chars(bare_name, ""),
-            // The provider chooses these names, such as `/payments` or `Domain Admins`.
+            // The identity provider chooses group names, such as `/payments` or `Domain Admins`, so allow almost any
+            // text.
             PrincipalKind::UserGroup => {
                 !bare_name.is_empty()
                     && bare_name.trim() == bare_name

@@ -6,15 +6,15 @@ use std::sync::Arc;
 /// Maps names to values. A default value counts as absent, so that equal contents give equal trees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NameRadixTree<V> {
-    /// The value stored for the name that the branch labels spell from the root to this node.
+    /// The value for the name that is formed by joining the name fragments from the root to this node.
     value: V,
-    /// The child branches, sorted by the first byte of their label. No two labels share a first byte.
+    /// The child branches, sorted by the first byte of their name fragment. No two branches share a first byte.
     branches: Vec<RadixTreeBranch<V>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RadixTreeBranch<V> {
-    /// A copy of the label's first byte. Most labels are one byte long, so lookups can skip reading `name_fragment`.
+    /// A copy of the first byte of `name_fragment`. Most fragments are one byte long, so lookups can skip reading them.
     fragment_first_byte: u8,
     name_fragment: Box<[u8]>,
     child: Arc<NameRadixTree<V>>,
@@ -26,8 +26,8 @@ impl<V> RadixTreeBranch<V> {
         Self { fragment_first_byte: label[0], name_fragment: label, child }
     }
 
-    /// Removes this branch's label from the start of `name`, or returns `None` if `name` does not start with the label.
-    /// The caller must already have matched the first byte of `name`.
+    /// Removes this branch's `name_fragment` from the start of `name`, or returns `None` if `name` does not start with
+    /// it. The caller must already have matched the first byte of `name`.
     fn strip_name_fragment<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         if self.name_fragment.len() == 1 { Some(&name[1..]) } else { name.strip_prefix(&*self.name_fragment) }
     }
@@ -41,7 +41,7 @@ impl<V> NameRadixTree<V> {
     }
 
     /// Walks down the tree along `prefix`. Returns the last node reached and the unmatched rest of `prefix`, which is
-    /// empty or is the start of a branch's label. `None` if no name has this prefix.
+    /// empty or is the start of a branch's name fragment. `None` if no name has this prefix.
     fn descend_along_prefix<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
         let (mut node, mut unmatched) = (self, prefix);
         while let Some(first_byte) = unmatched.first() {

@@ -10,10 +10,10 @@ use crate::{
     BatchError, BatchLimits, Codec, Event, IdempotentProducer, MAX_TIMESTAMP_MS, RecordFault, varint,
 };
 
-/// Builds one batch that [`validate_batch`](crate::validate) accepts under the same limits.
+/// Builds one batch that [`validate_batch`](crate::validate_batch) accepts under the same limits.
 ///
-/// Events are encoded as they are pushed, so [`BatchBuilder::bytes`] is always exact. An event that does not fit leaves
-/// the builder unchanged.
+/// Events are encoded as they are pushed, so [`BatchBuilder::uncompressed_bytes`] is always exact. An event that does
+/// not fit leaves the builder unchanged.
 #[derive(Clone, Debug)]
 pub struct BatchBuilder {
     codec: Codec,
@@ -148,7 +148,7 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Finishes the batch. Its offset and epoch are 0 until a leader [stamps](crate::stamp) it.
+    /// Finishes the batch. Its offset and epoch are 0 until a leader [sets](crate::set_offset_and_epoch) them.
     ///
     /// The records stay uncompressed if the codec saves less than a sixteenth of their size, which is not worth the
     /// readers' cost of decompression. For a large batch, the saving is estimated from a sample, so little time is

@@ -10,7 +10,7 @@ use crate::record_reader::RecordReader;
 use crate::validate::{validate_and_decompress_batch, validate_and_fix_batch};
 use crate::{BatchError, BatchInfo, BatchLimits, BatchView, Event, HEADER_BYTES, Header, Record};
 
-/// Validates a batch like [`validate_batch`](crate::validate), then returns its records.
+/// Validates a batch like [`validate_batch`](crate::validate_batch), then returns its records.
 ///
 /// Keys and values are zero-copy slices of `bytes`, or of the decompressed records. Retaining one of them keeps the
 /// whole buffer in memory.

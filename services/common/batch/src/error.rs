@@ -96,8 +96,8 @@ pub enum BatchError {
     /// The header's `baseTimestamp` is out of range.
     #[error("baseTimestamp {0} is not a time in milliseconds since 1970 (0 to {MAX_TIMESTAMP_MS})")]
     BaseTimestamp(i64),
-    /// The header's `maxTimestamp` does not match the events. Nodes [correct](crate::accept) this in incoming batches,
-    /// but never in stored ones.
+    /// The header's `maxTimestamp` does not match the events. Nodes
+    /// [correct](crate::validate_and_fix_non_transactional) this in incoming batches, but never in stored ones.
     #[error("maxTimestamp is {stored}, but the latest event timestamp in the batch is {computed}")]
     MaxTimestamp {
         /// The value of `maxTimestamp`.

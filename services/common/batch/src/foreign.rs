@@ -53,8 +53,8 @@ pub fn decode_kafka_broker_batch(bytes: &Bytes, limits: &BatchLimits) -> Result<
     Ok(decoded_records)
 }
 
-/// Rewrites the header for another producer, or none, outside any transaction. The record bytes are unchanged. The
-/// result must still pass [`accept`](crate::accept).
+/// Sets or removes the producer in a batch's header, and makes the batch non-transactional. The record bytes are
+/// unchanged. The result must still pass [validation](crate::validate_and_fix_non_transactional).
 ///
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or uses `LogAppendTime`.

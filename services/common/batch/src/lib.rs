@@ -4,8 +4,8 @@
 //! The crate does no I/O and reads no clock. It never trusts an unchecked length or allocates more than [`BatchLimits`]
 //! allows, whatever the input claims. [`layout`] describes the format.
 //!
-//! The gateway parses a batch once, with [`validate_and_fix_non_transactional`]. After that only [`stamp`] changes it, in the two
-//! fields that its checksum does not cover.
+//! The gateway parses a batch once, with [`validate_and_fix_non_transactional`]. After that only
+//! [`set_offset_and_epoch`] changes it, in the two fields that its checksum does not cover.
 //!
 //! [`group_ids`] is here because both the Kafka listener and the Kafka import need it.
 

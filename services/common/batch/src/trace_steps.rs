@@ -1,4 +1,5 @@
-//! The steps of a batch from publisher to subscribers, as reported for tracing.
+//! Defines the stages that a batch passes through from publisher to subscribers, and the tracer to which they are
+//! reported.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,7 +20,7 @@ pub enum BatchStage {
     Deliver,
 }
 
-/// A traced step, such as a commit or a delivery, that a batch has completed.
+/// A traced stage, such as commit or delivery, that a batch has completed.
 #[derive(Clone, Debug)]
 pub struct CompletedBatchStage {
     pub stage: BatchStage,
@@ -30,24 +31,23 @@ pub struct CompletedBatchStage {
     pub event_count: u32,
     /// The encoded batch, as stored.
     pub batch: Bytes,
-    /// The first offset to trace. Earlier events in the batch were not published, committed, mirrored or delivered in
-    /// this step.
+    /// The first offset to trace. Earlier events in the batch took no part in this stage.
     pub first_traced_offset: Offset,
-    /// If set, the step skipped the batch's events with an earlier timestamp, so those events are not traced.
+    /// If set, events with a timestamp before this one were skipped in this stage, and are not traced.
     pub min_traced_timestamp: Option<Timestamp>,
-    /// The start of the step, by this node's clock.
+    /// When the stage started, by this node's clock.
     pub started_at: SystemTime,
     pub duration: Duration,
-    /// The step's latency, if it was measured. The tracer reports this value only if [`BatchStageTracer::record`] does not drop
-    /// the step.
+    /// The stage's latency, if it was measured. It is reported only if [`BatchStageTracer::record`] does not drop the
+    /// stage.
     pub latency: Option<Duration>,
 }
 
-/// A tracer. It is told when a batch completes a step (a stage between publisher and subscribers), and creates spans
-/// for the batch's sampled events.
+/// A tracer that is told when a batch completes a stage, such as commit or delivery. It creates spans for the batch's
+/// sampled events.
 pub trait BatchStageTracer: Send + Sync {
-    /// Queues a completed step for tracing. Must not block or parse the batch, because it runs on the data path.
-    /// Returns false if the step was dropped because of overload.
+    /// Queues a completed stage for tracing. Must not block or parse the batch, because it runs on the data path.
+    /// Returns false if the stage was dropped because of overload.
     fn record(&self, step: CompletedBatchStage) -> bool;
 }
 

@@ -78,8 +78,8 @@ impl TransactionMarker {
     }
 }
 
-/// Clears the transactional flag of a stored batch, so that [`decode_batch`](crate::decode) and clients without transaction
-/// support accept it.
+/// Clears the transactional flag of a stored batch, so that [`decode_batch`](crate::decode_batch) and clients without
+/// transaction support accept it.
 #[must_use]
 pub fn clear_transactional_flag(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).ok().filter(BatchView::is_transactional).map(|view| view.attributes()) {

@@ -63,7 +63,7 @@ pub fn validate_and_fix_allowing_transactional(
     validate_and_fix_batch(batch, limits, true).map(|(batch, batch_info, _)| (batch, batch_info))
 }
 
-/// Also returns the decompressed records of a compressed batch.
+/// Validates a batch and corrects its `maxTimestamp`. Also returns the decompressed records if the batch is compressed.
 pub(crate) fn validate_and_fix_batch(
     batch: Bytes,
     limits: &BatchLimits,

@@ -7,7 +7,7 @@ use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
 use crate::{BatchError, BatchLimits, Codec};
 
 /// Gives access to a batch's raw header fields and record bytes. Only the length and the magic are checked;
-/// [`validate_batch`](crate::validate) does the full validation.
+/// [`validate_batch`](crate::validate_batch) does the full validation.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchView<'a> {
     header: &'a [u8; HEADER_BYTES],
@@ -23,7 +23,8 @@ impl<'a> BatchView<'a> {
         Self::from_prefix(bytes, bytes.len())
     }
 
-    /// Wraps the first `bytes` of a batch of `batch_len` bytes. The view's records end where `bytes` ends.
+    /// Wraps `bytes`, which are the start of a batch whose full size is `batch_len`. The view's records end where
+    /// `bytes` ends.
     ///
     /// # Errors
     /// Same as [`BatchView::new`].
@@ -47,8 +48,8 @@ impl<'a> BatchView<'a> {
         field_bytes
     }
 
-    /// Returns the offset of the first event. A negative value, which [`validate_batch`](crate::validate) rejects, appears as
-    /// 2⁶³ or more.
+    /// Returns the offset of the first event. A negative value, which [`validate_batch`](crate::validate_batch)
+    /// rejects, appears as 2⁶³ or more.
     pub fn base_offset(&self) -> Offset {
         Offset(u64::from_be_bytes(self.field_at(layout::BASE_OFFSET_POSITION)))
     }

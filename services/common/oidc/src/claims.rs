@@ -30,7 +30,7 @@ pub enum TokenError {
     UntrustedIssuer { found: String, trusted: String },
     #[error("the access token is not signed with a current key of {0}; get a new token")]
     InvalidSignature(String),
-    /// The token may be valid. The caller should try again.
+    /// The token's signing key has not been fetched yet. The token may be valid, so the caller should try again.
     #[error(
         "the access token's signing key has not been fetched from {issuer} yet ({fetch_status}); try again"
     )]
@@ -70,7 +70,7 @@ pub enum TokenError {
     InvalidPrincipal(String),
 }
 
-/// Limits the length of a token's text in an error message.
+/// Truncates text taken from a token, for use in an error message.
 pub(crate) fn truncate_for_error(text: &str) -> String {
     text.chars().take(200).collect()
 }
@@ -178,7 +178,8 @@ impl ClaimRules {
 
     fn groups(&self, claims: &Claims) -> Result<Vec<PrincipalName>, TokenError> {
         let names = claims.string_values(&self.groups_claim);
-        // Entra ID replaces a long list with a distributed claim (OpenID Connect Core 5.6.2), or with `hasgroups`.
+        // If a user has many groups, Entra ID replaces the list with a distributed claim (OpenID Connect Core 5.6.2),
+        // or with `hasgroups`.
         let is_omitted =
             claims.get("_claim_names").is_some_and(|names| names.get(&self.groups_claim).is_some())
                 || (self.groups_claim == "groups" && claims.get("hasgroups").is_some());
@@ -192,7 +193,8 @@ impl ClaimRules {
     }
 
     fn service_name(&self, claims: &Claims) -> Option<String> {
-        // Okta adds `uid` to a user's token. Its `sub` is the user's login name, which could imitate a service's.
+        // Never treat a user's token as a service's, because the login name in `sub` could imitate a service's name.
+        // Okta marks a user's token with `uid`.
         let is_okta_user = claims.string_value("cid").is_some() && claims.string_value("uid").is_some();
         if is_okta_user || claims.string_value("idtyp") == Some("user") {
             return None;
@@ -207,8 +209,8 @@ impl ClaimRules {
             None if claims.string_value("idtyp") == Some("app") => {
                 claims.string_value("azp").or_else(|| claims.string_value("appid"))
             }
-            // A user's token names the client too, but only a client's own token has it as the subject (RFC 9068).
-            // Okta names the client in `cid`.
+            // A token belongs to a service if its subject is the OAuth client's id (RFC 9068). Okta puts that id in
+            // `cid` instead of `client_id`.
             None => subject.filter(|_| {
                 subject == claims.string_value("client_id") || subject == claims.string_value("cid")
             }),
@@ -219,7 +221,7 @@ impl ClaimRules {
     fn user_name<'a>(&self, claims: &'a Claims) -> Result<&'a str, TokenError> {
         let name = claims.string_value(&self.user_claim).filter(|name| !name.is_empty());
         let name = name.ok_or_else(|| TokenError::NoPrincipal(self.user_claim.clone()))?;
-        // Some providers send the flag as a string.
+        // Some providers send `email_verified` as a string.
         let is_unverified = claims.get("email_verified").is_some_and(|flag| flag == false || flag == "false");
         if self.user_claim == "email" && is_unverified {
             return Err(TokenError::UnverifiedEmail(truncate_for_error(name)));

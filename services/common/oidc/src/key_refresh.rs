@@ -8,9 +8,9 @@ use tokio::time::{sleep, timeout};
 use crate::key_source::fetch_signing_keys;
 use crate::verifier::{Issuer, TokenVerifier};
 
-/// How long a key that the provider has withdrawn can still be accepted.
+/// Interval between fetches of the signing keys. A key that the provider has withdrawn can be accepted for this long.
 const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Limits the requests that tokens with unknown keys can cause.
+/// Minimum time between fetches of the signing keys, so that tokens with unknown keys cannot flood the provider.
 const MIN_KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TokenVerifier {

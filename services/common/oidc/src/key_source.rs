@@ -15,7 +15,7 @@ pub struct SigningKeySource {
     pub ca_file: Option<PathBuf>,
     /// A token that authenticates the requests, as the Kubernetes API server requires.
     pub bearer_token_file: Option<PathBuf>,
-    /// The file that keeps the last keys.
+    /// The file that caches the most recently fetched keys.
     pub cache_file: PathBuf,
 }
 

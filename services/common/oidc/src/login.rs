@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep};
 use crate::http_client::{DiscoveryDocument, HttpClient, IdentityProviderError, check_url_is_secure};
 use crate::jwt::Jwt;
 
-/// RFC 8628's default interval between polls, and its increase when the provider asks for one.
+/// The default interval between polls during a device login (RFC 8628). Also the amount by which the interval grows
+/// when the provider asks for slower polling.
 const DEVICE_LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The settings for logging in to a cluster. None of them is secret.
@@ -30,7 +31,7 @@ pub struct LoginConfig {
 }
 
 impl LoginConfig {
-    /// The detail of an UNAUTHENTICATED error that holds these settings as JSON.
+    /// The key of the UNAUTHENTICATED error's detail that holds these login settings as JSON.
     pub const API_ERROR_DETAIL_KEY: &str = "login";
 
     pub fn to_json(&self) -> String {
@@ -50,7 +51,7 @@ impl LoginProvider {
     /// Looks up the provider's endpoints.
     ///
     /// # Errors
-    /// The provider is unreachable, or has another issuer.
+    /// The provider is unreachable, or reports an issuer other than the configured one.
     pub async fn discover_client(&self) -> Result<LoginClient, IdentityProviderError> {
         let http = HttpClient { ca_file: self.ca_file.clone(), bearer_token: None };
         let discovery_document = Box::pin(http.discover(&self.config.issuer)).await?;
@@ -153,7 +154,7 @@ impl LoginClient {
             form.append_pair("scope", &self.config.scopes.join(" "))
                 .extend_pairs(&self.config.extra_parameters);
         } else {
-            // RFC 8707 repeats the resource in token requests.
+            // RFC 8707 requires the `resource` parameter to be repeated in token requests.
             form.extend_pairs(self.config.extra_parameters.get_key_value("resource"));
         }
         form.finish()

@@ -12,7 +12,8 @@ use crate::claims::{ClaimRules, TokenError, VerifiedToken, truncate_for_error};
 use crate::jwt::{Jwt, SigningKeySet};
 use crate::key_source::SigningKeySource;
 
-/// Limits the total length of the tokens whose result is cached. A result needs a few times as much memory.
+/// Maximum total length of the tokens whose verification result is cached. A result needs a few times as much memory as
+/// its token.
 const MAX_CACHED_TOKEN_BYTES: usize = 2 << 20;
 const MAX_UNKNOWN_KEY_IDS: usize = 64;
 
@@ -31,7 +32,7 @@ pub(crate) struct IssuerKeyState {
     /// The JSON from which `keys` were parsed.
     jwks_json: Vec<u8>,
     started_fetch_count: u64,
-    /// The number of the last successful fetch.
+    /// The value of `started_fetch_count` for the last successful fetch of the keys.
     last_successful_fetch_number: u64,
     last_error: Option<String>,
     /// The key ids that tokens named but `keys` lacks, each with the number of fetches that had started by then.
@@ -95,14 +96,14 @@ impl Issuer {
 
 struct CachedToken {
     token: Arc<VerifiedToken>,
-    /// The keys with which the token was verified. The entry is outdated once the issuer has others.
+    /// The keys with which the token was verified. This cache entry is outdated once the issuer's keys change.
     verified_with_keys: Arc<SigningKeySet>,
 }
 
 #[derive(Default)]
 struct Inner {
     issuers: Vec<Issuer>,
-    /// The results by the hash of the token, and the total length of those tokens.
+    /// The cache of verified tokens, keyed by token hash, and the total length of those tokens.
     tokens_and_total_bytes: Mutex<(HashMap<blake3::Hash, CachedToken>, usize)>,
 }
 

@@ -18,7 +18,7 @@ pub struct TlsFiles {
     pub key: Option<PathBuf>,
     /// The CAs that are trusted for the remote side. The file holds two during a CA rotation.
     pub ca: Option<PathBuf>,
-    /// The revocation lists of those CAs. A CA without a list is treated as having revoked nothing.
+    /// The file with the revocation lists of the trusted CAs. A CA without a list is treated as having revoked nothing.
     pub crl: Option<PathBuf>,
 }
 

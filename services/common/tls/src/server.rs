@@ -35,7 +35,7 @@ pub struct ServerTls {
     audience: ListenerAudience,
     store: Arc<CertificateStore>,
     allows_plaintext: bool,
-    /// Whether to negotiate HTTP/1.1 instead of the audience's protocols.
+    /// Whether ALPN negotiates HTTP/1.1 instead of the listener's usual protocols.
     is_http1: bool,
 }
 
@@ -82,8 +82,8 @@ impl ServerTls {
     }
 
     /// Performs the handshake, or detects a plaintext client. A rejected client is told why if its protocol allows, and
-    /// the rejection is counted and logged with its address. This can take ten seconds, so run it concurrently with
-    /// other connections.
+    /// the rejection is counted and logged with the client's address. The call can take ten seconds, so accept
+    /// connections concurrently.
     ///
     /// # Errors
     /// The reason that the connection was rejected.
@@ -207,8 +207,8 @@ impl ServerTls {
         self.store.status()
     }
 
-    /// Returns why peers reject the listener's certificate. The reason is known only if the certificate fails
-    /// [`Self::check_still_trusted`], or if a peer recently rejected the certificate.
+    /// Returns why peers reject the listener's certificate. The reason is known only if the certificate fails this
+    /// node's own checks, or if a peer recently rejected the certificate.
     pub fn peer_rejection_reason(&self) -> Option<String> {
         self.store.peer_rejection_reason()
     }

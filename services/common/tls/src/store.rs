@@ -31,7 +31,8 @@ static TLS13_ONLY: [&SupportedProtocolVersion; 1] = [&TLS13];
 const REJECTED_CONNECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between warnings about an expiring certificate.
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long this node keeps reporting that a peer rejected its certificate, unless it dials that peer again sooner.
+/// How long this node keeps reporting that a peer rejected its certificate. A successful handshake with the peer ends
+/// the report sooner.
 const CERTIFICATE_REJECTION_REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// The kind of client that a listener serves.
@@ -77,12 +78,12 @@ impl ListenerAudience {
     }
 }
 
-/// The purpose for which the files are loaded.
+/// Whether a set of TLS files is loaded for a listener or for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TlsRole {
-    /// Accepting connections. Nodes also dial their peers with the same files.
+    /// The files are used to accept connections. A node also dials its peers with the same files.
     Listener(ListenerAudience),
-    /// Dialling only.
+    /// The files are used only for outgoing connections.
     Client,
 }
 
@@ -316,8 +317,8 @@ impl CertificateStore {
         }
     }
 
-    /// Like `check_local_validity_period`, but also rejects a CA certificate, and a node certificate that fails against the
-    /// node's own CAs and revocation lists.
+    /// Like `check_local_validity_period`, but also fails if the local certificate is a CA certificate, or is a node
+    /// certificate that the node's own CAs and revocation lists reject.
     pub fn check_local_certificate(&self) -> Result<(), TlsError> {
         self.check_local_validity_period()?;
         let loaded_config = self.loaded_config.load();

@@ -2,8 +2,8 @@
 
 /// The feature levels that this build knows. Each release from 0.3 on adds one level, named after the release.
 ///
-/// The catalog rejects a command below its level. Stored data and messages contain the level's number, because a node can report a
-/// level that this build does not know.
+/// The catalog rejects a command that needs a higher level than the cluster has. Stored data and messages contain the
+/// level's number, because a node can report a level that this build does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FeatureLevel {
     Initial = 1,
@@ -26,8 +26,8 @@ pub enum FeatureLevel {
     Scram = 9,
     /// Transactional batches and their commit or abort markers.
     Transactions = 10,
-    /// Events over 1 MiB. Publishes check this level, but the catalog does not: it has always accepted the stream label
-    /// that raises the limit, and its log must replay unchanged.
+    /// Events over 1 MiB. Publishes check this level, but the catalog does not. The catalog has always accepted the
+    /// stream label that raises the size limit, and its Raft log must replay with the same results.
     LargeEvents = 11,
     /// Adds metering, organisations, quotas, budgets, rate cards and the billing role.
     Billing = 12,

@@ -20,7 +20,7 @@ pub const ORDER_PARTITION: Partition = Partition(crate::limits::PARTITIONS);
 
 /// The end of the current home's span, which is still growing.
 const OPEN_SPAN_END_OFFSET: Offset = Offset(u64::MAX);
-/// The region in [`StreamHome::view_origin`]. No cluster has this many regions.
+/// The region id of the placeholder origin, [`StreamHome::view_origin`]. No real region has an id this high.
 const PLACEHOLDER_ORIGIN_REGION: RegionId = RegionId(u16::MAX);
 
 /// The current home of a stream, and the segments of its earlier homes.
@@ -32,22 +32,22 @@ pub struct StreamHome {
     pub term: u16,
     /// Increases when a move begins or ends.
     pub revision: u64,
-    /// Whether the home moves by itself when a majority no longer reaches it.
+    /// Whether the home is moved automatically when a majority can no longer reach it.
     pub automatic_failover: bool,
     /// The move in progress, during which no region accepts events.
     pub pending_move: Option<Move>,
     /// The finished segments, in order.
     pub segments: Vec<Segment>,
-    /// The origins of which a majority decides an ordered stream's order. Empty for a home stream.
+    /// The voters of an ordered stream, a majority of which decides the order. Empty for a home stream.
     pub voters: BTreeSet<Origin>,
 }
 
-/// A move of the home. A move to the current home only appends late events.
+/// A move of a stream's home to another region. If the target is already the home, the move only appends late events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The new home.
     pub to: RegionId,
-    /// Whether the move does not wait for the old home.
+    /// Whether the move is forced, and so does not wait for the old home.
     pub is_forced: bool,
 }
 
@@ -58,11 +58,12 @@ pub enum SegmentKind {
     Planned,
     /// The home was replaced by force, so its lanes may continue past the segment.
     Forced,
-    /// The events are the continuation of a replaced home's lanes.
+    /// The segment holds late events: those that an earlier home wrote beyond the cut of a forced move.
     Late,
 }
 
-/// A range of one origin's lanes. It starts where that origin's previous segment ends.
+/// A finished part of a home stream's order: a range of offsets in each lane of one origin. The ranges start where that
+/// origin's previous segment ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
     /// The origin that wrote the events.
@@ -83,20 +84,20 @@ impl Segment {
     }
 }
 
-/// One partition's part of a segment, or of the current home's lane.
+/// The range of one lane that belongs to a segment or to the current home, with its position in the stream's order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The segment's index. For the current home, the number of segments.
+    /// The index of the span's segment. For the current home's span, this equals the number of segments.
     pub segment_index: usize,
     /// The origin of the lane.
     pub origin: Origin,
-    /// The first lane offset.
+    /// The lane offset of the span's first event.
     pub lane_start: Offset,
-    /// The lane offset after the last one. `u64::MAX` for the current home.
+    /// The lane offset after the span's last event. `u64::MAX` for the current home's span.
     pub lane_end: Offset,
     /// The stream offset of `lane_start`.
     pub stream_start: Offset,
-    /// Whether the events are late.
+    /// Whether the span holds late events.
     pub is_late: bool,
 }
 
@@ -115,7 +116,8 @@ impl Span {
 }
 
 impl StreamHome {
-    /// The [`StreamHome::view_origin`] of every ordered stream. No move changes its offsets, so it names no term.
+    /// The [`StreamHome::view_origin`] of every ordered stream. It does not encode the term, because moving the home
+    /// never changes an ordered stream's offsets.
     pub const ORDERED_VIEW_ORIGIN: Origin = Origin::first(PLACEHOLDER_ORIGIN_REGION);
 
     /// Creates the home of a new stream.
@@ -136,8 +138,8 @@ impl StreamHome {
         !self.voters.is_empty()
     }
 
-    /// Returns the placeholder origin of lanes that are addressed by stream offset. Its incarnation is the term, so
-    /// that a request from an earlier term can be recognised.
+    /// Returns the placeholder origin that a request uses to address events by stream offset instead of lane offset.
+    /// Its incarnation is the current term, so that a request from an earlier term can be recognised.
     pub const fn view_origin(&self) -> Origin {
         Origin { region: PLACEHOLDER_ORIGIN_REGION, incarnation: Incarnation(self.term) }
     }
@@ -152,8 +154,8 @@ impl StreamHome {
         self.origin == origin && self.pending_move.is_none()
     }
 
-    /// Whether readers must wait for the move in progress. They could otherwise read past a forced cut, or get the
-    /// home's next events before the late events that precede them.
+    /// Whether readers must wait until the move in progress ends. They could otherwise read past the cut of a forced
+    /// move, or receive the home's new events before the late events that precede them.
     pub fn pauses_readers(&self) -> bool {
         self.pending_move
             .is_some_and(|pending_move| pending_move.is_forced || pending_move.to == self.origin.region)
@@ -204,12 +206,12 @@ impl StreamHome {
         self.find_span_or_last(partition, |span| stream_offset < span.stream_offset(span.lane_end))
     }
 
-    /// Returns the span that contains an event of a lane, or `None` if the event is not part of the order yet.
+    /// Returns the span that contains the event at `lane_offset`, or `None` if the event has no stream offset yet.
     pub fn span_of(&self, partition: Partition, origin: Origin, lane_offset: Offset) -> Option<Span> {
         self.spans(partition).find(|span| span.origin == origin && lane_offset < span.lane_end)
     }
 
-    /// Returns an event's stream offset, or `None` if the event is not part of the order yet.
+    /// Returns an event's stream offset, or `None` if the event has no place in the stream's order yet.
     pub fn stream_offset(&self, partition: Partition, origin: Origin, lane_offset: Offset) -> Option<Offset> {
         self.span_of(partition, origin, lane_offset).map(|span| span.stream_offset(lane_offset))
     }
@@ -222,7 +224,8 @@ impl StreamHome {
         })
     }
 
-    /// Returns the stream offset of the first event that lies at or after `position` in its lane.
+    /// Returns the stream offset of a reader's first unread event. `position` gives the reader's next offset in a
+    /// span's lane.
     pub fn first_unread_offset(&self, partition: Partition, position: impl Fn(&Span) -> Offset) -> Offset {
         let span = self.unfinished_span(partition, &position);
         span.stream_offset(position(&span))
@@ -240,8 +243,8 @@ impl StreamHome {
         positions
     }
 
-    /// Moves `cursor` back in every lane in which it is ahead of the order, so that it covers a prefix of each
-    /// partition and no other events.
+    /// Returns `cursor` reduced to the longest prefix that it covers of each partition's stream order. A lane that was
+    /// read beyond that prefix is moved back.
     #[must_use]
     pub fn longest_prefix(&self, cursor: &Cursor) -> Cursor {
         let mut prefix = Cursor::start(cursor.stream);
@@ -261,7 +264,7 @@ impl StreamHome {
         self.spans(partition).nth(index).map(|span| span.stream_offset(span.lane_end))
     }
 
-    /// Returns the offset up to which the finished segments cover a lane.
+    /// Returns the lane offset at which the origin's last finished segment ends, or 0 if the origin has no segment.
     pub fn ordered_end(&self, partition: Partition, origin: Origin) -> Offset {
         let last_segment = self.segments.iter().rfind(|segment| segment.origin == origin);
         last_segment.map_or(Offset::ZERO, |segment| segment.end_offset(partition))
@@ -288,8 +291,8 @@ impl StreamHome {
         self.revision += 1;
     }
 
-    /// Finishes the move in progress. The old home's segment ends at its lanes' offsets in `ends`. Where `ends` is past
-    /// the segments of another origin, that origin's events follow as a late segment.
+    /// Finishes the move in progress. The old home's segment ends at the lane offsets in `ends`. If `ends` also covers
+    /// events of other origins that are in no segment yet, those events are appended as late segments.
     pub fn finish_move(&mut self, new_home: Origin, ends: &Cursor, now: Timestamp) {
         let Some(pending_move) = self.pending_move.take() else { return };
         let kind = if pending_move.is_forced { SegmentKind::Forced } else { SegmentKind::Planned };

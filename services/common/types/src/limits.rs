@@ -23,7 +23,8 @@ pub const NAME_BYTES: usize = 249;
 pub const BATCH_EVENTS: usize = 1_000_000;
 /// The highest node id, because a producer id embeds the node id in 15 bits.
 pub const NODE_IDS: u32 = (1 << 15) - 1;
-/// The maximum number of a region's own shards. The shards of shard sets are numbered from here up.
+/// The maximum number of a region's own shards (those in no shard set). The shard numbers of shard sets start at this
+/// value.
 pub const SHARDS: u16 = 1024;
 /// The maximum total number of shards in the shard sets that are in use.
 pub const SET_SHARDS: u16 = 1024;

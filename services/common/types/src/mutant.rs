@@ -58,7 +58,7 @@ pub enum Mutant {
     /// A replica that survives a region restore ignores the applied position recorded in its volume, and keeps only
     /// what its index has flushed.
     MarkForgotten,
-    /// A restored region does not look up a producer in its past incarnations.
+    /// A restored region does not look for a producer's earlier batches in the region's past incarnations.
     PastForgotten,
     /// A restored region accepts publishes before it has recovered the surviving data of past incarnations.
     PublishesTooEarly,

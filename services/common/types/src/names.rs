@@ -48,7 +48,8 @@ pub enum NameError {
     },
 }
 
-/// Returns a hint for users who write a stream as `tenant/stream`, as in grants. Empty for other names.
+/// Returns an error hint if a stream name has the form `tenant/stream`, which is the syntax of grants. Returns an empty
+/// string for other names.
 fn tenant_prefix_hint(kind: &str, name: &str) -> String {
     match name.split_once('/') {
         Some((tenant, stream)) if kind == "stream" && !tenant.is_empty() && !stream.contains('/') => {

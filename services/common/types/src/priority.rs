@@ -16,7 +16,7 @@ pub enum Priority {
 }
 
 impl Priority {
-    /// Returns the relative share of a link. It is never zero, so no stream starves.
+    /// Returns this priority's relative share of a link's bandwidth. The share is never zero, so no stream starves.
     pub const fn weight(self) -> u32 {
         match self {
             Self::Low => 1,

@@ -166,7 +166,8 @@ impl Setting for SkipStalledAfter {
 impl FromStr for SkipStalledAfter {
     type Err = &'static str;
 
-    /// A transaction never counts as stalled in its first 5 s, so a lower value is invalid.
+    /// Parses milliseconds. Values below 5,000 are invalid, because a transaction never counts as stalled in its first
+    /// 5 s.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.parse() {
             Ok(ms @ 5_000..) => Ok(Self(Duration::from_millis(ms))),

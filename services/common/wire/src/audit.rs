@@ -10,7 +10,7 @@ use crate::v1;
 /// The parts of an audit record that come from the request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RequestSummary {
-    /// The resource on which the caller needs the call's permission.
+    /// The resource on which the caller must have the permission that the call requires.
     pub resource: RequestResource,
     /// The object of the change, such as `node 3`.
     pub target_description: String,
@@ -29,9 +29,9 @@ pub enum RequestResource {
     Stream(Option<v1::StreamRef>),
     /// A consumer group of a stream.
     Group(Option<v1::StreamRef>, String),
-    /// A tenant, as in `Tenant`, and a subject of its schema registry.
+    /// A tenant name (empty for the caller's home tenant), and a subject in that tenant's schema registry.
     Subject(String, String),
-    /// The resource of a grant.
+    /// The resource to which a grant applies.
     Grant(String),
     /// An organisation, identified by name. The organisation's owners may make the call. Any other caller needs the
     /// call's permission on the whole cluster.

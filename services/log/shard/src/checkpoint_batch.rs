@@ -21,7 +21,8 @@ enum CheckpointBatchItem {
 pub(crate) struct CheckpointBatch {
     shard: ShardId,
     items: Vec<CheckpointBatchItem>,
-    /// A summary of all items, from which the replica learns where the log and its lanes now end.
+    /// A summary of the batch's frames and checkpoints, from which the replica learns where the log and its lanes now
+    /// end.
     pub combined_summary: DroppedFrameRun,
 }
 

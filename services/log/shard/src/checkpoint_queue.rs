@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use meridian_storage::{Frame, FrameKind};
 use meridian_types::{LeaderEpoch, NodeId, Seq};
 
-/// Limits on the frames that are installed together with a checkpoint. The size limit also keeps their lanes within what
-/// one checkpoint can summarise.
+/// Limits on the number and size of the frames that are installed together with a checkpoint. The size limit also
+/// ensures that the frames have no more lanes than one checkpoint can summarise.
 const MAX_CHECKPOINT_BATCH_FRAMES: usize = 1024;
 const MAX_CHECKPOINT_BATCH_BYTES: usize = 4 << 20;
 

@@ -1,7 +1,7 @@
 //! Enforces retention and reclaims disk space: trims lanes, compacts volume files and releases them.
 //!
-//! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner does not expire
-//! events by a clock that has just jumped, and does not compact or release a file until the index is durable.
+//! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner ignores sudden
+//! jumps of the system clock when it expires events. It does not compact or release a file until the index is durable.
 
 use std::collections::{BTreeMap, HashMap};
 use std::thread;
@@ -152,8 +152,8 @@ impl VolumeCleaner {
         let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
         self.pass_started_at = now;
         let mut report = CleanupReport::default();
-        // `is_full` alone does not prove that the disk is full, because the writer also reports it when the process
-        // has run out of file descriptors. Check the free space too.
+        // `is_disk_full` alone does not prove that the disk is full, because it is also true when the process has run
+        // out of file descriptors. Check the free space too.
         let lacks_space = || {
             self.writer
                 .space_shortfall_bytes(self.writer.file_bytes())
@@ -303,7 +303,8 @@ impl VolumeCleaner {
             if blocking_files.as_ref().is_some_and(|files| files.contains(&file)) {
                 dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, dead_since: now });
             }
-            // A release seals the current file early, but that file still takes its full size on disk.
+            // Count a sealed file's unwritten space as dead. Releasing files seals the current file early, and that
+            // file still takes its full size on disk.
             if let Some(dead) = dead_bytes_by_file.get_mut(&file).filter(|_| file != active_file) {
                 dead.bytes += self.disk_pressure.remaining_frame_bytes_in_file(length);
             }

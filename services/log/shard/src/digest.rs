@@ -24,7 +24,7 @@ const MAX_READ_GAP_BYTES: u64 = 16 * 1024;
 const MAX_BUFFERED_INDEX_ROWS: usize = 128 * 1024;
 const BUFFERED_ROWS_PER_LANE_BOUNDS: (usize, usize) = (32, 1024);
 
-/// A range of one lane to digest. The range includes each frame whose first offset is in `[start, end)`.
+/// A range of one lane to digest. The range includes each frame whose first offset is in `start_offset..end_offset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneRange {
     pub lane: Lane,

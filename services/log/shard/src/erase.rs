@@ -14,13 +14,13 @@ use meridian_types::{Boot, LeaderEpoch, Seq, ShardId, Timestamp};
 
 use crate::LogReader;
 
-/// Whether recovery found anything of a shard that erasing it would remove.
+/// Returns whether recovery found any frames or damage state of the shard, which erasing the shard would remove.
 pub(crate) fn has_data_to_erase(shard: &RecoveredShard) -> bool {
     shard.end_seq > Seq::ZERO || shard.epoch_promise_maybe_lost || shard.recorded_doubt_start_seq.is_some()
 }
 
-/// Returns the volume records that end a shard's log. The promise ensures that the replica takes part in no election,
-/// even if it is opened again by a node whose catalog lags.
+/// Returns the volume records that close a shard's log permanently. They include a promise of the highest possible
+/// epoch, so the replica takes part in no election, even if a node with an outdated catalog opens it again.
 pub(crate) fn entries_to_close_log(shard: ShardId, boot_count: Boot, is_in_doubt: bool) -> Vec<VolumeEntry> {
     let promise = EpochPromise { shard, epoch: LeaderEpoch(u32::MAX), boot_count };
     let entries = [
@@ -51,19 +51,20 @@ pub(crate) fn erase_from_index(
     Ok(())
 }
 
-/// The volume files that may hold a frame of some shards.
+/// The volume files that may hold frames of erased shards.
 #[derive(Default)]
 pub(crate) struct FilesToPurge {
     pub files: Vec<u64>,
-    /// A sealed file whose headers or records are corrupt. Its entries cannot all be listed, so compaction can neither
-    /// rule out frames of the shards, nor tell what else it would delete.
+    /// A sealed file whose headers or records are corrupt. Compaction cannot list all of its entries, so it cannot tell
+    /// whether the file holds frames of the erased shards, or data that is still needed.
     pub corrupt_file: Option<u64>,
-    /// The file that was being written, if it seemed corrupt. The scan may only have overlapped with a write.
+    /// The file that was being written, if it seemed corrupt. The file may be intact, because the scan may have
+    /// overlapped with a write.
     pub possibly_corrupt_file: Option<u64>,
 }
 
-/// Returns the volume files that may hold a frame of `shards`. Reads the whole volume at low priority, because the
-/// index does not know the frames that were truncated or never applied.
+/// Returns the volume files that may hold a frame of `shards`. Reads the whole volume, because the index does not list
+/// frames that were truncated or never applied. The scan runs at low priority.
 pub(crate) fn find_files_to_purge(
     volume: &VolumeReader,
     shards: &BTreeSet<ShardId>,
@@ -73,7 +74,8 @@ pub(crate) fn find_files_to_purge(
         lower_thread_priority();
         let (active_file, _) = volume.write_position();
         let mut found = FilesToPurge::default();
-        // The number and first round of the file that was scanned last, which shows whether this one lacks its end.
+        // The number and first round of the previously scanned (newer) file. That round shows whether the file being
+        // scanned has lost its last rounds.
         let mut later_file: Option<(u64, u64)> = None;
         for (file, _) in volume.file_numbers_and_lengths().into_iter().rev() {
             let Some(scanned) = volume.scan(file)? else { continue };
@@ -92,12 +94,13 @@ pub(crate) fn find_files_to_purge(
         }
         Ok(found)
     };
-    // Use a new thread, because its priority cannot be raised again.
+    // Scan on a new thread, because a thread's lowered priority cannot be raised again.
     std::thread::scope(|scope| scope.spawn(scan_all).join())
         .unwrap_or_else(|_| Err(io::Error::other("the scan of the volume panicked")))
 }
 
-/// Whether a file is still in the volume. One that was recycled during its scan only seems corrupt.
+/// Returns whether a file is still part of the volume. A file that was recycled during its scan seems corrupt, but is
+/// not.
 pub(crate) fn volume_file_exists(volume: &VolumeReader, file: u64) -> bool {
     volume.file_numbers_and_lengths().iter().any(|(number, _)| *number == file)
 }

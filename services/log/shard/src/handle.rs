@@ -82,7 +82,7 @@ impl ShardHandle {
 
     /// Writes state rows (such as consumer group state) to the shard log, and waits until they are committed. The rows
     /// may appear in the index slightly later. `payload` comes from
-    /// [`KeptRow::payload`](meridian_storage::KeptRow::payload).
+    /// [`StateRow::encode_all`](meridian_storage::StateRow::encode_all).
     ///
     /// # Errors
     /// [`PublishError`] if the shard rejects the write or has stopped.

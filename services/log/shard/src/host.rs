@@ -42,10 +42,11 @@ const VOLUME_FILES_PER_INDEX_FLUSH: usize = 8;
 /// Initial and maximum delay between cleaner passes while files with an erased shard's frames remain.
 const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
 
-/// Interval between warnings that such a file remains.
+/// Interval between warnings that a volume file still holds frames of an erased shard.
 const PURGE_WARNING_INTERVAL: Duration = Duration::from_secs(120);
 
-/// Returns whether this node must never store the shards with a given number again. Once true, it stays true.
+/// A callback that returns whether shards with the given number are erased, so that this node must never store them
+/// again. Once true, the result stays true.
 pub type ErasedShardLookup = Arc<dyn Fn(ShardNo) -> bool + Send + Sync>;
 
 /// Configuration of a [`ShardHost`].
@@ -90,7 +91,7 @@ pub enum ShardOpenError {
     /// The node is shutting down.
     #[error("cannot open the shard: this node is shutting down")]
     HostClosed,
-    /// The node's region has left the shard's set, or the set is retired.
+    /// This node's region no longer belongs to the shard's shard set, or the shard set is retired.
     #[error("cannot open the shard: this region no longer stores it")]
     ShardErased,
     /// A checkpoint frame cannot be decoded.
@@ -120,8 +121,8 @@ pub struct ShardHost {
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<HashMap<ShardId, JoinHandle<()>>>,
     erased_shard_lookup: ErasedShardLookup,
-    /// Shards that are closed for good but not erased from the volume and the index yet, each with whether it may be in
-    /// doubt.
+    /// Shards that are permanently closed but not yet erased from the volume and the index. The flag says whether the
+    /// replica may be in doubt.
     closed_shards_with_doubt_flag: Mutex<BTreeMap<ShardId, bool>>,
     /// Held during a cleaner pass, so that no compaction rewrites the frames of a shard while it is erased.
     cleaner_lock: tokio::sync::Mutex<()>,
@@ -129,8 +130,8 @@ pub struct ShardHost {
     /// Whether the volume has a damaged area with unknown contents. Any shard may have lost frames in such an area,
     /// even a shard for which recovery found no data.
     has_unidentified_damage: bool,
-    /// Whether the host is closed, so that a shard requested afterwards is not reopened as an empty one. Changed only
-    /// while `shards` is locked.
+    /// Whether the host is closed. The flag prevents a later request from reopening a shard as an empty one. Changed
+    /// only while `shards` is locked.
     is_closed: AtomicBool,
     cleanup_trigger: tokio::sync::Notify,
 }
@@ -394,7 +395,8 @@ impl ShardHost {
         ShardId { origin: self.shared.config.local_origin, no: shards.shard_of(stream, partition) }
     }
 
-    /// Returns the one of the region's own shards to which a partition maps, if it is open on this node.
+    /// Returns the local shard that stores a partition of a stream that has no shard set, if the shard is open on this
+    /// node.
     pub fn local_shard(&self, stream: StreamId, partition: Partition) -> Option<ShardHandle> {
         self.get(self.local_shard_id(stream, partition, None))
     }
@@ -622,7 +624,8 @@ impl ShardHost {
     }
 
     /// Waits until no file of this node holds a frame or state row of `shards`, which must be erased already.
-    /// [`ShardHost::run_cleaner`] must be running. Waits for as long as damage prevents such a file's compaction.
+    /// [`ShardHost::run_cleaner`] must be running. The wait continues for as long as damage prevents the compaction of
+    /// one of the files.
     ///
     /// # Errors
     /// The volume or the index cannot be read or written. The call can be repeated.

@@ -32,7 +32,7 @@ pub struct ShardPublishRequest {
     pub partitioning: Option<KeyPartitioning>,
 }
 
-/// A request to write state rows ([`KeptRow`](meridian_storage::KeptRow)), such as consumer group state, to the shard
+/// A request to write state rows ([`StateRow`](meridian_storage::StateRow)), such as consumer group state, to the shard
 /// log.
 #[derive(Clone, Debug)]
 pub struct StoreStateRowsRequest {
@@ -127,7 +127,7 @@ pub enum ReplicaInput {
         /// The node that sent the message.
         node: NodeId,
         message: ReplicaMessage,
-        /// The result of the lookup that [`Replica::index_lookup_bound`] requested.
+        /// The result of the lookup that [`Replica::index_lookup_bound`](crate::Replica::index_lookup_bound) requested.
         ///
         /// [`Replica::index_lookup_bound`]: crate::Replica::required_lookup
         applied_point: Option<LogPoint>,
@@ -205,7 +205,7 @@ pub enum PublishRejection {
         /// The producer's next sequence.
         expected_sequence: i32,
     },
-    /// The batch is not stored in this partition, and its keys may now map to another one.
+    /// The batch was not stored, because partitions were added and its keys may now map to another partition.
     #[error(
         "the batch was not stored: the stream now has {partition_count} partitions, and the producer used an \
          older partition count"
@@ -219,7 +219,7 @@ pub enum PublishRejection {
     /// Part of the log is damaged on this node and the shard has no leader, so nothing can be appended.
     #[error("part of this shard's log is damaged on this node; appends are rejected until it is repaired")]
     LogDamaged,
-    /// The region is leaving the cluster or the shard's set, and the batch is not stored.
+    /// The batch was not stored, because this region is leaving the cluster or the shard set.
     #[error(
         "the batch was not stored: this region is being removed from the cluster or from the stream; \
          publish to another region"
@@ -305,7 +305,7 @@ pub enum ReplicaEffect {
     },
     /// Respond to the pending fence requests.
     RespondToFence(FenceResponse),
-    /// Apply the frames up to `through_seq` to the index, in one batch together with the applied mark.
+    /// Apply the frames up to `through_seq` to the index, and record the new applied seq in the same batch.
     Apply {
         /// The last frame to apply.
         through_seq: Seq,
@@ -313,8 +313,8 @@ pub enum ReplicaEffect {
     /// Send a message to another replica. The message may be lost, so a replica that awaits a response repeats its
     /// request after reconnecting.
     Send { to: NodeId, message: ReplicaMessage },
-    /// Start sending the follower `to` the commit position and every frame that follows seq `after`, including frames
-    /// not yet applied. Replaces any earlier `StartFeeding` for that follower.
+    /// Start sending the follower `to` the commit position and every frame after `after_seq`, including frames not yet
+    /// applied. Replaces any earlier `StartFeeding` for that follower.
     StartFeeding {
         to: NodeId,
         /// The leader epoch to send with the frames.

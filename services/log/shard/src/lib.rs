@@ -4,7 +4,7 @@
 //! and the index, and acknowledgements. The core ([`Replica`]) never touches a clock, a socket or a file, and the task
 //! behind [`ShardHandle`] makes no decisions.
 //!
-//! [`LogPositions`] checks the order of a replica's marks after every step (docs/internals/invariants.md):
+//! [`LogPositions`] checks the order of a replica's log positions after every step (docs/internals/invariants.md):
 //!
 //! ```text
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)

@@ -27,10 +27,11 @@ impl LogPositions {
         invariants::last_applicable_seq(self.committed_seq, self.flushed_seq)
     }
 
-    /// Checks the order of the marks. A violation is a bug, and ends the process before anything is acknowledged.
+    /// Checks the order of the log positions. A violation is a bug, and ends the process before anything is
+    /// acknowledged.
     ///
     /// # Panics
-    /// Panics if the marks are out of order.
+    /// Panics if the positions are out of order.
     pub fn assert_ordered(&self) {
         assert!(
             self.applied_seq <= self.last_applicable_seq(),

@@ -1,5 +1,5 @@
-//! Loads a producer's state from the index: that of its own lane, of the region's earlier incarnations, and of a home
-//! stream's earlier homes.
+//! Loads an idempotent producer's recent batches from the index. They can be in the current lane, in lanes of the
+//! region's earlier incarnations, or in lanes of a home stream's earlier homes.
 //!
 //! Only this node's index is searched. A partition keeps its shard number across incarnations, so the index has an
 //! earlier incarnation's state if the two shards have the same replica set.

@@ -46,16 +46,17 @@ struct CachedProducer {
     /// The value of the cache's `lru_clock` when this producer was last used.
     lru_clock_at_last_use: u64,
     state: Option<ProducerState>,
-    /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
-    /// For a home stream, its newest state in the lane of another home.
+    /// The producer's state in the newest earlier incarnation that has any, from which a restored region continues. For
+    /// a home stream, this is instead the producer's newest state in another home's lane.
     past_incarnation_state: Option<(Origin, ProducerState)>,
     /// For a home stream, the term in which `past_incarnation_state` was loaded.
     past_state_home_term: u16,
     /// Whether the producer wrote to another home after its last batch in this lane.
     has_moved_to_other_home: bool,
-    /// Whether the producer may have stored batches in another home that this node does not know of.
+    /// Whether another home may have stored batches of this producer that this node has not seen.
     may_have_unseen_batches: bool,
-    /// The sequence number of the last batch that was rejected for jumping past such batches.
+    /// The sequence number of the batch that was rejected for leaving a sequence gap, while `may_have_unseen_batches`
+    /// was set. A retry of that batch is accepted.
     sequence_rejected_for_gap: Option<i32>,
 }
 
@@ -64,18 +65,19 @@ pub(crate) struct EarlierHomeProducerState {
     /// The stream's current term.
     pub term: u16,
     pub state: Option<(Origin, ProducerState)>,
-    /// Whether this node may lack the producer's last batches there.
+    /// Whether this node may lack the last batches that the producer wrote to an earlier home.
     pub may_have_unseen_batches: bool,
 }
 
-/// Whether `state` has a later batch than `other`, another lane's state of the same producer and partition.
+/// Returns whether `state` has a later batch than `other`. Both are states of the same producer and partition, in
+/// different lanes.
 pub(crate) fn has_later_batch(state: &ProducerState, other: &ProducerState) -> bool {
     let last_sequence = |state: &ProducerState| state.batches.last().map_or(-1, |batch| batch.last_sequence);
     state.epoch > other.epoch
         || (state.epoch == other.epoch && is_sequence_ahead(last_sequence(state), last_sequence(other)))
 }
 
-/// Compares two sequence numbers, which wrap around.
+/// Returns whether `sequence` comes after `other`, allowing for wraparound.
 fn is_sequence_ahead(sequence: i32, other: i32) -> bool {
     (1..i32::MAX / 2).contains(&(sequence.wrapping_sub(other) & i32::MAX))
 }
@@ -137,11 +139,12 @@ impl ProducerCache {
         (entry.past_incarnation_state, entry.sequence_rejected_for_gap) = (earlier.state, None);
     }
 
-    /// Decides on a batch for which [`ProducerCache::check_sequence`] returned `ProducerExpired`. Returns `None` unless an earlier
-    /// home may have acknowledged the batches before it, and otherwise whether to accept it.
+    /// Returns whether to accept a batch for which [`ProducerCache::check_sequence`] returned `ProducerExpired`.
+    /// Returns `None` unless an earlier home may have acknowledged the missing batches.
     ///
-    /// Clients stop after any sequence error, so the jump must be accepted. But the batch could also have overtaken one
-    /// that is still in flight. Clients retry their oldest batch first, so only a batch that comes twice is accepted.
+    /// Clients stop after any sequence error, so the gap must be accepted. But the batch could also have overtaken one
+    /// that is still in flight. Clients retry their oldest batch first, so a batch is accepted only on its second
+    /// attempt.
     pub(crate) fn accepts_sequence_gap(&mut self, key: ProducerKey, sequence: i32) -> Option<bool> {
         let entry = self.entries.get_mut(&key).filter(|entry| entry.may_have_unseen_batches)?;
         let oldest =
@@ -150,7 +153,7 @@ impl ProducerCache {
         Some(oldest == Some(sequence))
     }
 
-    /// Counts a producer load, and evicts producers after every `capacity / 4` loads. Otherwise, producers whose
+    /// Counts a producer load, and evicts producers after every `max_producers / 4` loads. Otherwise, producers whose
     /// batches are all rejected would accumulate in the cache.
     pub fn evict_if_due(&mut self, applied: Seq) {
         self.loads_since_eviction += 1;

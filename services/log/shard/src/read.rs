@@ -28,7 +28,8 @@ const INITIAL_INDEX_ROWS_PER_LOOKUP: usize = 32;
 /// Avoids reading mostly other shards' data. A span of a volume file is read in one piece only if the shard's frames
 /// make up at least 1/`MAX_READ_AMPLIFICATION` of the bytes from its first to its last frame in the span.
 const MAX_READ_AMPLIFICATION: u64 = 32;
-/// A read with a smaller limit is a lookup rather than part of a sequence, so nothing is read ahead for it.
+/// The smallest byte limit for which a read triggers read-ahead. A read with a smaller limit is treated as a single
+/// lookup, not as part of a sequential scan.
 const MIN_BYTES_FOR_READ_AHEAD: usize = 32 << 10;
 
 /// An error from reading stored data.
@@ -401,8 +402,8 @@ impl LogReader {
         self.tail(shard)?.lanes_written_after(seq)
     }
 
-    /// Reads the frames that `next_locations` lists, up to `max_bytes`. Replication may fetch a span of a file with a
-    /// single read; no frames beyond that span are then returned.
+    /// Reads the frames that `next_locations` lists, up to `max_bytes`. A read for replication may fetch a whole span
+    /// of a volume file at once, and then returns only frames from that span.
     fn read_frames_within_limit(
         &self,
         mut next_locations: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,

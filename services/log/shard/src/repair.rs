@@ -250,7 +250,7 @@ impl LogReader {
         location: FrameLocation,
         old_location: FrameLocation,
     ) -> Result<(), IndexError> {
-        // A damaged checkpoint is not needed here, so skip it.
+        // If the checkpoint is damaged, skip it and leave the index unchanged.
         let frame = self.volume().read_expected_frame(location, shard, seq).ok();
         let Some(run) = frame.and_then(|frame| DroppedFrameRun::from_checkpoint(&frame).ok()) else {
             return Ok(());

@@ -76,13 +76,13 @@ impl RetentionHolds {
         self.policy.get().map_or(0, |policy| policy.max_held_bytes)
     }
 
-    /// Lets the cleaner delete the records of an order lane that precede `needed_from`, and are not newer than
-    /// `stored_at`.
+    /// Allows the cleaner to delete an ordered stream's order records in `lane` that are before offset `needed_from`
+    /// and were stored no later than `stored_at`.
     pub fn set_order_lane_trim_limit(&self, lane: Lane, needed_from: Offset, stored_at: Timestamp) {
         self.order_lane_trim_limits.lock().insert(lane, (needed_from, stored_at));
     }
 
-    /// Takes the last arguments of [`RetentionHolds::set_order_lane_trim_limit`] for a lane.
+    /// Removes and returns the limit that [`RetentionHolds::set_order_lane_trim_limit`] last set for a lane.
     pub(crate) fn take_order_lane_trim_limit(&self, lane: Lane) -> Option<(Offset, Timestamp)> {
         self.order_lane_trim_limits.lock().remove(&lane)
     }

@@ -29,7 +29,7 @@ use crate::{
 /// Maximum number of requests handled before their frames are submitted to the volume together.
 const MAX_REQUESTS_PER_VOLUME_WRITE: usize = 256;
 
-/// Delay before retrying a follower's probe that hit an unreadable frame.
+/// Delay before a follower's log-matching probe is handled again, if the leader could not read the frame to compare.
 const LOG_MATCH_PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of frames applied in one index batch.
@@ -740,7 +740,8 @@ impl ShardTaskState {
         let (shard, through_seq) = (self.task.shard, self.applied_seq());
         if through_seq > self.submitted_applied_seq {
             self.submitted_applied_seq = through_seq;
-            // The mark goes before the frames, because a round that ends with a record may need an extra sync.
+            // Put the applied-seq record before the frames, because a round that ends with a record may need an extra
+            // sync.
             self.unsubmitted_entries.insert(0, VolumeEntry::AppliedSeq { shard, through_seq });
         }
     }

@@ -1,9 +1,9 @@
 //! Encodes and decodes checkpoint frames. A checkpoint replaces a run of a shard's dropped frames, and summarises them.
 //!
-//! Its `seq` is that of the first dropped frame, and its `base offset` is the seq of the last. It carries the last
-//! frame's epoch, HLC and chain hash, so the next frame follows it. From a checkpoint, a replica can continue the log,
-//! learn where each lane ends, and recognise retries. Each node creates its own checkpoints, so two replicas may have
-//! dropped different runs, and no digest covers them.
+//! A checkpoint's `seq` is that of the first dropped frame, and its `base offset` is the seq of the last. It carries
+//! the last frame's epoch, HLC and chain hash, so the next frame follows it. From a checkpoint, a replica can continue
+//! the log, learn where each lane ends, and recognise retries. Each node creates its own checkpoints, so two replicas
+//! may have dropped different runs. Digests therefore exclude checkpoints.
 //!
 //! The payload is little endian: version u8 ‖ count u32 ‖ count × lane ‖ count u32 ‖ count × producer, where
 //!
@@ -51,8 +51,8 @@ type ProducerKey = (StreamId, Partition, ProducerId);
 pub struct DroppedLaneSummary {
     /// The tenant that owns the stream.
     pub tenant: TenantId,
-    /// The lane's first retained offset. It usually equals `end`, but is lower on a replica that kept older events
-    /// while it was offline.
+    /// The lane's first retained offset. It usually equals `end_offset`, but is lower on a replica that kept older
+    /// events while it was offline.
     pub start_offset: Offset,
     /// The offset after the last dropped event.
     pub end_offset: Offset,

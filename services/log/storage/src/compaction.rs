@@ -1,8 +1,8 @@
 //! Compacts a mostly dead volume file: live frames are rewritten, and checkpoints replace the dead ones.
 //!
 //! Compaction yields entries to write and, once they are synced, index updates. The file may be released only after the
-//! index is durable ([`WriterHandle::release`](crate::WriterHandle::release)). A file is not compacted while it holds
-//! frames that are not durably applied or that await repair, or if damage may hide some of its entries.
+//! index is durable ([`WriterHandle::release_files`](crate::WriterHandle::release_files)). A file is not compacted
+//! while it holds frames that are not durably applied or that await repair, or if damage may hide some of its entries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -96,7 +96,8 @@ impl FileCompactionPlan {
             }
             // If the index points elsewhere, the frame was rewritten, repaired, truncated, erased or dropped.
             if location_cache.location(shard, header.seq)? == Some(*location) {
-                // A repair moves the frame, so this one still awaits its repair.
+                // The frame is damaged and not yet repaired, because a repair would have moved it. Do not compact the
+                // file until it is repaired.
                 if !is_intact {
                     return Ok(None);
                 }
@@ -120,7 +121,8 @@ impl FileCompactionPlan {
                         lane_starts.insert(lane, lane_start);
                         header.next_offset() > lane_start
                     }
-                    // A damaged frame is retained until it is repaired.
+                    // Keep a frame of state rows while any of its rows is live. Keep an unreadable one until it is
+                    // repaired.
                     FrameKind::CursorCommit => {
                         let frame = volume.read_expected_frame(location, shard, header.seq);
                         invariants::must_retain_frame(
@@ -149,7 +151,7 @@ impl FileCompactionPlan {
     }
 
     /// Returns the number of the file's last write round (one write and fsync).
-    /// [`WriterHandle::release`](crate::WriterHandle::release) needs this number.
+    /// [`WriterHandle::release_files`](crate::WriterHandle::release_files) needs this number.
     pub fn last_write_round(&self) -> u64 {
         self.last_write_round
     }

@@ -52,13 +52,13 @@ pub enum FrameKind {
     EpochStart = 2,
     /// Consumer group state, encoded as [`StateRow`](crate::StateRow)s.
     CursorCommit = 3,
-    /// A queue's acknowledgements.
+    /// Reserved for a work queue's acknowledgements. Not currently written.
     Acks = 4,
-    /// Tenant usage records.
+    /// Reserved for tenant usage records. Not currently written.
     Usage = 5,
     /// Advances the HLC of an idle shard.
     Tick = 6,
-    /// A change to the set of origins in the global order.
+    /// Reserved for a change to the set of origins in a global order. Not currently written.
     Members = 7,
     /// Replaces a range of dropped frames; see [`crate::checkpoint`].
     Checkpoint = 8,

@@ -5,9 +5,9 @@
 
 use meridian_types::mutant::{self, Mutant};
 
-/// Returns whether the end of each shard's log must be recorded again before a volume file is released. This is always
-/// true, except in a mutation test: otherwise truncated frames would reappear once the file with their truncation
-/// record is gone.
+/// Returns whether the end of each shard's log must be recorded again before a volume file is released. Without that
+/// record, truncated frames would reappear once the file with their truncation record is gone. Always true, except in a
+/// mutation test.
 pub(crate) fn must_record_log_ends_before_file_release() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }

@@ -23,12 +23,12 @@
 //! | Doubt (0x85) | first seq in doubt; zero clears the doubt |
 //! | Applied (0x86) | seq |
 //!
-//! A *Moved* record is followed directly, in the same round, by a verbatim copy of that frame, which is rewritten out
-//! of log order to replace a damaged one. If a seq is moved more than once, the last copy wins.
+//! A *Moved* record is followed directly, in the same round, by a verbatim copy of that frame, which repair or
+//! compaction has rewritten out of log order. If a seq is moved more than once, the last copy wins.
 //!
-//! A *Doubt* records that damage may have destroyed frames, from that seq on, which this node had reported as flushed.
-//! Until it is cleared, elections do not rely on this log's end. It supersedes all earlier damage, which recovery then
-//! no longer treats as a source of uncertainty.
+//! A *Doubt* record states that damage may have destroyed frames, from that seq on, which this node had reported as
+//! flushed. Until the doubt is cleared, elections do not rely on this log's end. The record accounts for all earlier
+//! damage, so recovery derives no further doubt from that damage.
 //!
 //! *Applied* records that frames up to that seq are committed and applied locally. It is needed because the index loses
 //! unflushed state in a crash, and no peer can report the commit point of a shard whose incarnation has ended.
@@ -42,7 +42,7 @@ pub const MIN_RECORD_KIND_BYTE: u8 = 0x80;
 pub const VOLUME_RECORD_BYTES: usize = 32;
 /// The only record version that this build reads and writes.
 pub const RECORD_VERSION: u8 = 1;
-/// Kind byte of a [`EpochPromise`].
+/// Kind byte of an [`EpochPromise`].
 pub const EPOCH_PROMISE_RECORD_KIND: u8 = 0x81;
 /// Kind byte of a truncation.
 pub const TRUNCATION_RECORD_KIND: u8 = 0x82;
@@ -61,7 +61,7 @@ pub struct EpochPromise {
     pub shard: ShardId,
     /// The promised epoch. The replica rejects all lower epochs.
     pub epoch: LeaderEpoch,
-    /// Identifies the run of the node's process that promised the epoch.
+    /// The node's boot count when it made the promise.
     pub boot_count: Boot,
 }
 
@@ -72,14 +72,14 @@ pub enum VolumeEntry {
     Frame(Frame),
     /// A promise to reject lower leader epochs. The latest one for a shard wins.
     EpochPromise(EpochPromise),
-    /// Truncates the shard's log: drops every previously written frame with a seq of at least `from`, whatever its
-    /// epoch.
+    /// Truncates the shard's log: drops every previously written frame with a seq of at least `first_dropped_seq`,
+    /// whatever its epoch.
     Truncation {
         shard: ShardId,
         /// The first seq that is dropped.
         first_dropped_seq: Seq,
     },
-    /// A stored frame, rewritten verbatim and out of log order because its old location is damaged.
+    /// A stored frame, rewritten verbatim and out of log order, for example by repair or compaction.
     MovedFrame(Frame),
     /// Records that the log may lack frames which this node reported as flushed, or clears that state.
     InDoubtStateChange {
@@ -130,7 +130,7 @@ pub enum VolumeRecord {
         /// The first seq that is dropped.
         first_dropped_seq: Seq,
     },
-    /// Announces that the next frame is a copy of a stored frame whose old location is damaged. See [`VolumeEntry::MovedFrame`].
+    /// Announces that the next frame is a rewritten copy of a stored frame. See [`VolumeEntry::MovedFrame`].
     MovedFrame { shard: ShardId, seq: Seq },
     /// See [`VolumeEntry::InDoubtStateChange`].
     InDoubtStateChange {

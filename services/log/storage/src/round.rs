@@ -29,7 +29,8 @@ use crate::record::{VolumeEntry, VolumeRecord};
 pub const ROUND_HEADER_BYTES: usize = 64;
 /// The version of a round that was started after all earlier rounds were synced.
 pub const ROUND_VERSION: u16 = 1;
-/// The version of a round that [overlaps](RoundHeader::overlaps_previous) the previous one. Release 0.2.0 rejects it.
+/// The version of a round that [overlaps](RoundHeader::overlaps_previous_round) the previous one. Release 0.2.0 rejects
+/// it.
 pub const OVERLAPPING_ROUND_VERSION: u16 = 2;
 
 /// The smallest unit that a disk writes atomically.

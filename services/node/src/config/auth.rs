@@ -124,7 +124,7 @@ impl OidcEntry {
             );
             return Some(("service_claim", reason));
         }
-        // An issuer that is never contacted can be any text, as in Kubernetes.
+        // The issuer must be a secure URL only if the node contacts it. Otherwise it can be any text, as in Kubernetes.
         let is_contacted = self.client_id.is_some() || (self.jwks_url.is_none() && self.jwks_file.is_none());
         let urls = [("issuer", is_contacted.then_some(&self.issuer)), ("jwks_url", self.jwks_url.as_ref())];
         if let Some(invalid_url) =

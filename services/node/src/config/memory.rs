@@ -17,7 +17,8 @@ const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
 /// Memory needed for each of the region's other nodes, excluding outbound replication. Covers the flow-control windows
 /// of the connections to and from that peer, plus two copies of the data that the peer is reading from this node.
 const MEMORY_BYTES_PER_REGION_PEER: u64 = 2 * MAX_IN_FLIGHT_BYTES_PER_PEER + (24 << 20);
-/// Memory for each lane watch, through which a subscription on another node of the region follows this node's lanes.
+/// Memory for each lane watch: a gRPC stream through which a subscription on another node of the region learns of
+/// changes to this node's lanes.
 const MEMORY_BYTES_PER_LANE_WATCH: u64 = 32 << 10;
 pub(super) const DEFAULT_MAX_CACHED_PRODUCERS: u64 = 10_000;
 /// Memory per shard for the state of `DEFAULT_MAX_CACHED_PRODUCERS` idempotent producers.

@@ -1,4 +1,4 @@
-//! Lowers the default limits until a node's memory bound fits the memory that it may use.
+//! Lowers the default limits until a node's worst-case memory use (its memory bound) fits the available memory.
 //!
 //! All defaults shrink by the same factor, each to no less than the minimum at which the node still accepts the largest
 //! batch. A limit that `node.toml` sets is never changed.
@@ -14,13 +14,13 @@ pub const MIN_NODE_MEMORY: ByteSize = ByteSize::from_mib(256);
 /// published.
 pub(super) const MIN_BYTES_IN_FLIGHT_LIMIT: u64 = 16 << 20;
 
-/// Defaults are lowered in steps of one part in this many.
+/// To fit the available memory, each default limit is lowered in steps of `1 / LIMIT_SCALING_STEPS` of its value.
 const LIMIT_SCALING_STEPS: u64 = 64;
-/// The share of the memory that lowered limits leave free, so that the bound still fits after a few nodes or shards are
-/// added.
+/// Percentage of memory to leave free when lowering limits, so that the node's worst-case memory use still fits after a
+/// few nodes or shards are added.
 const MEMORY_HEADROOM_PERCENT: u64 = 10;
 
-/// Returns `steps / SCALE_STEPS` of `default`, but at least `minimum` and at most `current`.
+/// Returns `steps / LIMIT_SCALING_STEPS` of `default`, but at least `minimum` and at most `current`.
 fn scale_down_limit(steps: u64, default: u64, minimum: u64, current: u64) -> u64 {
     (default * steps / LIMIT_SCALING_STEPS).max(minimum).min(current)
 }
@@ -94,7 +94,7 @@ macro_rules! scalable_limit {
 
 static SCALABLE_LIMITS: [ScalableLimit; 11] = [
     scalable_limit!(count connections, 64),
-    // With this window, the largest batch still arrives before its deadline at a round-trip time of 100 ms.
+    // Even with this minimum window, the largest batch arrives before its deadline at a round-trip time of 100 ms.
     scalable_limit!(size connection_window_bytes, 256 << 10),
     scalable_limit!(count requests, 64),
     scalable_limit!(count subscribers, 32),
@@ -109,7 +109,7 @@ static SCALABLE_LIMITS: [ScalableLimit; 11] = [
 
 /// The limits that `node.toml` leaves to their defaults. Empty in a configuration that was not parsed from a file.
 ///
-/// All values compare equal, so that configurations with the same settings are equal however they were written.
+/// `PartialEq` always returns true, so that two configurations are equal whether a value was explicit or a default.
 #[derive(Clone, Debug, Default)]
 pub struct ScalableLimits(Vec<&'static ScalableLimit>);
 
@@ -134,7 +134,8 @@ impl ScalableLimits {
 }
 
 impl LimitsSection {
-    /// These limits, with each scalable one at no more than `steps / SCALE_STEPS` of its default.
+    /// Returns a copy in which each scalable limit is at most `steps / LIMIT_SCALING_STEPS` of its default, but not
+    /// below its minimum.
     fn scaled_down(&self, steps: u64) -> Self {
         let (defaults, mut scaled) = (Self::default(), self.clone());
         for limit in &self.scalable.0 {
@@ -144,7 +145,8 @@ impl LimitsSection {
             );
         }
         scaled.internal = self.internal.scaled_down(steps);
-        // Each subscription is also a request, so leave room for an explicit `limits.subscribers`.
+        // Each subscription is also a request, so keep the request limit high enough for an explicitly set
+        // `limits.subscribers`.
         scaled.requests = scaled.requests.max(scaled.subscribers.saturating_mul(2).min(self.requests));
         scaled
     }

@@ -578,9 +578,9 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Gives each listener that `[listen]` omits the port of the node's corresponding advertised address, if that is a
-    /// loopback address. Any other advertised address may belong to a proxy, whose port can differ. A single-node
-    /// cluster keeps the standard default ports, for compatibility.
+    /// If `[listen]` omits the peer or client listener, takes its port from the matching advertised address. This
+    /// applies only to loopback addresses, because any other may belong to a proxy with a different port. A single-node
+    /// cluster keeps the standard ports, for compatibility.
     fn apply_default_ports(&mut self, raw_toml: &toml::Table) {
         if self.cluster.nodes.len() < 2 {
             return;

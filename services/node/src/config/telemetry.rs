@@ -170,8 +170,8 @@ impl TelemetrySection {
             match overridden_section.collector_url() {
                 Ok(_) => self = overridden_section,
                 Err(reason) => {
-                    // The endpoint is invalid, so disable tracing. Falling back to another collector would send it
-                    // spans and headers that were not meant for it.
+                    // The endpoint is invalid, so disable tracing. A fallback collector would receive spans and headers
+                    // that were meant for another.
                     self.traces = false;
                     warnings.push(format!("{name}: {reason}; no spans are sent"));
                 }

@@ -221,8 +221,8 @@ impl NodeConfig {
                     ),
                 ));
             };
-            // Check only the address's syntax. Leave conflicts to the catalog, because an address that a founder also
-            // has in the configuration is free if that founder was removed.
+            // Check only the address's syntax, and let the catalog detect conflicts. An address that the configuration
+            // gives to a founder may be free, because that founder may have been removed.
             endpoint_host(address).map_err(|reason| self.setting_error(key, reason))?;
         }
         if local_node.advertise_peer == local_node.advertise_client {
@@ -439,7 +439,8 @@ impl NodeConfig {
         let regions: Vec<_> = self.cluster.regions.iter().map(|r| r.name.clone()).collect();
         match self.wan.resolve_round_trips(&regions) {
             Ok(_) => {}
-            // The keys of a node in an added region name regions that `cluster.regions` does not list.
+            // If this node's region was added after bootstrap, its `[wan]` keys name regions that `cluster.regions`
+            // does not list.
             Err(WanTableError::UnknownPair { .. }) if self.region_by_name(&self.node.region).is_none() => {}
             Err(error) => return Err(self.setting_error(format!("wan.{}", error.key()), error.to_string())),
         }

@@ -324,7 +324,8 @@ impl Caller for AuthenticatedNodeBackend {
     }
 
     fn coordinator(&self, group: &str) -> Option<NodeId> {
-        // The choice must not depend on the client's listener, or one group could have two coordinators.
+        // Choose the coordinator regardless of the listener that the client uses, or one group could have two
+        // coordinators.
         let (coordinator, brokers) = (self.session.group_coordinator(group)?, self.brokers(None));
         if brokers.iter().any(|broker| broker.node == coordinator) {
             return Some(coordinator);

@@ -141,8 +141,8 @@ impl<'a> LeaderLookup<'a> {
             stream_writer_regions =
                 vec![WriterRegion { region, origin: home.view_origin(), is_closed_incarnation: false }];
         } else if row.shard_set_shards.is_some() {
-            // This region stays first even if it does not store the stream, so that requests for the topic are rejected
-            // with the reason. Clients would wait forever for an unknown topic.
+            // Keep this region first in the list even if it does not store the stream. Requests for the topic then fail
+            // with an explanation, whereas clients would wait forever for an unknown topic.
             stream_writer_regions.retain(|writer| {
                 writer.origin == local_origin
                     || state.shard_range(writer.origin, row.shard_set_shards).is_some()

@@ -101,7 +101,7 @@ impl Console {
         Some(session)
     }
 
-    /// Returns the single sign-on provider, and the address at which the browser has the callback page.
+    /// Returns the single sign-on provider, and the callback page's URL as the browser sees it.
     fn sso_provider_and_callback_url(
         &self,
         headers: &HeaderMap,
@@ -233,7 +233,7 @@ async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Resp
     json_response(StatusCode::OK, session)
 }
 
-/// Starts a single sign-on. The page keeps the state and the PKCE verifier, so the node stores nothing yet.
+/// Starts a single sign-on. The browser keeps the OAuth `state` and the PKCE verifier, so the node stores nothing yet.
 async fn start_sso(State(console): State<Console>, headers: HeaderMap) -> Response {
     if session_cookie(&headers, "").is_none() {
         return error_response(StatusCode::UNAUTHORIZED, INSECURE_LOGIN_MESSAGE);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How often a new token is checked while the node fetches its signing key.
+/// Maximum number of attempts to log in with a new token while the node is still fetching the token's signing key.
 const SIGNING_KEY_POLL_ATTEMPTS: u32 = 20;
 const SIGNING_KEY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -34,11 +34,12 @@ struct TokenRenewal {
     due_at: Instant,
 }
 
-/// The login of one session.
+/// The credentials behind one console session.
 pub(super) struct ConsoleLogin {
     authentication: Mutex<Authentication>,
     remote_address: SocketAddr,
-    /// `None` if the login cannot be renewed. Locked during a renewal, because a refresh token may be valid only once.
+    /// The state for renewing the access token, or `None` if it cannot be renewed. Locked during a renewal, because a
+    /// refresh token may be valid only once.
     renewal: Arc<tokio::sync::Mutex<Option<TokenRenewal>>>,
 }
 

@@ -1,4 +1,4 @@
-//! Fits the node's limits to its memory at startup, and reports the memory bound while the node runs.
+//! Lowers the node's default limits at startup to fit its memory, and reports its worst-case memory use while it runs.
 //!
 //! The limits are fitted twice: to the cluster that `node.toml` describes, before the node connects to its peers, and to
 //! the cluster's current size, once the node has the catalog. They do not change after that.
@@ -17,7 +17,7 @@ fn memory_limit(config: &NodeConfig) -> Option<ByteSize> {
     config.limits.memory.or_else(|| machine_memory::container_memory_limit_bytes().map(ByteSize))
 }
 
-/// Fits the limits to the cluster that `node.toml` describes.
+/// Lowers the default limits to fit the node's memory, for the cluster size that `node.toml` describes.
 pub(super) fn fit_memory_limits_to_configured_cluster(mut config: NodeConfig) -> NodeConfig {
     if let Some(memory) = memory_limit(&config) {
         if memory < MIN_NODE_MEMORY {
@@ -31,7 +31,8 @@ pub(super) fn fit_memory_limits_to_configured_cluster(mut config: NodeConfig) ->
     config
 }
 
-/// Fits the limits to the cluster's current size. Call this before the node opens its shards.
+/// Lowers the default limits to fit the node's memory, for the cluster's current size. Call this before the node opens
+/// its shards.
 pub(super) fn fit_memory_limits_to_current_cluster(config: &mut NodeConfig, catalog: &Catalog) {
     let Some(memory) = memory_limit(config) else { return };
     let scalable = config.limits.scalable.clone();
@@ -55,7 +56,8 @@ fn cluster_size(config: &NodeConfig, catalog: &Catalog) -> ClusterSize {
     }
 }
 
-/// Updates the memory bound metric whenever nodes join or leave. Metering adds the ledger's share to the same gauge.
+/// Updates the metric for the node's worst-case memory use whenever nodes join or leave. Metering adds the billing
+/// ledger's memory to the same gauge.
 pub(super) async fn run_memory_bound_metric_loop(
     config: NodeConfig,
     catalog: CatalogHandle,
@@ -81,7 +83,7 @@ pub(super) async fn run_memory_bound_metric_loop(
     }
 }
 
-/// Warns that the memory bound exceeds `memory`, with the remedy.
+/// Warns that the node's worst-case memory use exceeds `memory`, and suggests a remedy.
 fn warn_memory_bound_exceeds_limit(config: &NodeConfig, memory: ByteSize, size: ClusterSize) {
     let bound_of =
         |config: &NodeConfig| ByteSize::from_mib(config.memory_upper_bound_for(size).0.div_ceil(1 << 20));

@@ -125,7 +125,7 @@ fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Resul
                 continue;
             }
             let mirror = match host.get_or_open(shard) {
-                // The catalog has changed since it was read.
+                // The shard was erased after `catalog_state` was read.
                 Err(ShardOpenError::ShardErased) => continue,
                 result => result?,
             };

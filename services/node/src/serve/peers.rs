@@ -5,7 +5,7 @@
 //! exist. The listener stops as soon as the node has drained. If the listener fails, the node stops, because peers
 //! could no longer reach the node.
 //!
-//! With TLS, a greeting must come from the node that the connection's certificate identifies.
+//! With TLS, a greeting (`Hello`) must come from the node that the connection's certificate identifies.
 
 use std::sync::Arc;
 use std::time::Duration;

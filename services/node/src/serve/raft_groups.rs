@@ -55,8 +55,8 @@ impl RaftGroups {
         tls: NodeTls,
         clock: Arc<dyn Clock>,
     ) -> Result<(Self, Node, RegionAgent), ServeError> {
-        // A gRPC channel stays on the runtime that created it, so Raft must be the first to create channels from this
-        // dialer.
+        // A gRPC channel runs on the runtime that created it. The catalog's Raft group must therefore be the first to
+        // create channels from this dialer, so that they run on the group's own runtime.
         let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
         let on_fatal: FatalErrorHandler = Arc::new(|message| log_and_abort(message));
         let catalog_group = CatalogGroup::start(
@@ -68,8 +68,8 @@ impl RaftGroups {
         let catalog = catalog_group.handle();
         // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
         let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
-        // Client reads and greetings to other nodes use their own dialer, so that they delay neither the catalog nor
-        // the placement Raft group.
+        // Client reads and `Hello` requests to other nodes use their own dialer, so that they delay neither the catalog
+        // nor the placement Raft group.
         let client_request_dialer = PeerDialer::with_connect_timeout(
             &config,
             &local_node,
@@ -183,8 +183,8 @@ impl RaftGroups {
                 bootstrap_plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
             self.tasks.spawn(announce_cluster_to_founders(founders.collect(), catalog.clone()));
         }
-        // Report this node's feature level before joining the region, because the region may check it. A region that
-        // has skipped a stalled transaction admits only nodes whose reported feature level is high enough.
+        // Report this node's feature level before joining the region. A region that has let its readers skip a stalled
+        // Kafka transaction admits only nodes whose feature level is high enough.
         self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
         if is_witness(catalog) {
             // A witness has no placement group. It is ready whenever the catalog has a leader.
@@ -241,8 +241,9 @@ fn placement_raft_config(config: &NodeConfig, local_node: &NodeIdentity, data_di
     }
 }
 
-/// The origin under which this process writes: its region's incarnation at startup. A new incarnation requires a
-/// restart. At its first start, a node of an added region gets the region's id only once it has joined.
+/// Returns the origin under which this process writes: its region and that region's incarnation at startup. A new
+/// incarnation requires a restart. At the first start of a node in an added region, the region id is a placeholder
+/// until the node has joined.
 fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
     let catalog_origin = state.region_by_name(&config.node.region).map(|region| region.origin());
     let configured_id = config.region_by_name(&config.node.region).map(|region| region.id);

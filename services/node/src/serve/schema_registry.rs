@@ -99,7 +99,7 @@ async fn handle_request(
         let certificate = connection.client_certificate_name.as_deref();
         match registry.sessions.authenticate(connection.remote_address, certificate, api_key.as_deref()) {
             Ok(session) => Ok(RegistrySession(session)),
-            // The default message has advice for gRPC clients.
+            // Replace the default message, because its advice is for gRPC clients.
             Err(_) if api_key.is_none() && certificate.is_none() => {
                 Err(ApiError::new(Reason::Unauthenticated, MISSING_CREDENTIALS_MESSAGE))
             }

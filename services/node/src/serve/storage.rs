@@ -34,7 +34,8 @@ use crate::config::{DiskFullAction, NodeConfig};
 use crate::data_dir::DataDir;
 use crate::fatal::log_and_abort;
 
-/// The region's placement group elects the shards' leaders, and the catalog decides what they may append.
+/// Tells shards what they may append, based on the catalog. Shards never elect themselves, because the region's
+/// placement group elects their leaders.
 struct CatalogBackedPlacement(CatalogHandle);
 
 impl ShardPlacementView for CatalogBackedPlacement {
@@ -264,7 +265,8 @@ fn log_recovery(recovered: &RecoveredVolume) {
     }
 }
 
-/// Lets the writer overlap rounds once the node can no longer be downgraded to a release that cannot read them.
+/// Lets the volume writer have two write rounds in flight, once the node can no longer be downgraded to a release that
+/// cannot read such a volume.
 async fn enable_overlapping_write_rounds(catalog: CatalogHandle, writer: WriterHandle) {
     let mut catalog_changes = catalog.watch_applied_entry_count();
     while catalog.state().feature_level() < FeatureLevel::V0_3.number() {

@@ -17,7 +17,7 @@ const USAGE_REPORTS_FILE: &str = "usage-reports";
 const FILE_MAGIC: &[u8] = b"MERUSAGE";
 const FORMAT_VERSION: u32 = 1;
 
-/// Returns the saved reports, which are empty if there is no file.
+/// Returns the usage reports saved at the last shutdown, or an empty buffer if there is no file.
 pub(super) fn load_usage_reports(dir: &Path) -> io::Result<Vec<u8>> {
     let path = dir.join(USAGE_REPORTS_FILE);
     let bytes = match std::fs::read(&path) {
@@ -37,7 +37,7 @@ pub(super) fn load_usage_reports(dir: &Path) -> io::Result<Vec<u8>> {
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} {reason}", path.display())))
 }
 
-/// Replaces the saved reports, or deletes the file if `reports` is empty.
+/// Replaces the saved usage reports, or deletes the file if `reports` is empty.
 pub(super) fn save_usage_reports(dir: &Path, reports: &[u8]) -> io::Result<()> {
     let (path, previous_reports) = (dir.join(USAGE_REPORTS_FILE), load_usage_reports(dir)?);
     if reports.is_empty() {

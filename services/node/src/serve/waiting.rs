@@ -55,7 +55,8 @@ impl JoinWaitReason {
         self.reject_clients_now(sockets, config, tls, metrics).await
     }
 
-    /// Like [`Self::reject_clients`], but without first leaving clients in the backlog.
+    /// Like [`Self::reject_clients`], but starts at once, instead of first leaving clients waiting in the listener's
+    /// accept queue.
     pub async fn reject_clients_now(
         &self,
         sockets: &[ClientSocket],
@@ -87,7 +88,7 @@ impl JoinWaitReason {
     }
 }
 
-/// Answers every call with NOT_READY.
+/// A gRPC service that fails every call with NOT_READY.
 #[derive(Clone)]
 struct NotReadyService {
     node: NodeId,

@@ -18,9 +18,10 @@ use crate::region::crd::MeridianRegion;
 use crate::region::credentials::read_owner_credentials;
 use crate::region::render::KAFKA_PORT;
 
-/// A connection is checked after this time, to pick up a new CA, key or listener.
+/// A cached connection is checked again after this time, to pick up a new CA, key or listener.
 const CONNECTION_TTL: Duration = Duration::from_secs(30);
-/// For this time after a failed attempt, jobs fail at once, so that they do not delay those of other regions.
+/// How long a failed attempt to connect to a region is cached. Meanwhile the region's jobs fail at once, so that they
+/// do not delay other regions' jobs.
 const CONNECT_FAILURE_TTL: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct RegionConnection {
     pub cluster: ClusterReconciler,
     pub admin_client: Admin,
-    /// The expiry time that identifies the operator's API keys.
+    /// The distinctive expiry time by which the operator recognises the API keys that it created.
     pub operator_key_expiry_ms: u64,
     pub settings: ClientSettings,
     owner_api_key: String,
@@ -44,7 +45,7 @@ pub struct ClientSettings {
     pub kafka_bootstrap_servers: Option<String>,
 }
 
-/// The result of the last attempt to connect, and the time until which it is used.
+/// The result of the last attempt to connect, and the time at which that result expires.
 type CachedConnectResult = Mutex<Option<(Result<Arc<RegionConnection>, ReconcileFailure>, Instant)>>;
 
 pub struct RegionConnectionCache {
@@ -80,7 +81,8 @@ impl RegionConnectionCache {
         self.results_by_region.lock().await.retain(|region, _| is_used(region));
     }
 
-    /// Returns `previous` if it still works and is up to date, because it has a TLS connection for each tenant.
+    /// Connects to a region. Reuses `previous` if it still works and is up to date, to keep its TLS connection for each
+    /// tenant.
     async fn connect(
         &self,
         key: &RegionKey,

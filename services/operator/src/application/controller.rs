@@ -25,7 +25,8 @@ use super::secret;
 use crate::context::Context;
 use crate::region::crd::MeridianRegion;
 
-/// A job mostly waits for a Raft commit and an etcd commit, and concurrent jobs share both.
+/// Maximum number of jobs that run at once. It is high because a job mostly waits for a Raft commit and an etcd commit,
+/// and concurrent jobs share both.
 const MAX_CONCURRENT_JOBS: usize = 64;
 const GAUGE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -39,9 +40,10 @@ enum WatchSource {
 struct Controller {
     inventory: ResourceInventory,
     queue: ReconcileQueue,
-    /// The objects of the listings in progress.
+    /// The objects received so far by each watch that is still listing.
     listings_in_progress: HashMap<WatchSource, Vec<DynamicObject>>,
-    /// No job starts before every source has been listed once. It might take a tenant or an older resource for absent.
+    /// Watches that have not finished their first listing. No job starts until all have, because a job could wrongly
+    /// conclude that a tenant or an older resource does not exist.
     sources_awaiting_first_listing: HashSet<WatchSource>,
 }
 
@@ -135,7 +137,7 @@ fn watch(
     let config = watcher::Config::default();
     let config =
         if source == WatchSource::Secrets { config.labels(secret::SERVICE_ACCOUNT_LABEL) } else { config };
-    // These are most of an object's size.
+    // Drop managed fields and annotations, which make up most of an object's size.
     let shrink = |object: &mut DynamicObject| {
         object.metadata.managed_fields = None;
         object.metadata.annotations = None;
@@ -190,7 +192,8 @@ impl Controller {
         if self.sources_awaiting_first_listing.remove(&source)
             && self.sources_awaiting_first_listing.is_empty()
         {
-            // A new leader skips finished work. Service accounts always run, to start their rotation timers.
+            // After becoming the operator's leader, skip jobs that are already done. Always run the jobs of service
+            // accounts, to start their key rotation timers.
             let pending = self
                 .inventory
                 .jobs()
@@ -208,7 +211,9 @@ impl Controller {
         }
     }
 
-    /// A resource that waits for its job would look like drift. A service account's job may be writing outdated settings, however.
+    /// Returns the jobs to check for drift. Resources with a queued or running job are skipped, because they would look
+    /// like drift. Service accounts are always checked, because a running job may be writing outdated settings to the
+    /// Secret.
     fn jobs_for_drift_check(&self) -> Vec<ReconcileJob> {
         let is_checked = |key: &ResourceKey| key.kind == Kind::ServiceAccount || !self.queue.contains(key);
         self.inventory.jobs().filter(|job| is_checked(&job.resource.key)).collect()

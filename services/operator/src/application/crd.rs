@@ -14,10 +14,11 @@ use serde_json::{Value, json};
 
 use super::item::{ResourceStatus, api_resource};
 
-/// Limits the strings that rules compare. The API server rejects a rule whose worst case is too expensive.
+/// Maximum length of the strings that CEL rules compare. The API server rejects a rule whose worst case is too
+/// expensive.
 const MAX_NAME_LENGTH: u32 = 512;
 
-/// The parts in which the definitions differ.
+/// The parts of a custom resource definition that differ between kinds.
 struct CrdDetails {
     description: &'static str,
     short_name: &'static str,
@@ -108,11 +109,12 @@ fn crd_for_kind(kind: Kind) -> CustomResourceDefinition {
         ));
     }
     if is_tenant {
-        // `meridian apply` needs no region, so the spec's type leaves it optional.
+        // Require `regionRef` here. It is optional in the spec's Rust type, because `meridian apply` needs no region.
         spec_schema["required"] = json!(["regionRef"]);
     } else {
         set_max_length(&mut spec_schema, "tenant");
-        // Setting it later must be possible, for a namespace that is given a second tenant.
+        // `tenant` is immutable once set. It may be set after creation, because the namespace may later get a second
+        // tenant.
         rules.push(cel_rule(
             "!has(oldSelf.tenant) || (has(self.tenant) && self.tenant == oldSelf.tenant)",
             &format!("tenant cannot be changed: create another {} instead", kind.as_str()),
@@ -128,7 +130,7 @@ fn crd_for_kind(kind: Kind) -> CustomResourceDefinition {
     if root["properties"]["spec"].get("required").is_some() {
         root["required"] = json!(["spec"]);
     } else {
-        // Without a spec, the rules on changes would not be evaluated.
+        // Default to an empty spec. Without a spec, the API server would skip the CEL rules that restrict changes.
         root["properties"]["spec"]["default"] = json!({});
     }
     if kind == Kind::Stream {
@@ -148,7 +150,8 @@ fn crd_for_kind(kind: Kind) -> CustomResourceDefinition {
                 "plural": resource.plural,
                 "singular": resource.kind.to_ascii_lowercase(),
                 "shortNames": [short_name],
-                // `kubectl get meridian` fails if the user may not list one of the category's kinds.
+                // Leave tenants, which are cluster-scoped, out of the category. `kubectl get meridian` fails if the
+                // user may not list one of the category's kinds.
                 "categories": (!is_tenant).then_some(["meridian"]),
             },
             "versions": [{
@@ -186,7 +189,8 @@ fn spec_validation_rules(kind: Kind) -> Vec<Value> {
     }
 }
 
-/// A resource that is not ready may shrink, so that a count that the cluster has rejected can be corrected.
+/// Returns the CEL rule that forbids reducing a stream's partitions. A stream that is not ready is exempt, so that a
+/// count that the cluster has rejected can be corrected.
 fn no_partition_decrease_rule() -> Value {
     let expression = "(has(self.spec.partitions) ? self.spec.partitions : 4) >= \
         (has(oldSelf.spec.partitions) ? oldSelf.spec.partitions : 4) || \

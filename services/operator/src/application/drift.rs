@@ -55,7 +55,8 @@ pub async fn find_drifted_resources(
             }
             Err(failure) => {
                 tracing::warn!("cannot check the resources of {region} for drift: {}", failure.message);
-                // Only the tenants report an outage. Marking every resource would flood the API server, twice.
+                // Report the outage only on the tenants. Updating every resource, at the start and the end of the
+                // outage, would flood the API server.
                 stale.extend(
                     items.iter().filter(|item| item.key.kind == Kind::Tenant).map(|item| item.key.clone()),
                 );

@@ -1,6 +1,6 @@
 //! The reasons why an application resource is not ready.
 
-/// The reason of every failure to reach the Meridian cluster.
+/// The condition reason for every failure to reach the Meridian cluster.
 const CLUSTER_UNAVAILABLE_REASON: &str = "ClusterUnavailable";
 
 /// The reason and message of a false `Ready` condition.

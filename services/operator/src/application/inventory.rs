@@ -1,7 +1,7 @@
-//! The controller's view of all application resources, free of I/O. It decides which tenant a resource belongs to, which of two
-//! resources manages an object, and what has to be done for each.
+//! An in-memory inventory of all application resources, free of I/O. It decides which tenant a resource belongs to,
+//! which resource manages a Meridian object if two describe it, and which job each resource needs.
 //!
-//! Every method that changes the view returns the resources whose job has changed.
+//! Every method that changes the inventory returns the resources whose job has changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,13 +24,13 @@ pub struct ReconcileJob {
 
 #[derive(Debug, PartialEq)]
 pub enum JobAction {
-    /// Make the object match the spec.
+    /// Create or update the object in the Meridian cluster to match the spec.
     Apply(TargetObject, Arc<Resource>),
     /// Only record why the resource cannot be applied.
     ReportFailure(ReconcileFailure),
     /// Delete the object if the deletion policy says so, and remove the finalizer.
     Delete(TargetObject),
-    /// Remove the finalizer and keep the object, for the given reason.
+    /// Remove the finalizer, but keep the object in the Meridian cluster. The string gives the reason.
     RemoveFinalizer(String),
 }
 
@@ -51,7 +51,8 @@ impl ReconcileJob {
         }
     }
 
-    /// Jobs with the same lock must not run at the same time. Unlike a claim, it covers equally named accounts of different tenants.
+    /// Returns a key for the Meridian object that the job changes. Jobs with the same key must not run at the same
+    /// time. The key omits the tenant, so service accounts with the same name in different tenants share it.
     pub fn lock_key(&self) -> Option<String> {
         match &self.action {
             JobAction::Apply(target, _) | JobAction::Delete(target) => {
@@ -66,20 +67,21 @@ pub fn needs_finalizer(item: &CachedResource) -> bool {
     item.spec.as_ref().is_ok_and(|spec| spec.deletion_policy() == DeletionPolicy::Delete)
 }
 
-/// A cluster's UUID and an object in it.
+/// A Meridian cluster's UUID, and the id of an object in that cluster.
 type ClusterObjectKey = (String, ObjectId);
 
-/// A tenant that lists a namespace.
+/// A tenant whose spec lists a namespace, so that the namespace's resources may belong to the tenant.
 #[derive(Clone, Debug, PartialEq)]
 struct TenantBinding {
     tenant: TenantName,
-    /// The tenant's own target, once the tenant exists in the cluster.
+    /// The tenant's object in the Meridian cluster, or an error until that object exists.
     tenant_target: Result<TargetObject, ReconcileFailure>,
 }
 
 #[derive(Debug, PartialEq)]
 struct ResolvedSpec {
-    /// The object that the resource describes. A resource whose spec has become invalid keeps the object that it manages.
+    /// The Meridian object that the resource describes. If the spec has become invalid, this stays the object that the
+    /// resource already manages.
     target: Option<TargetObject>,
     desired_resource: Result<Arc<Resource>, ReconcileFailure>,
 }
@@ -147,7 +149,7 @@ impl ResourceInventory {
         changed
     }
 
-    /// Changes the map from each existing region to its cluster's UUID.
+    /// Applies `update` to the map from region to cluster UUID, and returns the resources whose job has changed.
     pub fn update_regions(
         &mut self,
         update: impl FnOnce(&mut HashMap<RegionKey, Option<String>>),
@@ -174,7 +176,8 @@ impl ResourceInventory {
         self.entries.keys().filter_map(|key| self.job(key))
     }
 
-    /// Returns `None` if the resource is gone, or is being deleted without waiting for the operator.
+    /// Returns the resource's job. Returns `None` if the resource is gone, or is being deleted and lacks the operator's
+    /// finalizer.
     pub fn job(&self, key: &ResourceKey) -> Option<ReconcileJob> {
         let entry = self.entries.get(key)?;
         let ResolvedSpec { target, desired_resource } = &entry.resolved_spec;
@@ -201,7 +204,8 @@ impl ResourceInventory {
         Some(ReconcileJob { resource: entry.resource.clone(), action })
     }
 
-    /// Returns the resource that manages the entry's object, unless that is the entry itself.
+    /// Returns the oldest resource that describes the same Meridian object as `entry`, and so manages the object.
+    /// Returns `None` if that is `entry` itself.
     fn older_resource_for_same_object(&self, entry: &InventoryEntry) -> Option<&ResourceKey> {
         let (_, oldest) = self
             .resources_by_object
@@ -262,7 +266,8 @@ impl ResourceInventory {
         }
     }
 
-    /// Recomputes the tenants of every namespace, and resolves the resources of those whose tenants have changed.
+    /// Recomputes the tenants of every namespace. If a namespace's tenants have changed, resolves the specs of its
+    /// resources again.
     fn recompute_namespace_tenants(&mut self, changed: &mut Vec<ResourceKey>) {
         let mut tenants: Vec<&InventoryEntry> = self.entries_in_namespace("").collect();
         tenants
@@ -294,7 +299,8 @@ impl ResourceInventory {
         }
     }
 
-    /// A tenant stays usable while it is deleted or has an invalid quota, so that its resources can still be changed and deleted.
+    /// Returns the tenant's object in the Meridian cluster, if other resources may use it. A tenant stays usable while
+    /// it is being deleted or has an invalid quota, so that its resources can still be changed and deleted.
     fn usable_tenant_target<'a>(&self, tenant: &'a InventoryEntry) -> Option<&'a TargetObject> {
         tenant.resolved_spec.target.as_ref().filter(|target| {
             tenant.resource.manages(target) && self.older_resource_for_same_object(tenant).is_none()

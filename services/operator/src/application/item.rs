@@ -1,4 +1,5 @@
-//! An application resource as the controller caches it, and its status.
+//! Defines the controller's cached form of an application resource (such as a stream or a tenant), and the resource's
+//! status.
 
 use std::fmt;
 
@@ -100,7 +101,8 @@ pub struct CachedResource {
     pub key: ResourceKey,
     /// The resource without its spec and status.
     pub object: DynamicObject,
-    /// Resources are watched without a type, so that one that cannot be parsed does not stop the watch.
+    /// The parsed spec, or the parse error. Resources are watched untyped, so that one invalid spec does not stop the
+    /// watch.
     pub spec: Result<Spec, ReconcileFailure>,
     pub status: ResourceStatus,
 }

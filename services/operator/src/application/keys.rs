@@ -13,8 +13,8 @@ const OPERATOR_KEY_EXPIRY_BASE_MS: u64 = 7_258_118_400_000;
 /// How long a replaced key stays valid if the account has no rotation period.
 const DEFAULT_KEY_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the expiry time of the operator's keys. It differs between Kubernetes clusters, so that the operator of each can have its
-/// own keys for one account.
+/// Returns the distinctive expiry time by which the operator recognises the API keys that it created. The time differs
+/// between Kubernetes clusters, so that several operators can each have their own keys for one service account.
 pub fn operator_key_expiry_ms(kubernetes_cluster_id: &str) -> u64 {
     OPERATOR_KEY_EXPIRY_BASE_MS + u64::from(crc32c::crc32c(kubernetes_cluster_id.as_bytes()))
 }
@@ -38,12 +38,14 @@ pub fn plan_key_rotation(
     now_ms: u64,
 ) -> KeyRotationPlan {
     let Some(current) = keys.iter().find(|key| Some(key.id.as_str()) == stored_id) else {
-        // Running pods may still use an older key, so those are revoked only after the new key's overlap.
+        // Revoke nothing yet. Running pods may still use an older key, so older keys stay valid for an overlap period
+        // after the new key is created.
         return KeyRotationPlan { should_create_key: true, ..KeyRotationPlan::default() };
     };
     let age = Duration::from_millis(now_ms.saturating_sub(current.created_at_ms));
     let overlap = period.map_or(DEFAULT_KEY_OVERLAP, |period| period / 2);
-    // A key that is newer than the stored one never reached the Secret.
+    // Revoke older keys once the overlap period has passed. Revoke keys newer than the stored one at once, because they
+    // never reached the Secret.
     let (revoke, overlapping): (Vec<&ApiKey>, Vec<&ApiKey>) = keys
         .iter()
         .filter(|key| key.expires_at_ms == marker && key.id != current.id)

@@ -1,5 +1,5 @@
-//! The work queue, free of I/O. It merges repeated requests for a resource, never runs two jobs for one resource or one lock, and
-//! retries with exponential backoff.
+//! Schedules the jobs of application resources, free of I/O. It merges repeated requests for a resource, never runs two
+//! jobs for the same resource or lock key at once, and retries with exponential backoff.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,10 +10,11 @@ use super::item::ResourceKey;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Tenants are few, and all their resources wait for them while a region starts.
+/// Longest retry delay for a tenant. It is short because tenants are few, and all their resources wait for them while a
+/// region starts.
 const MAX_TENANT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// When a resource's job runs again, if nothing changes before.
+/// When to run a resource's job again, unless the resource changes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextRun {
     Never,
@@ -24,11 +25,11 @@ pub enum NextRun {
 #[derive(Default)]
 pub struct ReconcileQueue {
     ready_keys: VecDeque<ResourceKey>,
-    /// Keys that wait for a running job.
+    /// Resources whose job cannot start until a running job finishes.
     blocked_keys: Vec<ResourceKey>,
     /// The keys in `ready_keys` and `blocked_keys`.
     queued_keys: HashSet<ResourceKey>,
-    /// The lock of each running job.
+    /// The lock key of each running job. Jobs with the same lock key must not run at the same time.
     lock_key_by_running_job: HashMap<ResourceKey, Option<String>>,
     keys_by_due_time: BTreeSet<(Instant, ResourceKey)>,
     /// The time of each key in `keys_by_due_time`.
@@ -38,7 +39,8 @@ pub struct ReconcileQueue {
 }
 
 impl ReconcileQueue {
-    /// Tenants go first. Until a tenant is ready, each job of its resources only costs a status write that says so.
+    /// Queues a resource's job. Tenants go first, because until a tenant is ready, the jobs of its resources can only
+    /// write a "not ready" status.
     pub fn push(&mut self, key: ResourceKey) {
         if !self.queued_keys.insert(key.clone()) {
             return;
@@ -55,7 +57,8 @@ impl ReconcileQueue {
         self.queued_keys.contains(key) || self.lock_key_by_running_job.contains_key(key)
     }
 
-    /// Starts and returns the next job that can run. `job_of` returns a resource's job and lock, or `None` if it has no job.
+    /// Starts and returns the next job that can run. `job_of` returns a resource's job and lock key, or `None` if the
+    /// resource has no job.
     pub fn start_next_job<J>(
         &mut self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Runs one job: applies or deletes a resource's object, and records the result in the resource.
+//! Runs the job of one Kubernetes resource: applies or deletes its object in the Meridian cluster, and records the
+//! result in the resource's status.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +48,7 @@ impl Reconciler {
         let result = tokio::time::timeout(JOB_TIMEOUT, Box::pin(work)).await;
         let next = match result {
             Ok(Ok(next)) => next,
-            // The resource has changed or is gone, and the watch is about to say so.
+            // The resource has changed or is gone. The watch will report that shortly, so no warning is needed.
             Ok(Err(kube::Error::Api(status))) if status.is_conflict() || status.is_not_found() => {
                 NextRun::RetryWithBackoff
             }
@@ -92,7 +93,7 @@ impl Reconciler {
             }
             Err(failure) => {
                 self.report_failure(item, status, &failure).await?;
-                // The drift check notices when a permanent failure goes away.
+                // Do not retry a permanent failure. The periodic drift check notices if the failure goes away.
                 Ok(if failure.is_permanent { NextRun::Never } else { NextRun::RetryWithBackoff })
             }
         }
@@ -117,7 +118,8 @@ impl Reconciler {
                     .publish_event(&item.object_reference(), EventType::Warning, "DriftRepaired", &note)
                     .await;
             }
-            // The condition says as much, and an event would double the writes of a large deployment.
+            // Publish no event for a creation. The `Ready` condition already shows it, and events would double the
+            // writes of a large deployment.
             Some(change) if matches!(change.action, ChangeAction::Create) => {
                 tracing::debug!("{}: {change}", item.key)
             }
@@ -141,7 +143,8 @@ impl Reconciler {
     }
 
     async fn delete(&self, cached: &CachedResource, target: &TargetObject) -> kube::Result<NextRun> {
-        // The cache may lack the status of the previous job, or a last change of the deletion policy.
+        // Read the resource again, because the cache may lack the status that the previous job wrote, or a late change
+        // to the deletion policy.
         let api = cached.key.api(&self.context.client);
         let item = CachedResource::parse(cached.key.kind, api.get(&cached.key.name).await?);
         if item.metadata().uid != cached.metadata().uid {
@@ -171,7 +174,8 @@ impl Reconciler {
         connection.cluster.delete(&target.id).await.map_err(ReconcileFailure::from)
     }
 
-    /// Whether a failed deletion would keep a namespace from terminating.
+    /// Whether to give up deleting the resource's object, because the failure would otherwise keep its namespace from
+    /// terminating.
     async fn must_abandon_deletion(
         &self,
         item: &CachedResource,
@@ -210,7 +214,8 @@ impl Reconciler {
         failure: &ReconcileFailure,
     ) -> kube::Result<()> {
         let previous = item.ready_condition().filter(|condition| condition.reason == failure.reason);
-        // These messages include timings and addresses. Without this, every retry would be a write.
+        // Keep the previous message while the cluster stays unavailable. These messages include timings and addresses,
+        // so every retry would otherwise write the status.
         let message = previous
             .filter(|_| failure.is_unavailable())
             .map_or(&failure.message, |previous| &previous.message);
@@ -244,8 +249,9 @@ impl Reconciler {
         if status == item.status {
             return Ok(());
         }
-        // Testing the UID protects a recreated resource. Testing the resource version would lose the record of an object that was
-        // created while its resource was being changed or deleted.
+        // Make the patch conditional on the UID, so that it cannot apply to a recreated resource. Do not test the
+        // resource version: the status must record a newly created object even if the resource was changed or deleted
+        // meanwhile.
         let operations = json!([
             {"op": "test", "path": "/metadata/uid", "value": item.metadata().uid},
             {"op": "add", "path": "/status", "value": status},

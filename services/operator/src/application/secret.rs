@@ -25,7 +25,7 @@ pub const SERVICE_ACCOUNT_LABEL: &str = "meridian.dev/service-account";
 const SECRET_MOUNT_PATH: &str = "/var/run/secrets/meridian";
 const API_KEY_FILE: &str = "api-key";
 
-/// The key in the Secret.
+/// The API key that is stored in a service account's Secret.
 pub struct StoredApiKey {
     pub id: String,
     /// Time until the next rotation or revocation.
@@ -112,7 +112,8 @@ pub async fn sync_secret(
         None => api.create(&PostParams::default(), &desired).await.map(drop),
     };
     if let Err(error) = written {
-        // After any other error, the Secret may have the key. The next attempt finds out.
+        // Revoke the new key only if the API server definitely rejected the write. After any other error, the Secret
+        // may contain the key, which the next attempt checks.
         if is_new && matches!(&error, kube::Error::Api(status) if status.code < 500) {
             admin.revoke_api_key(&id).await?;
         }
@@ -123,7 +124,7 @@ pub async fn sync_secret(
     }
     let note = format!("wrote the new API key {id} to Secret {name}");
     context.publish_event(&item.object_reference(), EventType::Normal, "KeyCreated", &note).await;
-    // The next plan includes the new key.
+    // Run again soon, to plan revocations and the next rotation with the new key included.
     Ok(StoredApiKey { id, time_until_next_key_change: Some(Duration::from_secs(1)) })
 }
 
@@ -131,7 +132,8 @@ fn read_api_key(secret: &Secret) -> Option<ApiKey> {
     std::str::from_utf8(&secret.data.as_ref()?.get(API_KEY_FILE)?.0).ok()?.parse().ok()
 }
 
-/// Keeps the labels and annotations that others have added, and the resource version, which makes the write conditional.
+/// Builds the Secret to write. Keeps the labels and annotations that others have added, and the resource version, which
+/// makes the write conditional.
 fn render_secret(
     existing: Option<Secret>,
     name: &str,

@@ -22,8 +22,8 @@ use super::step_error::StepError;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const CLUSTER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Under load a healthy follower is always slightly behind. It gets this many more chances to reach the position that
-/// was committed at first.
+/// Maximum number of extra polls for a follower to reach the commit position that was first observed. Under load, even
+/// a healthy follower is always slightly behind.
 const MAX_CATCH_UP_POLLS: usize = 3;
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -39,7 +39,7 @@ pub struct ClusterClient<'a> {
 
 struct NodeReport {
     id: u32,
-    /// False for a node that is leaving. Its view stops changing once it is removed.
+    /// False for a node that is leaving. Such a node's reports become outdated once it is removed.
     is_staying_in_region: bool,
     admin_client: Admin,
     topology: v1::GetTopologyResponse,
@@ -63,7 +63,8 @@ impl ClusterClient<'_> {
         self.join_endpoint.into_iter().chain(others).map(str::to_owned).collect()
     }
 
-    /// Returns a client for a change. It uses the region's members if they have a majority, or else the other regions.
+    /// Returns a client for changing the cluster. It connects to this region's nodes if a majority of them responded,
+    /// or else to the other regions.
     pub fn admin_client_for_changes(self, observed: &RegionObservation) -> Result<Admin, ConnectError> {
         let members = self
             .state
@@ -80,7 +81,7 @@ impl ClusterClient<'_> {
         self.admin_client(endpoints, CLUSTER_CHANGE_TIMEOUT)
     }
 
-    /// Fills in the cluster's part of `observed`, which already has the pods.
+    /// Queries the Meridian cluster and adds the results to `observed`, which must already contain the pods.
     pub async fn observe(self, observed: &mut RegionObservation) {
         let mut reports = self.query_nodes(observed).await;
         observed.responding_nodes = reports.iter().map(|report| report.id).collect();
@@ -91,7 +92,8 @@ impl ClusterClient<'_> {
             reports_excluding_leaving_nodes(&reports).map(|report| report.topology.clone()).collect();
         let mut admin =
             reports_excluding_leaving_nodes(&reports).next().map(|report| report.admin_client.clone());
-        // A region's own nodes may never learn that it was removed.
+        // Also query another region unless this one is running normally, because a region's own nodes may never learn
+        // that the region was removed.
         let is_self_sufficient =
             !reports.is_empty() && self.state.phase == RegionPhase::Running && observed.deletion.is_none();
         if !is_self_sufficient && !self.remote_endpoints().is_empty() {
@@ -152,7 +154,7 @@ impl ClusterClient<'_> {
         reports
     }
 
-    /// Returns `None` if the node has not received the catalog yet.
+    /// Queries one node's state. Returns `None` if the node has not received the catalog yet.
     async fn query_node(
         self,
         id: u32,
@@ -217,7 +219,8 @@ fn reports_excluding_leaving_nodes(reports: &[NodeReport]) -> impl Iterator<Item
     reports.iter().filter(|report| report.is_staying_in_region)
 }
 
-/// Returns `None` unless the reports come from a majority of every voter set.
+/// Combines the nodes' reports into the region's placement. Returns `None` unless the reports come from a majority of
+/// every Raft voter set.
 async fn placement_view(
     region: &str,
     reports: &mut [NodeReport],

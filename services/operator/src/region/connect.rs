@@ -30,7 +30,8 @@ pub enum ConnectError {
     InvalidCredentials(String),
 }
 
-/// Returns an owner's client for the `MeridianRegion` called `name`. It connects on its first call.
+/// Returns a client with owner credentials for the `MeridianRegion` called `name`. The client connects on its first
+/// call.
 pub async fn client_for_region(
     kube: &kube::Client,
     namespace: &str,

@@ -1,4 +1,4 @@
-//! Watches regions, their pods and their claims, and decides when each region is reconciled.
+//! Watches regions, their pods and their volume claims, and decides when each region is reconciled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,9 +25,10 @@ use crate::finalizer;
 
 const REGION_KIND: &str = "MeridianRegion";
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two steps. It only bounds the rate of a step that keeps repeating.
+/// The pause between two reconciliation steps. Its only purpose is to limit the rate of a step that keeps repeating.
 const PAUSE_BETWEEN_STEPS: Duration = Duration::from_millis(20);
-/// The cluster has no watch, so a waiting region is polled. The interval grows with the time since the last step.
+/// Shortest interval for polling a waiting region, as the Meridian cluster has no watch API. The interval grows with
+/// the time since the last step.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +41,8 @@ struct RegionControllerState {
     waiting_since_by_uid: Mutex<BTreeMap<String, Instant>>,
 }
 
-/// Reconciles all `MeridianRegion` resources, after it has reported `outage` on each. Never returns.
+/// Reconciles all `MeridianRegion` resources, and never returns. First reports the API server's `outage`, if any, on
+/// each resource.
 pub async fn run(context: Context, outage: Option<ApiServerOutage>) {
     if let Some(outage) = outage {
         Box::pin(report_api_server_outage(&context, &outage)).await;
@@ -76,7 +78,7 @@ async fn report_api_server_outage(context: &Context, outage: &ApiServerOutage) {
         outage.cause
     );
     let (api, params) = (Api::<MeridianRegion>::all(context.client.clone()), ListParams::default());
-    // An API server that has just started serves Leases before it serves custom resources.
+    // Retry, because an API server that has just started serves Leases before it serves custom resources.
     let regions = loop {
         match tokio::time::timeout(RECONCILE_TIMEOUT, Box::pin(api.list(&params))).await {
             Ok(Ok(regions)) => break regions.items,
@@ -145,7 +147,7 @@ async fn run_reconcile_step(
 ) -> Result<PlannedAction, StepError> {
     let context = &shared.context;
     let api = objects::namespaced_api::<MeridianRegion>(&context.client, cached);
-    // The cached copy may have an outdated spec, or be an earlier resource of the same name.
+    // Read the resource again. The cached copy may have an outdated spec, or be an earlier resource of the same name.
     let Some(mut region) = Box::pin(api.get_opt(&cached.name_any())).await?.map(Box::new) else {
         return Ok(PlannedAction::Execute(ReconcileStep::FinishDeletion));
     };

@@ -48,7 +48,8 @@ pub async fn read_owner_credentials(
     }))
 }
 
-/// Creates or updates the owner Secret. A joined region follows the key in `join` for as long as that Secret exists.
+/// Creates or updates the owner Secret. A region that joined an existing cluster copies the API key from `join` for as
+/// long as that Secret exists.
 pub async fn ensure_owner_credentials(
     client: &kube::Client,
     region: &MeridianRegion,

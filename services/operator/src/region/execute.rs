@@ -1,4 +1,5 @@
-//! Carries out the planner's steps.
+//! Executes the steps that the planner chooses for a region, by changing Kubernetes objects or calling the Meridian
+//! cluster.
 
 use std::fmt::Debug;
 
@@ -24,8 +25,8 @@ use super::step_error::StepError;
 use super::store::config_map_name;
 use crate::finalizer;
 
-/// Grace period for restarting a pod whose node is not running. It has nothing to hand over, and a hung init container
-/// may ignore SIGTERM.
+/// Grace period for restarting a pod whose node is not running. It is short because the node has nothing to hand over,
+/// and a hung init container may ignore SIGTERM.
 const STOPPED_NODE_GRACE_SECONDS: u32 = 2;
 
 pub struct StepExecutor<'a> {
@@ -33,13 +34,14 @@ pub struct StepExecutor<'a> {
     pub cluster: ClusterClient<'a>,
     pub pods_and_volume_claims: &'a PodsAndVolumeClaims,
     pub observation: &'a RegionObservation,
-    /// Renders the resource's spec, or the proven spec if the resource's is invalid.
+    /// Renders the resource's spec. If that is invalid, renders the proven spec (the last one with which a node was
+    /// healthy).
     pub current_spec_renderer: NodeManifestRenderer<'a>,
     pub proven_spec_renderer: NodeManifestRenderer<'a>,
 }
 
 impl StepExecutor<'_> {
-    /// Returns the state to save, if the step changes it.
+    /// Executes `step`. Returns the region state to save, if the step changes it.
     pub async fn execute(&self, step: &ReconcileStep) -> Result<Option<RegionState>, StepError> {
         let ClusterClient { region, state, .. } = self.cluster;
         match step {
@@ -226,7 +228,7 @@ impl StepExecutor<'_> {
     async fn move_replicas(&self, moves: &[ReplicaMove]) -> Result<(), StepError> {
         let admin = self.admin_client()?;
         for ReplicaMove { shard, from_node, to_node } in moves {
-            // The cluster reported these numbers, and stores each in 16 bits.
+            // These casts lose nothing: the cluster reported the numbers, and stores each in 16 bits.
             let origin = Origin {
                 region: RegionId(shard.region as u16),
                 incarnation: Incarnation(shard.incarnation as u16),
@@ -243,16 +245,16 @@ impl StepExecutor<'_> {
     }
 }
 
-/// Whether the cluster refused a node ID because a removed node had it. Only the message says so: the catalog does not
-/// list removed nodes.
+/// Whether the cluster refused a node ID because a removed node had used it. This checks the error's message, because
+/// the catalog does not list removed nodes.
 fn is_retired_node_id_error(error: &SdkError) -> bool {
     matches!(error, SdkError::Refused(error) if error.message.contains("was permanently removed"))
 }
 
-/// Deletes the region's objects as its deletion policy says, and releases the resource.
+/// Deletes the region's Kubernetes objects as its deletion policy says, and removes the resource's finalizer.
 pub async fn finish_region_deletion(client: &kube::Client, region: &MeridianRegion) -> Result<(), StepError> {
     let name = region.name_any();
-    // A recreated resource needs these objects to use the retained disks.
+    // Retain these objects, because a recreated resource needs them to use the retained disks.
     let retained = [config_map_name(region), render::owner_secret_name(&name), format!("{name}-ca")];
     delete_region_objects::<Pod>(client, region, &[]).await?;
     delete_region_objects::<Service>(client, region, &[]).await?;

@@ -133,7 +133,7 @@ pub fn volume_claim_view(claim: &PersistentVolumeClaim) -> VolumeClaimView {
     }
 }
 
-/// `revision` is the one that the spec gives the pod.
+/// Summarises a pod for the planner. `revision` is the revision hash that the pod would have with the current spec.
 pub fn pod_view(pod: &Pod, revision: Option<&str>, deadline_seconds: u32, now: Timestamp) -> PodView {
     let no_status = PodStatus::default();
     let status = pod.status.as_ref().unwrap_or(&no_status);
@@ -227,7 +227,8 @@ fn container_problem(container: &ContainerStatus) -> Option<String> {
     }
 }
 
-/// The termination message is the end of the container's log. A node's fatal error starts with `meridian: `.
+/// Describes why a container exited. Its termination message is the end of its log, in which a node's fatal error
+/// starts with `meridian: `.
 fn describe_exit(container: &str, exit: &ContainerStateTerminated) -> String {
     let log = exit.message.as_deref().unwrap_or_default().trim();
     let last_line = || log.lines().last().or(exit.reason.as_deref()).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! A snapshot of a region's Kubernetes objects and of its cluster: the planner's only view of the world.
+//! Defines a snapshot of a region's Kubernetes objects and of its Meridian cluster. The planner has no other
+//! information about either.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,19 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct RegionObservation {
     pub pods: BTreeMap<u32, PodView>,
     pub volume_claims: BTreeMap<u32, VolumeClaimView>,
-    /// `None` if no node of any region responded.
+    /// The cluster's catalog. `None` if no node of any region responded.
     pub catalog: Option<CatalogView>,
-    /// `None` unless a majority of the region's voters responded.
+    /// The region's shard placement. `None` unless a majority of the region's voters responded.
     pub placement: Option<PlacementView>,
     /// The region's nodes that responded.
     pub responding_nodes: BTreeSet<u32>,
     /// Why a node did not respond.
     pub connect_error: Option<String>,
-    /// Why the spec cannot be applied to pods. The other fields then describe the proven spec.
+    /// Why the spec cannot be applied to pods. If set, the other fields describe the proven spec (the last one with
+    /// which a node was healthy).
     pub spec_error: Option<ConditionProblem>,
-    /// Whether the spec results in the same pods as the proven spec.
+    /// Whether the spec results in the same pods as the proven spec (the last one with which a node was healthy).
     pub matches_proven_spec: bool,
-    /// The lost nodes whose data the user has given up.
+    /// The lost nodes for which the user has accepted data loss.
     pub nodes_with_accepted_data_loss: BTreeSet<u32>,
     /// Set if the resource is being deleted.
     pub deletion: Option<DeletionProgress>,
@@ -35,7 +37,8 @@ pub struct ConditionProblem {
 pub struct DeletionProgress {
     /// What the cluster's removal of the region is waiting for.
     pub wait_reason: Option<String>,
-    /// A removed region whose resource still needs this region to confirm the removal.
+    /// Another region that the cluster has removed, and whose resource still needs to query this region to confirm
+    /// that.
     pub region_awaiting_removal_confirmation: Option<String>,
 }
 
@@ -55,7 +58,7 @@ pub struct PodView {
     pub is_refreshing_config: bool,
     /// Why the pod cannot be scheduled or started.
     pub startup_problem: Option<String>,
-    /// What the pod has failed to do within the progress deadline. A running node may only be slow.
+    /// What the pod has failed to do within the progress deadline. If the node is running, it may merely be slow.
     pub progress_deadline_problem: Option<String>,
 }
 
@@ -85,7 +88,7 @@ pub struct CatalogNode {
     pub disk_uuid: String,
     /// `None` for a witness, which serves no clients.
     pub endpoint: Option<String>,
-    /// Whether the node's address is one that this resource assigns.
+    /// Whether the node's address is one that the operator assigns for this `MeridianRegion`.
     pub is_operator_managed: bool,
 }
 

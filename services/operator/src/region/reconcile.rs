@@ -23,7 +23,8 @@ use super::support::{SupportingObjectCache, SupportingObjects};
 use crate::context::Context;
 use crate::finalizer;
 
-/// Returns what was done or is awaited. A step that fails is reported as blocked.
+/// Reconciles a region once, and returns the step that was executed or the reason for waiting. A step that fails is
+/// reported as blocked.
 pub async fn reconcile(
     context: &Context,
     support_cache: &SupportingObjectCache,
@@ -161,7 +162,8 @@ fn plan_for_failed_step(plan: &RegionPlan, step: &ReconcileStep, error: &StepErr
     RegionPlan::blocked(error.reason(), format!("{what} failed: {error}{remedy}"))
 }
 
-/// Returns a fault of the supporting objects. Nodes that never started are probably waiting for their certificates.
+/// Returns a problem with the region's certificates, credentials, Services or disruption budget. Unready certificates
+/// count only before bootstrap, when they probably keep the nodes from starting.
 fn supporting_objects_problem(support: &SupportingObjects, state: &RegionState) -> Option<ConditionProblem> {
     let pending = support
         .certificates
@@ -172,7 +174,7 @@ fn supporting_objects_problem(support: &SupportingObjects, state: &RegionState) 
     })
 }
 
-/// Finishes a deletion that cannot or need not wait for the cluster.
+/// Finishes deleting a region's resource without contacting the Meridian cluster, if that is impossible or unnecessary.
 async fn finish_deletion_without_cluster(
     context: &Context,
     region: &MeridianRegion,
@@ -181,7 +183,8 @@ async fn finish_deletion_without_cluster(
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let namespace = Box::pin(namespaces.get(&region.namespace().unwrap_or_default())).await?;
     let is_namespace_deleted = namespace.metadata.deletion_timestamp.is_some();
-    // A resource that never adopted the retained objects must leave them alone.
+    // Objects retained from an earlier resource of the same name must be left alone, unless this resource has adopted
+    // them.
     let is_managed = is_namespace_deleted
         || match Box::pin(RegionStateStore::load(client, region)).await {
             Ok((_, state)) => {
@@ -211,7 +214,8 @@ async fn finish_deletion_without_cluster(
     Ok(Some(RegionPlan::execute(ReconcileStep::FinishDeletion, "Deleting", message)))
 }
 
-/// Looks for a resource that is being deleted, and has yet to learn from this region that its own region was removed.
+/// Looks for another `MeridianRegion` that is being deleted, and still needs to query this region to confirm that the
+/// cluster has removed its region.
 async fn find_unconfirmed_region_removal(
     client: &kube::Client,
     state: &RegionState,

@@ -1,4 +1,4 @@
-//! What the operator remembers about a region between steps.
+//! Defines the state that the operator saves for each region between reconciliation steps.
 //!
 //! The state is stored in a ConfigMap that outlives the resource, so that a recreated resource adopts the
 //! retained disks. It is always saved before the step that depends on it.
@@ -30,7 +30,8 @@ pub struct RegionState {
     pub region_name: String,
     #[serde(rename = "shards")]
     pub shard_count: u32,
-    /// The peer address of a node with ID 0, from which all peer addresses follow.
+    /// The peer address that a node with ID 0 would have. It stands for the pattern of all peer addresses, which must
+    /// not change.
     #[serde(rename = "peerPattern")]
     pub peer_address_template: String,
     pub cluster_uuid: String,
@@ -44,13 +45,13 @@ pub struct RegionState {
     pub founding_disks: Vec<String>,
     /// The highest node ID that the region has allocated.
     pub last_node_id: u32,
-    /// Selects the block of node IDs of a joining region.
+    /// A random number that selects the block of node IDs that a joining region uses.
     #[serde(rename = "idSeed")]
     pub node_id_block_selector: u32,
     pub nodes: Vec<NodeRecord>,
     /// The latest spec with which a node became healthy. Pods are recreated from it until a newer spec works.
     pub proven_spec: Option<RegionSpec>,
-    /// The members that were chosen to try a spec that is not proven yet.
+    /// The members that were chosen to try a new spec first, before any node has become healthy with it.
     #[serde(rename = "canaries")]
     pub canary_nodes: Vec<u32>,
     /// Whether a node was added since the replicas were last balanced.
@@ -58,7 +59,7 @@ pub struct RegionState {
     pub feature_level: Option<u32>,
     /// Client addresses of nodes in other regions.
     pub remote_endpoints: Vec<String>,
-    /// Whether the resource's deletion only has Kubernetes objects left to delete.
+    /// Whether the resource is being deleted, and all that remains is to delete its Kubernetes objects.
     #[serde(rename = "isFinishing")]
     pub is_finishing_deletion: bool,
 }
@@ -93,7 +94,7 @@ impl RegionState {
         })
     }
 
-    /// Returns a copy that chooses other founder IDs, because the cluster has refused the current ones.
+    /// Returns a copy in which new founder IDs will be chosen, because the cluster has refused the current ones.
     pub fn with_founders_reset(&self) -> Self {
         self.with_change(|state| {
             state.founders.clear();

@@ -19,7 +19,7 @@ use crate::metrics::RegionGauges;
 const AVAILABLE_CONDITION: &str = "Available";
 const CERTIFICATES_READY_CONDITION: &str = "CertificatesReady";
 
-/// What a reconciliation found out. A part is `None` if it ended before it got that far.
+/// What a reconciliation found out. A field is `None` if the reconciliation ended before determining it.
 #[derive(Default)]
 pub struct ReconcileFindings {
     pub state: Option<RegionState>,
@@ -63,7 +63,7 @@ pub async fn publish_status(
     if status == previous {
         return Ok(());
     }
-    // The UID keeps this status from reaching a resource that was recreated in the meantime.
+    // Test the UID, so that this status is not written to a resource that was recreated in the meantime.
     let operations = json!([
         {"op": "test", "path": "/metadata/uid", "value": region.uid()},
         {"op": "add", "path": "/status", "value": status},

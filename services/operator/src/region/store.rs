@@ -63,7 +63,7 @@ impl<'a> RegionStateStore<'a> {
         objects::namespaced_api(self.client, self.region)
     }
 
-    /// Fails if the state has changed since it was loaded.
+    /// Saves `state`. Fails if the ConfigMap has changed since it was loaded.
     pub async fn save(&mut self, state: &RegionState) -> Result<(), StepError> {
         let name = config_map_name(self.region);
         let mut metadata = render::retained_object_metadata(self.region, &name, None);
@@ -128,7 +128,8 @@ pub async fn initial_state(
     Ok((state, false))
 }
 
-/// Applies the rules for changing a resource to one that was deleted and created again.
+/// Checks the spec of a deleted and recreated resource against the saved state, so that recreation cannot bypass the
+/// limits on changing a spec.
 fn check_spec_matches_saved_state(
     region: &MeridianRegion,
     state: &RegionState,

@@ -1,4 +1,5 @@
-//! Keeps the objects up to date that need no ordering: certificates, credentials, Services and the disruption budget.
+//! Reconciles a region's supporting objects, which can be updated in any order: certificates, credentials, Services and
+//! the disruption budget.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ use super::state::RegionState;
 use super::step_error::StepError;
 use super::{certificates, objects};
 
-/// While a region takes many quick steps, its supporting objects are checked only this often.
+/// While a region takes many quick steps, its certificates, credentials, Services and disruption budget are checked
+/// only this often.
 const SUPPORTING_OBJECT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Default)]
@@ -25,7 +27,8 @@ pub struct SupportingObjects {
     pub owner_credentials: Option<OwnerCredentials>,
     pub join_endpoint: Option<String>,
     pub certificates: Option<CertificateStatus>,
-    /// Why an object could not be updated. The nodes are managed regardless.
+    /// Why a supporting object, such as a Secret or Service, could not be updated. The operator keeps managing the
+    /// nodes regardless.
     pub update_problem: Option<ConditionProblem>,
 }
 
@@ -34,15 +37,15 @@ pub struct CertificateStatus {
     pub is_ready: bool,
     pub reason: &'static str,
     pub message: String,
-    /// In seconds since the Unix epoch.
+    /// Earliest expiry of a node's certificate, in seconds since the Unix epoch.
     pub expires_at: Option<i64>,
 }
 
-/// What the supporting objects of a region depend on.
+/// The inputs from which a region's certificates, credentials, Services and disruption budget are derived.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SupportingObjectInputs {
     resource_uid: String,
-    /// Also changes when the resource is deleted.
+    /// The resource's generation, which also changes when its deletion starts.
     generation: Option<i64>,
     node_ids: Vec<u32>,
 }
@@ -116,7 +119,8 @@ async fn update_secrets(
     let owner =
         Box::pin(credentials::ensure_owner_credentials(client, region, join.as_ref(), &report.trust_bundle))
             .await?;
-    // A joining region keeps the seed that it first reads, so the seed must list the founders.
+    // Write the join Secret only once the seed (the `[cluster]` section) lists the founders, because a joining region
+    // keeps the first seed that it reads.
     if !seed.founders.is_empty() {
         Box::pin(credentials::write_join_secret(client, region, seed, &owner.api_key, &report.authorities))
             .await?;

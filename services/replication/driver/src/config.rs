@@ -39,7 +39,7 @@ pub struct DriverConfig {
     pub leader_takeover_timeout: Duration,
     /// The maximum to which [`DriverConfig::leader_takeover_timeout`] can grow by repeated doubling.
     pub max_leader_takeover_timeout: Duration,
-    /// Delay before retrying a leadership transfer that re-elected the draining leader.
+    /// Delay before retrying a leadership transfer that ended with the draining leader being elected again.
     pub leader_transfer_retry_interval: Duration,
     /// A shard's replica is replaced once its node has been dead for this long.
     pub dead_member_replacement_delay: Duration,

@@ -1,5 +1,5 @@
-//! The driver's step function. Each step handles one input and then re-evaluates every shard. The driver stores nothing
-//! that the placement state already holds.
+//! The placement driver's step function, which decides on shard elections and replica changes. Each step handles one
+//! input and then re-evaluates every shard. The driver stores nothing that the placement state already holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -325,7 +325,8 @@ impl PlacementDriver {
         (!members.is_empty()).then_some(members)
     }
 
-    /// Returns the same shard of the previous incarnation, if `shard` belongs to the region's current one.
+    /// Returns the shard with the same number in the region's previous incarnation, if `shard` belongs to the current
+    /// incarnation.
     fn previous_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
         let home_origin = self
             .config
@@ -348,8 +349,9 @@ impl PlacementDriver {
         let in_grace_period = !self.liveness.has_run_for(self.config.wait_for_nodes_with_past_shards, now);
         let is_remote = self.config.local_origin.is_some_and(|home| home.region != shard.origin.region);
         if is_remote && !self.config.past_shard_seqs_by_node.contains_key(&shard) {
-            // The restore does not record who has the shards that other regions still write. Place those on the
-            // survivors' copies too, which become the only ones if their origin is lost before it has resent them.
+            // A restore does not record which nodes have the shards that other regions still write. Use the logs that
+            // surviving nodes report, because those become the only copies if the shard's origin is lost before it has
+            // resent the frames.
             let mut survivors = self.config.past_shard_seqs_by_node.values().flat_map(BTreeMap::keys);
             let is_awaited = |node: &NodeId| state.node(*node).is_some() && !is_reachable(node);
             let holders = self.liveness.unplaced_shard_end_seqs(shard).filter(|(node, _)| is_reachable(node));

@@ -1,14 +1,15 @@
-//! One leader election of one shard: fence requests, promises and the choice of a winner.
+//! Runs one leader election for a shard: asks the replicas to promise to reject earlier epochs (fence requests), and
+//! chooses a winner from their promises.
 //!
 //! The rule is Raft's (Ongaro 2014, §3.6 and §4.3), applied to promises. A member wins only if the replicas that might
 //! have a longer log are not a majority of the current set, nor of the previous one. A committed frame is on a majority
-//! of one of those sets, so the winner has it. A replica whose log may be damaged supports no candidate. Raft requires
-//! a supporting majority, which in an even set is one more than needed: a set of two that shrinks to the shorter log
-//! would then wait forever.
+//! of one of those sets, so the winner has it. A replica whose log may be damaged supports no candidate. Unlike in
+//! Raft, half of an even-sized set is enough support. Otherwise a set of two that shrinks to the replica with the
+//! shorter log would wait forever.
 //!
-//! A mirrored shard loses nothing with a short leader, because its origin has the rest. So once all replicas have
-//! responded, its longest log wins even if it is damaged. After a restore, a majority of a mirror's new set may be
-//! empty, so its first election waits for all live replicas and picks the longest log.
+//! A mirrored shard loses nothing if its leader's log is short, because its origin has the missing frames. So once all
+//! replicas have responded, the longest log wins even if it is damaged. After a restore, a majority of a mirror's new
+//! set may be empty, so its first election waits for all live replicas and picks the longest log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

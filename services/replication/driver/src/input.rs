@@ -40,7 +40,7 @@ pub struct Heartbeat {
     /// Whether the node is about to exit. It gives up leadership, but keeps its replicas.
     pub is_stopping: bool,
     pub led_shards: Vec<LeaderReport>,
-    /// The end of each log that the node holds of a shard without a replica set, as after a restore.
+    /// The last seq of each shard that the node stores but that has no replica set, as after a restore.
     pub unplaced_shard_end_seqs: BTreeMap<ShardId, Seq>,
 }
 

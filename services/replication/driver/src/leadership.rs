@@ -11,7 +11,8 @@ use super::effect::ElectionResult;
 use super::tracker::{ElectionAnnouncement, ShardContext, ShardTracker, StepPlan};
 use meridian_metadata::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
-/// Minimum time between leadership transfers of a shard whose leader is stopping, and so cannot wait long.
+/// Minimum time between attempts to transfer a shard's leadership away from a stopping node. It is short, because the
+/// node is about to exit.
 const TRANSFER_INTERVAL_FOR_STOPPING_LEADER: Duration = Duration::from_millis(100);
 
 impl PlacementDriver {
@@ -143,9 +144,9 @@ impl PlacementDriver {
         }
     }
 
-    /// Returns whether the leader should hand over to another member. A draining leader needs one other member that can
-    /// lead. A leader with a full disk needs a majority with free space, because a completely full disk cannot record
-    /// an election promise. A stopping leader needs a majority that stays.
+    /// Returns whether the leader should hand over to another member. If the leader is draining, one other member must
+    /// be able to lead. If its disk is full, a majority must have free space, because a completely full disk cannot
+    /// record an election promise. If it is stopping, a majority must keep running.
     fn must_transfer_leadership(
         &self,
         ctx: ShardContext<'_>,

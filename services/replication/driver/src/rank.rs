@@ -18,7 +18,7 @@ pub(super) fn node_rank_for_shard(ranking: NodeRankingPurpose, shard: ShardId, n
     splitmix64(splitmix64(splitmix64(ranking as u64) ^ shard) ^ u64::from(node.0))
 }
 
-/// The finalizer of splitmix64 (Steele, Lea, Flood 2014), after its increment.
+/// Hashes `value` with splitmix64 (Steele, Lea, Flood 2014): its increment, followed by its finalizer.
 fn splitmix64(value: u64) -> u64 {
     let mut hash = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -19,7 +19,7 @@ enum RepairAction {
     AddReplica(Option<NodeId>),
     /// Remove this surplus replica.
     RemoveReplica(NodeId),
-    /// Cancel the replica move that an operator requested, because it is finished or impossible.
+    /// Cancel a manually requested replica move, because it is finished or impossible.
     CancelReplicaMove,
 }
 
@@ -46,8 +46,8 @@ impl PlacementDriver {
                 |target_node: Option<NodeId>| target_node.is_none_or(|target_node| target_node == learner);
             let is_learner_needed = match action {
                 RepairAction::AddReplica(target_node) if allows_learner(target_node) => true,
-                // An operator's move wants to add a different node. Keep the current learner if an automatic repair
-                // needs it; the move then waits for that repair.
+                // A manual replica move targets a node other than the current learner. Keep the learner if an automatic
+                // repair needs it; the move then waits for that repair.
                 RepairAction::AddReplica(_) => {
                     self.next_repair_action(ctx, report, plan) == RepairAction::AddReplica(None)
                 }
@@ -254,8 +254,9 @@ impl PlacementDriver {
         candidates.find(lacks_replica)
     }
 
-    /// Whether a restore found frames of an ended shard on `node` that a majority still lacks. Such a node stays in the
-    /// replica set, because it may have the only copy. The exception is a node that is draining and has long been dead.
+    /// Whether `node` had frames of this shard at the region's restore that a majority of the replicas still lacks.
+    /// Such a node stays in the replica set, because it may have the only copy. Returns false for a node that is
+    /// draining and has long been dead.
     fn has_unreplicated_frames(&self, ctx: ShardContext<'_>, node: NodeId, report: LeaderReport) -> bool {
         let stored_seq =
             self.config.past_shard_seqs_by_node.get(&ctx.shard).and_then(|stored| stored.get(&node));

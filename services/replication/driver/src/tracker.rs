@@ -1,4 +1,4 @@
-//! The driver's per-shard state, and the effects collected during one step.
+//! Defines the placement driver's in-memory state for each shard, and collects the proposal and messages of one step.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ pub(super) struct ShardContext<'a> {
     pub now: Timestamp,
 }
 
-/// The effects collected during one step.
+/// The proposal and messages that the placement driver collects during one step.
 #[derive(Debug, Default)]
 pub(super) struct StepPlan {
     changes: Vec<PlacementChange>,

@@ -12,11 +12,12 @@ use zstd::stream::write::Encoder;
 
 use crate::session::MAX_MESSAGE_BYTES;
 
-/// The fastest regular level, because a source compresses separately for each region.
+/// The fastest regular zstd level, because a source compresses the same frames separately for each region.
 const ZSTD_LEVEL: i32 = 1;
-/// Log2 of the largest window that the decoder allocates: 1 MiB. [`ZSTD_LEVEL`] uses half of that.
+/// Log2 of the largest zstd window that the decoder allocates: 1 MiB. [`ZSTD_LEVEL`] uses half of that.
 const MAX_ZSTD_WINDOW_LOG: u32 = 20;
-/// A message of more than four times this size is compressed only if a sample of this size shrinks by a tenth.
+/// Size of the sample that tests whether a message is compressible. A message over four times this size is compressed
+/// only if its sample shrinks by a tenth.
 const COMPRESSIBILITY_SAMPLE_BYTES: usize = 16 * 1024;
 
 /// The source's end of a connection's zstd stream.
@@ -70,7 +71,7 @@ impl Decompressor {
                 unset.insert(decoder)
             }
         };
-        // The extra byte reveals output beyond the announced size.
+        // Allocate one extra byte to detect output beyond the announced size.
         let mut frames = vec![0; size + 1];
         let (mut read, mut written) = (0, 0);
         while read < message.frames.len() || written < size {

@@ -47,7 +47,7 @@ pub enum ConnectionsInput {
     Connected(ConnectionId),
     /// A connection was lost or could not be established.
     Disconnected(ConnectionId),
-    /// Closes the extra connection to the given node, because the main connection has moved to another region.
+    /// Close the extra connection to the given node, because the main connection now goes to another region.
     CloseExtraConnection(NodeId),
     /// A mirrored shard is ready, has stored more frames, or has faulted.
     MirrorChanged(ShardId, MirrorState),
@@ -110,8 +110,7 @@ struct ShardAssignment {
     connection: ConnectionId,
     /// The connection that the shard is moving to, and the earliest time to fetch it there.
     pending_reassignment: Option<(ConnectionId, Timestamp)>,
-    /// The last node that reported not storing the shard, and the time of the first report in the current unbroken
-    /// series of such reports.
+    /// The last node that reported not storing the shard, and when the current run of consecutive rejections began.
     rejecting_node_and_first_rejection_time: Option<(NodeId, Timestamp)>,
 }
 
@@ -129,7 +128,7 @@ pub struct LinkConnections {
     controls: LinkControls,
     /// Whether the link is paused, but fetches frames that this region needs after a restore.
     is_recovering_while_paused: bool,
-    /// Whether any shard has high priority.
+    /// Whether any of the link's shards has high priority.
     has_high_priority_shards: bool,
     /// `None` if the link has no bandwidth limit.
     throttle: Option<Throttle>,
@@ -417,7 +416,7 @@ impl LinkConnections {
     }
 
     /// Picks the node to fetch a shard from. Avoids the node that last rejected the shard, then prefers connected
-    /// nodes, then the least loaded. Returns `None` while all are in backoff.
+    /// nodes, then the least loaded. Returns `None` while all `holders` are in backoff.
     fn choose_source_node(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
         let rejected_by = self
             .assignments

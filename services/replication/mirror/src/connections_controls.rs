@@ -11,16 +11,17 @@ use crate::link::LinkInput;
 use crate::throttle::{BandwidthDemand, Throttle};
 use crate::window::FlowControlWindow;
 
-/// The settings that hold a link back or reorder its frames. The default does neither.
+/// A link's pause, bandwidth limit and shard priorities. The default neither throttles the link nor reorders its
+/// frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkControls {
     pub is_paused: bool,
     /// The shards of this region's past incarnations, each with the seq that it must reach before the region accepts
-    /// publishes. A pause does not stop their recovery.
+    /// publishes. Pausing the link does not stop their recovery.
     pub recovery_targets: BTreeMap<ShardId, Seq>,
     /// The bandwidth limit for all nodes of this region together.
     pub max_bytes_per_second: Option<u64>,
-    /// The priority of each of the link's shards, unless it is normal.
+    /// The priority of each of the link's shards whose priority is not normal.
     pub priorities: BTreeMap<ShardNo, Priority>,
     /// The [`LinkConnections::bandwidth_demand`] of each other live node of this region.
     pub peer_bandwidth_demands: Vec<BandwidthDemand>,
@@ -66,8 +67,8 @@ impl LinkConnections {
         Some(connection.window.max_message_bytes())
     }
 
-    /// Decides whether a paused link gets credit, which it does while its sources have frames that a restore needs. All
-    /// shards share the credit, so the others are not fetched during that time.
+    /// Decides whether a paused link gets credit. It does while its sources have frames that this region must recover
+    /// after a restore. All shards share the credit, so shards that need no recovery are not fetched meanwhile.
     pub(super) fn allow_recovery_while_paused(
         &mut self,
         now: Timestamp,
@@ -90,7 +91,8 @@ impl LinkConnections {
         self.is_recovering_while_paused = is_recovering;
     }
 
-    /// Updates the measurements on which the connections' windows and this node's demand are based.
+    /// Updates the measurements that determine each connection's flow-control window and this node's demand for
+    /// bandwidth.
     pub(super) fn update_latency_and_demand(&mut self, input: &ConnectionsInput, now: Timestamp) {
         match input {
             ConnectionsInput::Connected(id) => {
@@ -132,7 +134,7 @@ impl LinkConnections {
         }
     }
 
-    /// Restricts each connection's credit according to the controls.
+    /// Restricts each connection's credit according to the link's pause and bandwidth limit.
     pub(super) fn limit_credit(&mut self, now: Timestamp) {
         let is_paused = self.controls.is_paused && !self.is_recovering_while_paused;
         let mut limit = CreditLimit { is_paused, ..CreditLimit::UNLIMITED };

@@ -13,7 +13,7 @@ pub(crate) struct CreditLimit {
     pub burst_bytes: u64,
     /// Limit on the unused credit plus the buffered bytes.
     pub window_bytes: u64,
-    /// At most this many buffered bytes count against the window, so that a shard that cannot store its frames does
+    /// At most this many buffered bytes count against `window_bytes`, so that a shard that cannot store its frames does
     /// not block the other shards.
     pub max_buffered_bytes_in_window: u64,
 }
@@ -49,8 +49,8 @@ pub(crate) struct FlowControlCredit {
     /// Negative if frames buffered from an earlier connection exceed `allotted_bytes`. Released bytes then cancel that
     /// deficit first.
     ungranted_bytes: i64,
-    /// Credit that was granted and has come back neither as frames nor in a withdrawal. Negative if the source has
-    /// overdrawn its credit.
+    /// Credit that was granted, and that the source has neither spent on frames nor given back. Negative if the source
+    /// has overdrawn its credit.
     unused_bytes: i64,
     pub limit: CreditLimit,
     /// Whether the source must be asked to return its unused credit.
@@ -141,7 +141,8 @@ impl FlowControlCredit {
         if std::mem::take(&mut self.needs_withdrawal) {
             excess_bytes = self.allotted_bytes - self.target_share_bytes;
         }
-        // The ceiling fluctuates, so tolerate twice as much.
+        // The limit on unused credit fluctuates, so ask for credit back only if the source holds more than twice that
+        // limit.
         let (unused_bytes, ceiling_bytes) =
             (u64::try_from(self.unused_bytes).unwrap_or(0), self.limit.max_unused_credit_bytes());
         if unused_bytes > ceiling_bytes.saturating_mul(2) {

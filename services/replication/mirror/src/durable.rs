@@ -1,4 +1,5 @@
-//! Tracks how far other regions have durably stored this region's shards, and notifies those waiting for it.
+//! Tracks how far other regions have durably stored this region's shards, and notifies callers that wait for a frame to
+//! reach other regions.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ pub trait DurabilityWaiter: Send {
 struct PendingDurabilityWait {
     /// How many other regions must have the frame.
     required_region_count: usize,
-    /// Regions that report the frame as durable without storing its events.
+    /// Regions that do not count, because they report the frame as durable without storing its events.
     ignored_regions: Vec<String>,
     waiter: Box<dyn DurabilityWaiter>,
 }

@@ -24,7 +24,7 @@ use tonic::server::NamedService;
 const MIN_ZERO_COPY_BYTES: usize = 64 * 1024;
 /// A buffer of copied payloads ends at this size, so that it still fits in one HTTP/2 frame.
 const COPY_BUFFER_FLUSH_BYTES: usize = MAX_HTTP_FRAME_BYTES as usize - MIN_ZERO_COPY_BYTES;
-/// A sender stops adding ready messages to a write once it has this many bytes.
+/// A sender stops adding ready messages to a write once the write has this many bytes.
 pub(crate) const TARGET_BYTES_PER_WRITE: usize = 64 * 1024;
 
 /// The protobuf field numbers that lead from a message to a nested `bytes` field.
@@ -76,8 +76,8 @@ impl MessageEncoder {
         self.chunks
     }
 
-    /// Appends everything that precedes the value of `field`. The messages that enclose the field thus occur twice,
-    /// and protobuf requires the receiver to merge them.
+    /// Appends `message`, and then the tags and lengths that precede the value of `field`. The messages that enclose
+    /// the field are therefore encoded twice; protobuf requires the receiver to merge the two.
     fn push_message_prefix(
         &mut self,
         message: &impl Message,

@@ -57,7 +57,7 @@ pub enum FeedInput {
     CreditGranted(u64),
     /// The mirror asks the source to return up to this many bytes of unused credit.
     WithdrawCredit(u64),
-    /// The source's position (mark) in a shard has advanced.
+    /// The source's position in a shard's log has advanced.
     PositionAdvanced(ShardId, SourcePosition),
     /// The result of [`FeedEffect::LookUpChainHash`]. If the lookup found corrupt data, `chain_hash` is an error that describes
     /// the damage.
@@ -76,7 +76,8 @@ pub enum FeedInput {
         /// The frames that were read, or an error message. The list is empty only if no frame is readable yet.
         frames: Result<Vec<Frame>, String>,
     },
-    /// Send the shard positions (marks) that have advanced since they were last sent, or all of them as a heartbeat.
+    /// Send the source's position in each shard where it has advanced since it was last sent, or in all shards as a
+    /// heartbeat.
     SendPositions { include_unchanged: bool },
 }
 
@@ -132,15 +133,15 @@ struct ActiveFetch {
 }
 
 impl ActiveFetch {
-    /// Returns the seq of the last frame that the feed may send now: the source's mark, or the last requested frame if
-    /// that is earlier.
+    /// Returns the seq of the last frame that the feed may send now: the source's last readable frame, or the last
+    /// requested frame if that is earlier.
     fn last_pushable_seq(&self) -> Seq {
         self.last_requested_seq.map_or(self.source_position.last_readable_seq, |through| {
             through.min(self.source_position.last_readable_seq)
         })
     }
 
-    /// Whether the fetch is verified and has frames to push.
+    /// Whether the fetch's chain hash is verified and there are frames to push.
     fn has_pushable_frames(&self) -> bool {
         self.prev_chain_hash.is_none() && self.next_seq <= self.last_pushable_seq()
     }
@@ -149,7 +150,7 @@ impl ActiveFetch {
 /// The scheduling state of the shards of one priority.
 #[derive(Clone, Copy, Debug)]
 struct ShardReadSchedule {
-    /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
+    /// The shard last picked round-robin, among lagging shards (index 0) and nearly caught-up shards (index 1).
     round_robin_positions: [Option<ShardId>; 2],
     consecutive_caught_up_shard_reads: u32,
     /// The number of reads so far for shards that are catching up.
@@ -174,15 +175,15 @@ pub struct Feed {
     /// Bytes of flow-control credit that the mirror has asked to have back. The feed replies once the reads in flight
     /// have finished, because they rely on that credit, and starts no new read until then.
     pending_withdrawal_bytes: Option<u64>,
-    /// The priority of each shard, unless it is normal.
+    /// The priority of each shard whose priority is not normal.
     priorities: BTreeMap<ShardNo, Priority>,
     priority_schedule: FairPrioritySchedule,
-    /// Indexed by priority.
+    /// The state for choosing the next shard to read, for each shard priority.
     read_schedule_by_priority: [ShardReadSchedule; 3],
-    /// Bytes that high-priority shards may send without credit. Half of each grant refills the reserve, so the other
-    /// half repays the overdraft, and the other shards do not starve.
+    /// Bytes that high-priority shards may still send without credit (an overdraft). Each credit grant raises this by
+    /// only half of the grant, so that the other shards do not starve.
     available_overdraft_bytes: i64,
-    /// The fetch ID of the read in flight that draws on the reserve, if any.
+    /// The fetch ID of the read in flight that uses the high-priority credit overdraft, if any.
     fetch_id_using_overdraft: Option<u64>,
     history_limit: Option<HistoryLimit>,
 }
@@ -218,7 +219,8 @@ impl Feed {
         }
     }
 
-    /// Makes the feed push checkpoints in place of the events that the mirror's region does not copy.
+    /// Makes the feed push checkpoints in place of events that are older than the history that the mirror's region
+    /// copies.
     #[must_use]
     pub fn with_history_limit(self, history_limit: Option<HistoryLimit>) -> Self {
         Self { history_limit, ..self }
@@ -524,8 +526,8 @@ impl Feed {
     /// Picks the next shard of a priority: a live (nearly caught-up) shard if `want_live_shard` is set, otherwise a
     /// lagging shard. Also returns whether the shard was picked round-robin.
     ///
-    /// Live shards are always picked round-robin. Lagging shards are picked oldest first, with a periodic round-robin
-    /// turn, because one shard may be far older than the rest or have a wrong clock.
+    /// Live shards are always picked round-robin. Lagging shards are picked oldest frame first, with a periodic
+    /// round-robin turn, because one shard may be far older than the rest or have a wrong clock.
     fn next_shard_to_read(&self, priority: Priority, want_live_shard: bool) -> Option<(ShardId, bool)> {
         let turns = &self.read_schedule_by_priority[priority as usize];
         let last_served_shard = turns.round_robin_positions[usize::from(want_live_shard)];
@@ -568,8 +570,8 @@ impl Feed {
             .then_some(remaining_bytes.min(self.max_bytes_per_read).min(self.max_message_bytes))
     }
 
-    /// Starts the next reads. A high-priority shard that would have to wait for credit or for another read draws on the
-    /// reserve instead.
+    /// Starts the next reads. A high-priority shard that would have to wait for credit or for another read uses the
+    /// credit overdraft instead.
     fn start_reads(&mut self, effects: &mut Vec<FeedEffect>) {
         while let Some(max_bytes) = self.next_read_limit_bytes() {
             let priority = self.next_priority_to_read();
@@ -586,7 +588,8 @@ impl Feed {
         }
     }
 
-    /// Returns the priority whose turn it is. A priority keeps its turn while its shards wait for reads in flight.
+    /// Returns the shard priority whose turn it is to be read. A priority keeps its turn while its shards wait for
+    /// reads in flight.
     fn next_priority_to_read(&self) -> Priority {
         if self.priorities.is_empty() {
             return Priority::Normal;
@@ -628,12 +631,13 @@ impl Feed {
     }
 }
 
-/// The data residency check.
+/// Whether data residency forbids sending `shard` to the mirror's region.
 fn violates_residency(shard: ShardId, may_send: &dyn Fn(ShardId) -> bool) -> bool {
     !may_send(shard)
 }
 
-/// The mirror retries after this rejection, because the source's catalog may merely be behind.
+/// Rejects a fetch that data residency forbids. The mirror retries after this rejection, because the source's catalog
+/// may merely be behind.
 fn residency_rejection(shard: ShardId) -> FeedEffect {
     let message = "the source node's catalog does not allow the mirror's region to store the shard".into();
     FeedEffect::RejectFetch {

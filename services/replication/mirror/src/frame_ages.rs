@@ -27,7 +27,7 @@ pub struct FrameAgeEstimator {
 #[derive(Clone, Copy, Debug)]
 struct LogEndObservation {
     last_seq: Seq,
-    /// When the log was last seen without these frames. `None` for the first observation.
+    /// When the log was last checked before these frames arrived. `None` for the first observation.
     previous_check_at: Option<Timestamp>,
     /// The time when the frames were first observed.
     observed_at: Timestamp,

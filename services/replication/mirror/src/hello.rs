@@ -125,5 +125,6 @@ impl PeerHello {
     }
 }
 
-/// Validates a peer against the catalog. Rejects an unknown node, a different disk or a different region.
+/// Validates a peer against the catalog. Rejects an unknown node, and a node whose disk or region differs from the
+/// catalog's record.
 pub type PeerValidator = Arc<dyn Fn(&PeerHello) -> Result<(), ApiError> + Send + Sync>;

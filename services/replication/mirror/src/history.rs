@@ -14,8 +14,8 @@ pub struct HistoryLimit {
 }
 
 impl HistoryLimit {
-    /// Whether the region does without the events that `origin` received from `tenant` at `hlc`. It needs all events of
-    /// the system tenant, because invoices are computed from the whole usage log.
+    /// Whether the history limit excludes the events that `origin` received from `tenant` at `hlc`. The system tenant's
+    /// events are never excluded, because invoices are computed from the whole usage log.
     pub fn excludes(&self, origin: Origin, tenant: TenantId, hlc: Hlc) -> bool {
         hlc.time() < self.copy_history_from && tenant != TenantId::SYSTEM && origin.region != self.region
     }

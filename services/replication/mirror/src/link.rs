@@ -91,7 +91,7 @@ pub enum LinkInput {
     Tick,
 }
 
-/// An action that a [`LinkCore`] asks its driver to perform.
+/// An action that a [`LinkCore`] asks its caller to perform.
 #[derive(Clone, Debug)]
 pub enum LinkEffect {
     /// Request a shard from the source.
@@ -174,13 +174,14 @@ struct MirroredShard {
     buffered_seqs_and_sizes: VecDeque<(Seq, u64)>,
     /// The durable seq last reported on this connection, and when.
     last_durability_report: Option<(Seq, Timestamp)>,
-    /// Whether the shard must not be fetched, because a paused link has credit for the recovery of other shards.
+    /// Whether the shard must not be fetched. Set while the link is paused and grants credit only to recover other
+    /// shards after a restore.
     is_fetch_suspended: bool,
 }
 
 impl MirroredShard {
-    /// Whether this node need not wait for the source's position: either the source has reported its position, or this
-    /// node is a follower and another node mirrors the shard.
+    /// Whether the source has reported its position. Always true on a follower, which needs no position because another
+    /// node mirrors the shard.
     fn has_source_position(&self) -> bool {
         self.has_source_responded || self.mirror_state.is_follower
     }
@@ -208,12 +209,13 @@ impl MirroredShard {
                 && (self.mirror_state.is_past_incarnation || (is_streaming && is_complete)))
     }
 
-    /// Returns the number of events and bytes by which this mirror trails the source's mark.
+    /// Returns the number of events and bytes by which this mirror trails the source's reported position.
     fn lag(&self) -> ShardTotals {
         let (source_totals, local_totals) =
             (self.source_position.unwrap_or_default().totals, self.mirror_state.totals);
         if source_totals.event_count <= local_totals.event_count {
-            // The byte totals may still differ, because the size of skipped events is an estimate.
+            // No events are missing, so report no lag. The byte totals may still differ, because the size of skipped
+            // events is an estimate.
             return ShardTotals::default();
         }
         ShardTotals {
@@ -564,7 +566,7 @@ impl LinkCore {
         self.credit.limit = limit;
     }
 
-    /// Whether this node mirrors `shard`, its log ends before `seq`, and the source has more.
+    /// Whether this node mirrors `shard`, the mirror's log ends before `seq`, and the source has more frames.
     pub(crate) fn can_advance_towards_seq(&self, shard: ShardId, seq: Seq) -> bool {
         self.shards.get(&shard).is_some_and(|MirroredShard { mirror_state, source_position, .. }| {
             mirror_state.leader_epoch.is_some()

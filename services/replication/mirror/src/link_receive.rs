@@ -1,4 +1,5 @@
-//! Handles the frames, marks and rejections that a link receives from its source, and detects when the link stalls.
+//! FILE Handles the frames, position reports and rejections that a link receives from its source, and detects when the
+//! link stalls.
 
 use meridian_storage::Frame;
 use meridian_types::{Seq, ShardId, Timestamp};
@@ -27,8 +28,8 @@ impl LinkCore {
             return;
         };
         if self.credit.limit.is_paused && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
-            // The source sent these frames before it lost its credit. Discard them, so that a pause takes effect at
-            // once, and move the source's read position back.
+            // The link is paused, but these frames were already in flight. Discard them, so that the pause takes effect
+            // at once. A later fetch requests them again.
             mirrored_shard.fetch_state = FetchState::PausedUntil(now);
         }
         if let FetchState::Requested { next_seq, .. } = mirrored_shard.fetch_state {
@@ -178,7 +179,8 @@ impl LinkCore {
         let timeout_ms =
             self.config.stall_timeout_ms << self.consecutive_stalls.min(MAX_STALL_TIMEOUT_DOUBLINGS);
         let has_timed_out = |since: Timestamp| now.0 >= since.0 + timeout_ms;
-        // The reply to a withdrawal follows all the frames that were sent before a limit was set.
+        // Under a credit limit, the reply to a credit withdrawal may be queued behind frames that were sent before the
+        // limit was set. The withdrawal therefore does not time out while the link makes progress.
         let is_draining =
             self.credit.limit != CreditLimit::UNLIMITED && !has_timed_out(self.last_progress_at);
         let has_request_timed_out = (!is_draining && self.credit.withdrawal_pending_since().is_some_and(has_timed_out))

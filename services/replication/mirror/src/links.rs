@@ -191,8 +191,8 @@ impl Links {
         }
     }
 
-    /// Stops the links to regions that are not in `wanted`, and stops mirroring the shards that it does not list for
-    /// their link.
+    /// Stops the links to regions that are not in `wanted`. Each remaining link stops mirroring the shards that
+    /// `wanted` does not list for its region.
     pub fn retain_mirrored_shards(&self, wanted: &BTreeMap<RegionName, BTreeSet<ShardId>>) {
         self.links.lock().retain(|region, link| {
             let Some(shards) = wanted.get(region) else { return false };

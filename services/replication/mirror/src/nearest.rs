@@ -13,7 +13,7 @@ use crate::session::LinkSession;
 use crate::sources::SourceNode;
 
 const ROUND_TRIP_MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The fastest of this many pings counts, because a busy node may respond late.
+/// Number of pings per round-trip measurement. The fastest ping counts, because a busy node may respond late.
 const PINGS_PER_MEASUREMENT: usize = 3;
 /// Another region is preferred to the origin only if its round trip is shorter by more than this.
 const MIN_RELAY_ROUND_TRIP_SAVING: Duration = Duration::from_millis(10);

@@ -1,4 +1,5 @@
-//! Connects a link's task to the operator's settings, and to the searches and repairs that share the link's bandwidth.
+//! FILE Defines how a link reads the operator's settings (pause, bandwidth limit, compression), and how gap searches
+//! and frame repairs count against the limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +13,15 @@ use crate::throttle::BandwidthDemand;
 
 /// Approximate size of the protobuf, gRPC and HTTP/2 framing of a message with frames.
 const MESSAGE_OVERHEAD_BYTES: u64 = 32;
-/// The credit of a search or repair on a link that is paused or has a limit. It bounds how far they overshoot.
+/// The credit for a gap search or a frame repair on a link that is paused or has a bandwidth limit. It bounds how far
+/// their traffic can exceed the limit.
 const RESTRICTED_LINK_CREDIT_BYTES: u64 = 16 * 1024;
 
 /// The current settings of the link from one region to this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkSettings {
     pub is_paused: bool,
-    /// The limit for all nodes of this region together.
+    /// The bandwidth limit, shared by all nodes of this region.
     pub max_bytes_per_second: Option<u64>,
     pub is_compression_enabled: bool,
 }
@@ -36,10 +38,10 @@ pub trait LinkPolicy: Send + Sync + 'static {
     /// Returns the other regions from which this region, while it joins, may copy the history of `origin`.
     fn regions_to_copy_history_from(&self, origin: &RegionName) -> Vec<RegionName>;
 
-    /// Returns the demand of each other live node of this region for the link from `origin`.
+    /// Returns the bandwidth demand of each other live node of this region for the link from `origin`.
     fn peer_demands(&self, origin: &RegionName) -> Vec<BandwidthDemand>;
 
-    /// Returns the destination of the schemas that sources send, or `None` while the node is starting.
+    /// Returns the store for the schemas that sources send, or `None` while the node is starting.
     fn schemas(&self) -> Option<Arc<dyn KnownSchemas>>;
 }
 
@@ -48,16 +50,17 @@ pub(crate) fn wire_bytes(message: &v1::Frames) -> u64 {
     message.frames.len() as u64 + MESSAGE_OVERHEAD_BYTES
 }
 
-/// Bytes that a search or a repair has received outside the link's connections.
+/// Bytes to count against a link's bandwidth limit, which a gap search or a frame repair received over its own
+/// connection.
 pub(crate) struct BandwidthCharge {
     pub wire_bytes: u64,
-    /// Whether the sender also waits for the end of a pause.
+    /// Whether the search or repair must also wait while the link is paused.
     pub waits_while_link_paused: bool,
-    /// Dropped when the sender may fetch more.
+    /// Dropped to tell the search or repair that it may fetch more.
     pub resume_signal: oneshot::Sender<()>,
 }
 
-/// Counts the traffic of searches and repairs against a link's limit.
+/// Counts the traffic of gap searches and frame repairs against a link's bandwidth limit.
 #[derive(Clone)]
 pub(crate) struct BandwidthMeter {
     pub origin: RegionName,
@@ -73,7 +76,8 @@ impl BandwidthMeter {
         if is_restricted { RESTRICTED_LINK_CREDIT_BYTES } else { unlimited_bytes }
     }
 
-    /// Charges the link, and waits until it allows more traffic or has stopped.
+    /// Counts `wire_bytes` against the link's bandwidth limit, and waits until the link allows more traffic or has
+    /// stopped.
     pub async fn charge(&self, wire_bytes: u64, waits_while_link_paused: bool) {
         let (resume_signal, resumed) = oneshot::channel();
         if self.charges.send(BandwidthCharge { wire_bytes, waits_while_link_paused, resume_signal }).is_ok() {

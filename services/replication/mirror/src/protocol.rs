@@ -1,4 +1,4 @@
-//! The per-shard messages of a link other than frames: the source's position reports (marks) and its rejections of
+//! FILE The per-shard messages of a link other than frames: the source's position reports and its rejections of
 //! fetches.
 
 use meridian_shard::ShardTotals;

@@ -7,7 +7,8 @@ use meridian_types::Priority;
 pub(crate) struct FairPrioritySchedule {
     /// The virtual time at which each priority's next turn starts, indexed by priority.
     next_turn_virtual_times: [u64; 3],
-    /// The start of the current turn. A priority that was idle resumes from here, so it saves up no turns.
+    /// The virtual time at which the current turn started. A priority that was idle resumes from this time, so that it
+    /// cannot accumulate turns.
     virtual_time: u64,
 }
 

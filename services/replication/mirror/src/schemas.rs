@@ -10,7 +10,8 @@ use crate::session::LinkSession;
 
 /// The schema versions that a node knows, from its catalog and from other nodes.
 pub trait KnownSchemas: Send + Sync + 'static {
-    /// Returns the revision of the newest version. The node knows all earlier ones. Must be cheap.
+    /// Returns the revision of the newest known schema version. The node also knows all earlier versions. Must be
+    /// cheap.
     fn revision(&self) -> u64;
 
     /// Returns the versions after `revision`, oldest first. Must be cheap if there are none.

@@ -43,7 +43,7 @@ const MAX_CONCURRENT_READS: usize = 64;
 const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the channel for shard updates and read results.
 const INBOX_CAPACITY: usize = 64;
-/// Larger messages are compressed on the blocking pool.
+/// Messages larger than this are compressed on the blocking pool.
 const MAX_INLINE_COMPRESSION_BYTES: usize = 64 * 1024;
 
 /// Serves links, pushing this node's frames to the regions that mirror them.
@@ -83,8 +83,8 @@ pub trait RegionPeers: Send + Sync + 'static {
 }
 
 impl PeerServer {
-    /// Creates a server for peers that pass `peer_validator`, and records their reports in `durable_marks`. Until
-    /// `shard_host` is set, it only answers greetings.
+    /// Creates a server for peers that pass `peer_validator`, and records their durability reports in `durable_marks`.
+    /// Until `shard_host` is set, it answers only `Hello` handshakes.
     pub fn new(
         identity: NodeIdentity,
         shard_host: Arc<OnceLock<Arc<ShardHost>>>,
@@ -151,7 +151,8 @@ impl v1::peer_service_server::PeerService for PeerServer {
             peer_schema_revision: None,
         };
         let outcome = stream::once(tokio::spawn(session.run(requests, inbox, responses)));
-        // tonic encodes only the error that ends the session, if there is one.
+        // The responses are sent already encoded, through `EncodedMessages`. The stream that tonic encodes carries only
+        // the error that ends the session, if any.
         let errors = outcome.filter_map(|error| future::ready(error.ok().flatten()));
         let errors: Self::LinkStream = Box::pin(errors.map(|error| Err(Status::from(error))));
         let mut response = Response::new(errors);
@@ -174,9 +175,9 @@ struct FeedSession {
     feed: Feed,
     shard_watch_tasks: HashMap<ShardId, AbortHandle>,
     inbox_sender: mpsc::Sender<FeedInput>,
-    /// The responses of the next write, each with the frames that it carries.
+    /// The responses for the next write to the connection, each with the frames that it carries.
     pending_responses: Vec<(Out, Vec<Frame>)>,
-    /// How many more bytes of frames the next write may take.
+    /// How many more bytes of frames fit in the next write to the connection.
     remaining_write_bytes: usize,
     /// Results of reads served from memory. Each result is processed only while [`FeedSession::can_queue_more_frames`]; otherwise a
     /// whole credit's worth of frames would be queued for sending at once.
@@ -259,7 +260,8 @@ impl FeedSession {
         request_error
     }
 
-    /// Whether the next write may take more frames. Small messages of different shards then share a system call.
+    /// Whether more frames fit in the next write to the connection. Combining writes lets small messages of different
+    /// shards share a system call.
     fn can_queue_more_frames(&self) -> bool {
         self.remaining_write_bytes > 0 && self.pending_responses.len() < MAX_PENDING_RESPONSES / 2
     }
@@ -369,9 +371,8 @@ impl FeedSession {
         Ok(())
     }
 
-    /// Serves a fetch of a fixed seq range, as used for repairs. The shard is not watched, so
-    /// [`FeedSession::reject_moved_shard_fetches`] ignores it: its applied frames stay valid even if the replica moves to
-    /// another node.
+    /// Serves a fetch of a fixed seq range, as used for repairs. Applied frames stay valid even if the replica moves to
+    /// another node. The shard is therefore not watched, and [`FeedSession::reject_moved_shard_fetches`] ignores it.
     fn fetch_range(
         &mut self,
         shard: ShardId,
@@ -395,7 +396,7 @@ impl FeedSession {
 
     /// Confirms with a majority that this node still leads the shard, when a mirror appears to be ahead of this node.
     ///
-    /// A mirror that is ahead of the true leader is a serious fault. Without the confirmation, this node may have been
+    /// A mirror that is ahead of the true leader is a serious fault. If the confirmation fails, this node may have been
     /// deposed, so the mirror is told only that this node is behind.
     fn confirm_leadership(
         &self,
@@ -617,8 +618,8 @@ fn source_position_from_progress(
         totals: progress.totals,
         last_frame_hlc: progress.applied_hlc,
         is_origin_leader: shard.origin == host.local_origin() && progress.accepts_writes,
-        // `is_up_to_date` is filled in when the mark is sent. It cannot be derived from progress, because a node that
-        // gets cut off from its peers produces no progress update.
+        // `is_up_to_date` is filled in when the position is sent. It cannot be derived from `progress`, because a node
+        // that gets cut off from its peers produces no progress update.
         is_up_to_date: false,
     }
 }

@@ -7,7 +7,7 @@ use meridian_types::{NodeId, RegionName};
 
 use crate::status::{LinkState, LinkStatus};
 
-/// A joining region fetches the rest from the origin once it lacks fewer bytes than this.
+/// A joining region that copies history from a relay switches to the origin once its lag is below this many bytes.
 const HISTORY_COPY_DONE_LAG_BYTES: u64 = 8 << 20;
 
 /// A node from which a region's frames can be fetched.
@@ -46,8 +46,8 @@ impl SourceSelector {
         }
     }
 
-    /// Returns the nodes to compare as sources of the history: those of `relays` and of the origin, or none if there is
-    /// no choice.
+    /// Returns the nodes from which a joining region could copy history: those of `relays` and of the origin. Returns
+    /// none if `relays` is empty, because there is then no choice.
     pub fn history_source_candidates(&self, relays: &[RegionName]) -> Vec<SourceNode> {
         let mut nodes = if relays.is_empty() { Vec::new() } else { (self.nodes)() };
         nodes.retain(|source| self.is_in_origin_region(source) || relays.contains(&source.region));
@@ -58,12 +58,13 @@ impl SourceSelector {
         self.history_copy_source = source;
     }
 
-    /// Whether the link must stay with its relay although the origin is reachable.
+    /// Whether the link is copying history from a nearer relay, and so must stay with that relay even if the origin is
+    /// reachable.
     pub fn is_copying_history(&self) -> bool {
         self.history_copy_source.is_some()
     }
 
-    /// Ends the copying of the history once the link has nearly caught up with its source.
+    /// Stops copying history from the relay once the link has nearly caught up with the relay, or has faulted.
     pub fn record_status(&mut self, status: &LinkStatus) {
         let is_caught_up = status.state == LinkState::Live && status.lag_bytes < HISTORY_COPY_DONE_LAG_BYTES;
         if is_caught_up || status.state == LinkState::Faulted {

@@ -82,7 +82,7 @@ pub(crate) struct LinkTask {
     dial_attempt_count: u64,
     direct_connection_retry: DirectConnectionRetry,
     is_paused: bool,
-    /// The searches and repairs that wait for the link's permission to fetch more.
+    /// The gap searches and frame repairs that wait for the link's permission to fetch more.
     waiting_bandwidth_charges: Vec<BandwidthCharge>,
     /// The reference point for the timestamps in pings. It is monotonic, so steps of the wall clock do not affect them.
     started_at: Instant,
@@ -298,7 +298,8 @@ impl LinkTask {
         }
     }
 
-    /// Passes the current settings to the link's core, and to the sources that do not have them yet.
+    /// Passes the current settings to the link's core, and sends the link options to each source that does not have
+    /// them yet.
     fn refresh_link_settings(&mut self) {
         let LinkContext { policy, origin_region, connections, .. } = &mut self.context;
         let settings = policy.settings(origin_region);
@@ -351,7 +352,7 @@ impl LinkTask {
         }
     }
 
-    /// Lets searches and repairs continue, as far as the pause and the limit allow.
+    /// Lets waiting gap searches and frame repairs continue, if the link's pause and bandwidth limit allow it.
     fn resume_searches_and_repairs(&mut self) {
         if !self.context.connections.is_over_bandwidth_limit() {
             let is_paused = self.is_paused && !self.context.connections.is_recovering_while_paused();
@@ -463,7 +464,8 @@ impl LinkTask {
         let relay_region = source_region.filter(|region| *region != self.context.origin_region);
         let status = LinkStatus { relay_region, ..self.context.connections.status(now) };
         if self.is_paused && status.state == LinkState::Live {
-            // No frames arrive during a pause, so unrelated reconnects would otherwise add up to a relay.
+            // No frames arrive during a pause to reset the failure count, so reset it here. Otherwise unrelated
+            // reconnects would accumulate and switch the link to a relay.
             self.context.sources.record_progress();
         }
         self.context.sources.record_status(&status);

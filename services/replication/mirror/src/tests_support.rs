@@ -48,7 +48,7 @@ pub fn chain_hash_at(log: &[Frame], seq: u64) -> ChainHash {
     seq.checked_sub(1).map_or(ChainHash::GENESIS, |index| log[index as usize].header.chain_hash)
 }
 
-/// Builds the mark of a source with frames up to `seq`, of ten events each.
+/// Builds the position of a source that has frames up to `seq`, with ten events per frame.
 pub fn source_position(seq: u64) -> SourcePosition {
     SourcePosition {
         last_readable_seq: Seq(seq),

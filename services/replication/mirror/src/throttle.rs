@@ -6,13 +6,14 @@
 
 use meridian_types::{Priority, Timestamp};
 
-/// The bucket holds the bytes of one round trip plus this time, so that a late timer tick loses no bandwidth.
+/// The token bucket's capacity is the bytes allowed in one round trip plus this time, so that a late timer tick loses
+/// no bandwidth.
 const BURST_ALLOWANCE_MS: f64 = 250.0;
-/// Longer round trips do not enlarge the bucket.
+/// Caps the round-trip time that is used to size the token bucket.
 const MAX_ROUND_TRIP_MS_FOR_BURST: u64 = 1_000;
-/// A backlog counts as throttled only if the bucket lacks the tokens of at least this time.
+/// A backlog counts as throttled only if the token bucket needs at least this long to fill up.
 const THROTTLED_DEFICIT_THRESHOLD_MS: f64 = 50.0;
-/// A link counts as throttled for this long after it last was, so that its state does not flap.
+/// A link is still reported as throttled for this long after throttling ends, so that its state does not flap.
 const MIN_THROTTLED_DURATION_MS: u64 = 1_000;
 /// Time constant of the moving average of a node's usage.
 const USAGE_AVERAGING_PERIOD_MS: f64 = 500.0;
@@ -43,10 +44,10 @@ pub(crate) struct Throttle {
     round_trip_ms: u64,
     available_token_bytes: f64,
     refilled_at: Timestamp,
-    /// Moving average of the bytes per second that the bucket has absorbed. Unlike the arrival rate, it stays smooth
-    /// when frames are large.
+    /// Moving average of the rate at which used tokens are refilled, in bytes per second. Unlike the arrival rate, it
+    /// stays smooth when frames are large.
     average_bytes_per_second: f64,
-    /// Recent bytes of frames per byte on the wire.
+    /// The recent ratio of uncompressed frame bytes to bytes on the wire.
     compression_ratio: f64,
     /// The priority of the most urgent frames that were held back, and when they last were.
     last_throttled_priority: Option<(Priority, Timestamp)>,
@@ -150,8 +151,8 @@ impl Throttle {
     }
 }
 
-/// Returns a node's weighted max-min fair share of `limit`: what it gets if it wants everything, and no peer gets more
-/// than that peer's demand.
+/// Returns a node's weighted max-min fair share of `limit`. Assumes that the node's own demand is unlimited, and gives
+/// no peer more than that peer's demand.
 fn fair_bandwidth_share(limit: u64, weight: u32, peers: &[BandwidthDemand]) -> f64 {
     let weight_of = |peer: &BandwidthDemand| f64::from(peer.priority_weight.max(1));
     let demand_per_weight = |peer: &BandwidthDemand| peer.bytes_per_second as f64 / weight_of(peer);

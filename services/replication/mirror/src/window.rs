@@ -8,8 +8,8 @@ use meridian_types::{Seq, ShardId, Timestamp};
 
 const MIN_WINDOW_BYTES: u64 = 64 * 1024;
 const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
-/// The queueing delay to allow, in addition to a quarter of the unloaded latency. The window can grow only by this
-/// headroom.
+/// The window allows this queueing delay plus a quarter of the unloaded latency. This headroom is what lets the window
+/// grow.
 const ALLOWED_QUEUEING_DELAY_MS: u64 = 35;
 /// Minimum duration of one throughput measurement.
 const MIN_THROUGHPUT_SAMPLE_MS: u64 = 200;
@@ -35,7 +35,7 @@ pub(crate) struct FlowControlWindow {
     round_trip: LowestAndLatestDelay,
     /// The time from receiving frames until they are durable.
     receive_to_durable_delay: LowestAndLatestDelay,
-    /// The frame whose store delay is being measured, and when it arrived.
+    /// The frame whose time from arrival to durability is being measured, and when it arrived.
     durability_delay_sample: Option<(ShardId, Seq, Timestamp)>,
     sample_started_at: Timestamp,
     current_sample_bytes: u64,
@@ -68,7 +68,7 @@ impl FlowControlWindow {
         (self.window_bytes / 12).next_power_of_two()
     }
 
-    /// The bytes received in the last one or two samples.
+    /// The bytes received in the current and the previous throughput sample.
     pub fn recently_received_bytes(&self) -> u64 {
         self.current_sample_bytes + self.previous_sample_bytes
     }
@@ -85,7 +85,8 @@ impl FlowControlWindow {
     /// Records that `bytes` of frames, which end at `last_seq`, have arrived.
     pub fn on_received(&mut self, shard: ShardId, last_seq: Seq, bytes: u64, now: Timestamp) {
         self.current_sample_bytes += bytes;
-        // Give up on a frame from an earlier sample, because it may have been discarded.
+        // Time this frame, unless one from the current sample is being timed. A frame from an earlier sample may have
+        // been discarded, so stop waiting for it.
         if self.durability_delay_sample.is_none_or(|(.., received_at)| received_at < self.sample_started_at) {
             self.durability_delay_sample = Some((shard, last_seq, now));
         }
@@ -115,11 +116,13 @@ impl FlowControlWindow {
         if needed_bytes > self.window_bytes {
             self.window_bytes = needed_bytes;
         } else if self.had_backlog_throughout_sample {
-            // Shrink only now, because a connection that had nothing to send may have a higher capacity.
+            // Shrink only if the source had a backlog throughout. Otherwise the measured throughput may be below the
+            // connection's capacity.
             self.window_bytes = self.window_bytes.midpoint(needed_bytes).max(MIN_WINDOW_BYTES);
         }
         if self.window_bytes == MIN_WINDOW_BYTES {
-            // The queues are as short as they can get, so any remaining delay is that of a slower route or disk.
+            // The queues are as short as they can get, so any remaining delay comes from a slower route or disk. Use
+            // the latest delays as the new baseline.
             self.round_trip.lowest_ms = self.round_trip.latest_ms;
             self.receive_to_durable_delay.lowest_ms = self.receive_to_durable_delay.latest_ms;
         }

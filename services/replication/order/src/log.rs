@@ -1,15 +1,17 @@
-//! Numbers the cuts of all terms consecutively, and finds each in the order lane of its term's home.
+//! Numbers the cuts of an ordered stream consecutively across all terms, and finds each cut in the order lane of the
+//! home that wrote it.
 //!
-//! The catalog's segments are ranges of order lanes. A late segment holds the votes that a region wrote before it became
-//! the home, and is not part of the log.
+//! Each segment in the catalog's `StreamHome` is a range of one order lane. A late segment holds the votes that a
+//! region wrote before it became the home. Votes are not cuts, so they are not numbered.
 
 use meridian_types::home::{Span, StreamHome};
 use meridian_types::{Offset, Origin, Partition};
 
-/// The partition under which a segment stores its end in an order lane.
+/// The partition number under which the catalog's `StreamHome` records offsets in order lanes.
 pub(crate) const ORDER_LANE_PARTITION: Partition = Partition(0);
 
-/// Iterates over the terms, as spans whose stream offsets are log indexes. The last one is the current term.
+/// Iterates over the terms, one span each. A span's stream offsets are cut indexes, counted across all terms. The last
+/// span is the current term.
 fn term_spans(home: &StreamHome) -> impl Iterator<Item = Span> {
     let mut vote_count = 0;
     home.spans(ORDER_LANE_PARTITION).filter_map(move |span| {
@@ -31,13 +33,15 @@ pub fn cut_count_in_finished_terms(home: &StreamHome) -> u64 {
     cut_count_before_offset(home, Offset::ZERO)
 }
 
-/// Returns the term that contains the cut with this index. The span's stream offsets are log indexes.
+/// Returns the span of the term that contains cut number `index`. The span's stream offsets are cut indexes, counted
+/// across all terms.
 pub fn term_containing_cut(home: &StreamHome, index: u64) -> Span {
     let contains_index = |term: &Span| index < term.stream_offset(term.lane_end).0;
     term_spans(home).find(contains_index).expect("the current term has no end")
 }
 
-/// Returns the offset in an origin's order lane of its first cut whose index is at least `index`.
+/// Finds the first cut that `origin` wrote with an index of at least `index`, and returns its offset in that origin's
+/// order lane.
 pub fn lane_offset_of_next_cut(home: &StreamHome, origin: Origin, index: u64) -> Option<Offset> {
     let has_later_cuts =
         |term: &Span| term.origin == origin && term.lane_offset(Offset(index)) < term.lane_end;

@@ -1,8 +1,9 @@
-//! Decides what a region writes next, which cuts are decided, and where a term ends.
+//! The rules for agreeing on an ordered stream's order: which record a region writes next, which cuts are decided, and
+//! where a term ends.
 //!
-//! A cut is decided once a majority of the voters has accepted it. A region that knows of a move accepts nothing more in
-//! that term, and says so in a *promise*: a record with the move's revision. Every majority contains a region whose
-//! promise the move waits for, so the next term starts after every decided cut.
+//! A cut is decided once a majority of the voters has accepted it. A region that learns of a move of the home accepts
+//! no more cuts in that term. It announces this in a *promise*: a record with the move's revision. The move waits for a
+//! promise from at least one region of every possible majority, so the next term starts after every decided cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,15 +17,17 @@ use crate::log::{ORDER_LANE_PARTITION, cut_count_before_offset};
 /// One record in a region's order lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OrderRecord {
-    /// The revision of the home that the writer knew. It never decreases within a lane.
+    /// The `StreamHome` revision that the writing region knew. It never decreases within a lane.
     pub home_revision: u64,
-    /// The term of the home that the writer knew.
+    /// The `StreamHome` term that the writing region knew.
     pub term: u16,
-    /// The offset in the home's order lane before which the writer has accepted all records in this term.
+    /// The writing region has accepted all of this term's records before this offset in the home's order lane.
     pub accepted_home_lane_end: Offset,
-    /// In a promise, the end of the writer's copy of the home's order lane.
+    /// The end of the writing region's copy of the home's order lane. Set only in a promise, which is a record that
+    /// acknowledges a pending move.
     pub stored_home_lane_end: Offset,
-    /// From the home, the end of the order. From another region, the end of the other origins' events that it stores.
+    /// In the home's record, the cut up to which events are ordered. In another region's vote, how far that region
+    /// stores the other origins' lanes.
     pub lane_end_offsets: Arc<Cut>,
 }
 
@@ -60,7 +63,7 @@ fn order_lane_end(last: &LastOrderRecords, origin: Origin) -> Offset {
     last.get(&origin).map_or(Offset::ZERO, |last| last.lane_end)
 }
 
-/// Returns how far a region is known to store a lane. It stores all of its own.
+/// Returns the offset up to which `region` is known to store a lane. A region stores its own lanes completely.
 fn lane_end_stored_by_region(
     last: &LastOrderRecords,
     region: Origin,
@@ -72,7 +75,8 @@ fn lane_end_stored_by_region(
     }
 }
 
-/// Returns the number of cuts that are known to be decided. No move discards them.
+/// Returns the number of cuts that a majority of voters is known to have accepted. Moving the home never discards these
+/// cuts.
 pub fn decided_cut_count(home: &StreamHome, last: &LastOrderRecords) -> u64 {
     let accepted = majority_offset(&home.voters, |voter| accepted_end_of_home_lane(home, last, voter));
     cut_count_before_offset(home, accepted.min(order_lane_end(last, home.origin)))
@@ -125,7 +129,8 @@ pub fn next_order_record(
         lane_end_offsets: Arc::new(ends),
     };
     if let Some(pending_move) = home.pending_move {
-        // The terms end and start at the promises of the old and the new home, so those must be their last records.
+        // The old home's promise ends the old term, and the new home's promise starts the next. Neither region may
+        // therefore append a record after its promise.
         let may_update = !is_home && pending_move.to != local.region;
         let stored_home_lane_end = order_lane_end(last, home.origin);
         let is_due = previous.home_revision < home.revision
@@ -140,8 +145,9 @@ pub fn next_order_record(
     is_due.then_some(OrderRecord { accepted_home_lane_end: accepted, ..record })
 }
 
-/// Returns the ends with which the catalog can finish the pending move to the region `local`, or `None` if it must wait
-/// for more promises. `stable_ends` is as for [`next_order_record`], and `has_ended` says whether an origin was restored or removed.
+/// Returns the order-lane offsets at which the old term ends and the next starts, with which the catalog finishes the
+/// pending move to `local`. Returns `None` if more promises are needed. `stable_ends` is as for [`next_order_record`],
+/// and `has_ended` says whether an origin was restored or removed.
 pub fn home_move_end_offsets(
     stream: StreamId,
     home: &StreamHome,
@@ -165,11 +171,12 @@ pub fn home_move_end_offsets(
         } else if home.voters.iter().any(could_promise) {
             return None;
         } else {
-            // A majority is lost for good, so keep every cut that survived.
+            // A majority of the voters is permanently lost, so keep every cut that survived.
             highest_accepted.max(accepted_end_of_home_lane(home, last, home.origin))
         }
     };
-    // The catalog decides the whole segment, so a majority must store it, like any decided cut.
+    // Finishing the move decides every cut of the old term, so a majority of the next voters must first store those
+    // cuts.
     let stored_by = |voter: Origin| match promise(voter) {
         _ if voter == home.origin => term_end,
         _ if voter == local => order_lane_end(last, home.origin),
@@ -178,7 +185,8 @@ pub fn home_move_end_offsets(
     if majority_offset(next_voters, stored_by) < term_end {
         return None;
     }
-    // New voters must also store the ordered events, unless those may have been lost with their origin.
+    // If the voters change, a majority of the next voters must also store the ordered events. Events of a restored or
+    // removed origin are exempt, because they may be lost.
     let last_cut =
         last.get(&home.origin).filter(|last| last.record.term == home.term && *next_voters != home.voters);
     for (origin, partition, end) in
@@ -203,8 +211,8 @@ pub fn home_move_end_offsets(
 
 /// Returns the voters for a term whose home is `home`, given the stream's active `regions`.
 ///
-/// Both of two regions are needed for a majority. The other region therefore votes only while `is_other_available`,
-/// which must be false if the catalog could not remove it after its failure.
+/// With two regions, a majority needs both. The non-home region therefore votes only while `is_other_available`. That
+/// flag must be false if the catalog would be unable to remove the region from the voters after the region fails.
 pub fn choose_voters(home: Origin, regions: BTreeSet<Origin>, is_other_available: bool) -> BTreeSet<Origin> {
     if regions.len() > 2 || is_other_available { regions } else { BTreeSet::from([home]) }
 }

@@ -9,18 +9,18 @@ use meridian_types::{Offset, Origin, Partition};
 
 use crate::Cut;
 
-/// A range of the log of cuts.
+/// A range of consecutive cuts of an ordered stream.
 #[derive(Clone, Debug)]
 pub struct ConsecutiveCuts {
-    /// The cut before the range. If a reader is before it, the order of the events in between is no longer retained.
+    /// The cut just before `cuts`. The order of the events before this cut is no longer retained.
     pub preceding_cut: Arc<Cut>,
-    /// The log index of the first of `cuts`.
+    /// The index of `cuts[0]` among all of the stream's cuts.
     pub first_cut_index: u64,
     pub cuts: Vec<Arc<Cut>>,
 }
 
 impl ConsecutiveCuts {
-    /// Returns the cut at which the window ends.
+    /// Returns the cut at which this range ends.
     pub fn end_cut(&self) -> &Cut {
         self.cuts.last().unwrap_or(&self.preceding_cut)
     }
@@ -52,7 +52,8 @@ impl ConsecutiveCuts {
         self.event_spans(partition).filter(move |span| position(span.origin) < span.lane_end)
     }
 
-    /// Returns the stream offset of a reader's next event, or the window's end if it has read all.
+    /// Returns the stream offset of a reader's next event, or the offset at the last cut if the reader has read every
+    /// event before that cut.
     pub fn first_unread_offset(&self, partition: Partition, position: impl Fn(Origin) -> Offset) -> Offset {
         if self.preceding_cut.offsets_in_partition(partition).any(|(origin, end)| position(origin) < end) {
             return Offset(
@@ -69,8 +70,8 @@ impl ConsecutiveCuts {
         )
     }
 
-    /// Returns the next offset in each lane for a reader at a stream offset. Their sum is the stream offset, unless that
-    /// is past the window's end.
+    /// Returns the next offset in each lane for a reader at `stream_offset`. The lane offsets add up to
+    /// `stream_offset`, unless it is past the last cut.
     pub fn lane_offsets_at(&self, partition: Partition, stream_offset: Offset) -> Cut {
         let (mut positions, mut remaining) = (Cut::default(), stream_offset.0);
         for (origin, end) in self.preceding_cut.offsets_in_partition(partition) {

@@ -225,7 +225,7 @@ fn summarise_past_incarnations(
     let to_applied_seq = |node: NodeId, shard: &v1::Shard| {
         let shard_ref = v1::ShardRef { origin: shard.origin, number: shard.number };
         let id = ShardId::try_from(&shard_ref).ok()?;
-        // A region that is erasing a shard never sends it again.
+        // Ignore a shard that the node's region must erase, because that region will never serve its frames again.
         let is_erased = catalog.node(node).is_some_and(|row| catalog.must_erase_shard(row.region, id.no));
         (!is_erased).then_some(((id.origin, shard.number), Seq(shard.applied)))
     };

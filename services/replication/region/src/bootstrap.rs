@@ -36,14 +36,14 @@ const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a region's other founders wait for the founder with the lowest node ID to bootstrap the region's placement.
 const WAIT_FOR_FIRST_FOUNDER_TIMEOUT: Duration = Duration::from_secs(5);
 const QUORUM_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of greetings used to measure the round trip to a node.
+/// Maximum number of `Hello` exchanges used to measure the round trip to a node.
 const MAX_ROUND_TRIP_SAMPLES: usize = 5;
 /// How often a node that cannot join yet logs the reason again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a starting node waits for peers to report that it was removed.
 const NODE_REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The configured description of the cluster, used to bootstrap it and to find the nodes to greet.
+/// The configured description of the cluster, used to bootstrap it and to find the founders to contact.
 pub struct BootstrapPlan {
     /// The regions that the cluster is bootstrapped with.
     pub regions: Vec<RegionRow>,
@@ -398,7 +398,7 @@ async fn check_node_not_removed(
     }
 }
 
-/// The result of greeting the other founders.
+/// The result of the `Hello` handshakes with the other founders.
 enum FounderHandshakeOutcome {
     /// The cluster exists and does not know this node.
     NodeNotAdmitted,

@@ -33,9 +33,11 @@ pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
     reconcile.await;
 }
 
-/// Returns the regions whose nodes may vote, or `None` if the cluster still has the regions of its genesis.
+/// Returns the regions whose nodes may vote in the catalog's Raft group, or `None` if the regions have not changed
+/// since bootstrap.
 ///
-/// A witness votes only if there are at least two active regions. With one, it could not increase availability.
+/// A witness votes only if there are at least two active regions. With one region, a witness could not increase
+/// availability.
 fn voting_regions(catalog: &Catalog) -> Option<BTreeSet<RegionId>> {
     if catalog
         .regions_and_witnesses()

@@ -12,7 +12,8 @@ use crate::sources::history_limit;
 /// A `ShardCatalog` that is backed by the cluster's catalog.
 pub struct CatalogBackedShardCatalog {
     pub catalog: CatalogHandle,
-    /// The region that this process serves. A node of an added region learns the region's id only with the catalog.
+    /// The region that this process serves. Held by name, because a node of an added region learns the region's id only
+    /// when it receives the catalog.
     pub region: RegionName,
     /// The incarnation that this process serves.
     pub incarnation: Incarnation,

@@ -318,7 +318,7 @@ pub(crate) fn to_replica_election(
     }
 }
 
-/// Encodes a batch that is forwarded to another node, without naming its shard.
+/// Encodes a batch that is forwarded to another node. Leaves `set_shard` unset.
 pub fn publish_to_wire(id: u64, publish: ShardPublishRequest) -> v1::ForwardPublish {
     v1::ForwardPublish {
         id,

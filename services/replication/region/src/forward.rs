@@ -20,7 +20,7 @@ const DEPOSED_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(300);
 struct PendingForward {
     shard: ShardId,
     reply: oneshot::Sender<Result<PublishAck, PublishRejection>>,
-    /// When this node learnt that the target node no longer leads the shard, because another node does.
+    /// When this node learnt that another node had replaced the target node as the shard's leader.
     leader_deposed_at: Option<Instant>,
 }
 
@@ -31,8 +31,8 @@ pub(crate) struct PendingForwards {
 }
 
 impl PendingForwards {
-    /// Creates the table for one boot. IDs are unique across boots, because a leader's late response could otherwise
-    /// acknowledge a different publish after a restart.
+    /// Creates the table for one run of this node. Publish IDs include the boot number, so that a late response from
+    /// before a restart cannot acknowledge a different publish.
     pub fn new(boot: Boot) -> Self {
         Self {
             next_id: AtomicU64::new(boot.0 << FORWARD_ID_COUNTER_BITS),

@@ -28,7 +28,7 @@ pub enum GapCause {
     },
 }
 
-/// Offsets of a lane that the region lacks.
+/// A range of offsets in a lane whose events this region lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     pub lane: Lane,
@@ -51,7 +51,7 @@ impl Gap {
         self.end_offset.0.saturating_sub(self.start_offset.0)
     }
 
-    /// Returns a lower bound on when the bus received the missing events.
+    /// Returns a lower bound on when Meridian received the missing events.
     pub fn earliest_event_received_at(&self) -> Timestamp {
         match self.cause {
             GapCause::NeverReceived => Timestamp(0),

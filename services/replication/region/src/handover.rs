@@ -21,7 +21,8 @@ use crate::stop_states::MAX_PUBLISH_PAUSE;
 
 /// Time limit for handing over the shards, and for handing over a Raft group.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the other nodes to learn of a pause, and for nodes that stop together to learn of each other.
+/// Time for the other nodes to learn that publishes are paused, and for nodes that stop together to learn that the
+/// others are stopping.
 const STOP_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(5);
 /// How long batches in flight may take to commit before the elections start.
 const IN_FLIGHT_COMMIT_TIMEOUT: Duration = Duration::from_millis(40);
@@ -41,14 +42,15 @@ impl Region {
         self.0.stop_states.is_stopping(self.0.identity.node)
     }
 
-    /// Has other nodes elected as leaders of this node's shards. Publishes to these shards wait at the gateways
-    /// meanwhile, so that the change of leader rejects no batch.
+    /// Hands the leadership of this node's shards to other nodes, through elections. Meanwhile, publishes to these
+    /// shards wait on the nodes that received them, so that the change of leader rejects no batch.
     pub async fn hand_over_shards(&self) {
         let started_at = Instant::now();
         let mut remaining = self.shards_to_hand_over();
         if remaining.is_empty() {
-            // The driver ignores `Preparing`, and could elect this node while it drains. A node that still leads stays
-            // in that phase, because `Stopping` could start an election that it would not wait for.
+            // If this node leads no shard, announce `Stopping`, because the placement driver ignores `Preparing` and
+            // could still elect this node. Otherwise stay in `Preparing`, because `Stopping` could start an election
+            // that this node would not wait for.
             if self.led_shard_count() == 0 {
                 self.announce_stop_phase(StopPhase::Stopping, &BTreeSet::new());
             }
@@ -100,7 +102,8 @@ impl Region {
         Some(self.0.shard_host.get()?.get(shard)?.progress())
     }
 
-    /// Returns the shards that still lack a successor to this node, and that the placement driver can give one.
+    /// Returns the shards for which this node is still the last elected leader, and for which the placement driver can
+    /// elect another.
     fn shards_to_hand_over(&self) -> BTreeSet<ShardId> {
         let (local_node, placement, raft) =
             (self.0.identity.node, self.placement(), self.0.placement.status());
@@ -120,7 +123,8 @@ impl Region {
             .collect()
     }
 
-    /// Whether another node is connected and is not stopping. As for the driver, late heartbeats do not disqualify it.
+    /// Whether another node is live, connected and not stopping. Like the placement driver, this tolerates late
+    /// heartbeats until the node counts as dead.
     fn is_live_and_not_stopping(&self, node: NodeId) -> bool {
         self.is_live(node)
             && !self.0.stop_states.is_stopping(node)
@@ -151,7 +155,8 @@ fn is_last_elected_leader(row: &ShardRow, node: NodeId) -> bool {
     row.last_elected_leader.is_some_and(|elected| elected.node == node)
 }
 
-/// Transfers a Raft group's leadership to the nearest voter, if this node leads and a majority keeps running.
+/// Transfers a Raft group's leadership to the nearest voter, if this node leads and a majority of the voters will keep
+/// running.
 async fn hand_over_raft_group<M: StateMachine>(group: &RaftGroupHandle<M>) {
     let status = group.status();
     if group.leader() != Some(status.node) || !has_majority(&status.voters, |node| node != status.node) {

@@ -86,8 +86,8 @@ fn has_gap_expired(gap: &Gap, retention: &RetentionPolicy, now: Timestamp) -> bo
     })
 }
 
-/// Whether `local_region` would keep a gap's events, although the node that sent the checkpoint lacks them. That node can
-/// be in any region, including one with a shorter retention or a limited history.
+/// Whether a gap's events are worth fetching from other nodes, because `local_region` would still keep them. The node
+/// that deleted them can be in any region, including one with a shorter retention or a limited history.
 fn is_gap_worth_searching(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> bool {
     let retention = state.retention_policy(gap.lane.stream, local_region);
     let keeps_less = |region: &Arc<RegionRow>| {
@@ -106,7 +106,8 @@ fn is_gap_worth_searching(gap: &Gap, state: &Catalog, local_region: RegionId, no
     }
 }
 
-/// Whether a lane's deleted events are from before `region` was added, and it would not have kept them.
+/// Whether a lane's deleted events are older than `region` and unwanted there: its history limit excludes them, or its
+/// retention would have deleted them.
 fn is_history_region_would_not_keep(
     state: &Catalog,
     region: &RegionRow,

@@ -27,7 +27,7 @@ pub enum PlacementChangeError {
 /// The locally known status of the node that a replica is to be moved to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MoveTargetStatus {
-    /// The node is unknown to placement. The placement state machine rejects such a move itself.
+    /// The placement does not list the node. The placement state machine itself rejects a move to an unlisted node.
     Unknown,
     Unreachable,
     DiskFull,

@@ -124,8 +124,8 @@ impl PeerConnection {
         Some(current_session.connection_generation)
     }
 
-    /// Makes disconnected streams redial without waiting for their backoff. Call it when the node is known to be up.
-    /// The backoff can exceed the time that a new placement driver on that node waits for this node's first heartbeat.
+    /// Makes disconnected streams redial without waiting for their backoff. Call it when the peer is known to be up.
+    /// Otherwise a new placement driver on the peer could time out while waiting for this node's first heartbeat.
     pub fn skip_backoff(&self) {
         self.control_stream.skip_backoff_signal.notify_one();
         self.bulk_stream.skip_backoff_signal.notify_one();

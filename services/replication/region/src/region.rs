@@ -443,7 +443,7 @@ impl Region {
             .collect()
     }
 
-    /// Returns the regions that a peer last reported to mirror without a backlog.
+    /// Returns the regions that a peer is mirroring without a backlog, according to its last heartbeat.
     pub(crate) fn up_to_date_regions_of(&self, node: NodeId) -> BTreeSet<RegionName> {
         self.0
             .peer_status_by_node
@@ -623,7 +623,7 @@ impl RegionPeers for Region {
         let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
         let mut other_voters = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
         other_voters.retain(|node| *node != local_node);
-        // Do not refer remote regions to an unresponsive node unless there is no other.
+        // Omit unresponsive nodes, so that links from other regions do not dial them, unless no replica is responsive.
         if other_voters.iter().any(|node| self.is_responsive(*node)) {
             other_voters.retain(|node| self.is_responsive(*node));
         }

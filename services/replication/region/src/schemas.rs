@@ -13,15 +13,16 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
-/// A message is closed once its versions exceed this size.
+/// No more schema versions are added to an update message once it exceeds this size.
 const TARGET_BYTES_PER_SCHEMA_UPDATE: usize = 1024 * 1024;
 const SCHEMA_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum interval between the end of one fetch and the start of the next, so that unknown ids cannot flood other nodes.
+/// Minimum interval between the end of one schema fetch and the start of the next, so that lookups of unknown schema
+/// ids cannot flood other nodes.
 const MIN_SCHEMA_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the local catalog's current schemas.
 pub type CatalogSchemasLookup = Box<dyn Fn() -> SchemaStore + Send + Sync>;
-/// Writes the encoded copies to disk.
+/// Writes the encoded mirrored schema versions to disk.
 pub type SaveSchemasCallback = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The schema versions that this node has received from other nodes, and that its catalog does not have yet.
@@ -29,19 +30,19 @@ pub struct MirroredSchemas {
     catalog_schemas: CatalogSchemasLookup,
     /// Held while an update is applied and saved.
     save_callback: Mutex<SaveSchemasCallback>,
-    /// `None` if the catalog has caught up.
+    /// The mirrored versions that the catalog lacks, or `None` if the catalog has caught up.
     versions_ahead_of_catalog: Mutex<Option<Arc<SchemasAheadOfCatalog>>>,
     last_fetch_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 struct SchemasAheadOfCatalog {
     mirrored_versions: v1::SchemaUpdate,
-    /// The catalog's schemas with the copies added.
+    /// The catalog's schemas plus `mirrored_versions`.
     store: Arc<SchemaStore>,
 }
 
 impl MirroredSchemas {
-    /// Restores the copies from `saved_bytes`, which `save` wrote in an earlier run.
+    /// Restores the mirrored schema versions from `saved_bytes`, which `save` wrote in an earlier run.
     pub fn open(
         catalog_schemas: CatalogSchemasLookup,
         saved_bytes: &[u8],
@@ -60,8 +61,8 @@ impl MirroredSchemas {
         }
     }
 
-    /// Returns a store with versions that the catalog lacks, if there are any. Use it only for lookups that fail in the
-    /// catalog, because its settings, contracts and deletions may be older.
+    /// Returns a schema store that includes the mirrored versions, or `None` if the catalog lacks none. Use it only for
+    /// lookups that fail in the catalog, because this store's settings, contracts and deletions may be out of date.
     pub fn store_with_mirrored_versions(&self) -> Option<Arc<SchemaStore>> {
         self.versions_ahead_of_catalog().map(|ahead| ahead.store.clone())
     }
@@ -104,7 +105,7 @@ impl KnownSchemas for MirroredSchemas {
         let save = self.save_callback.lock();
         let mut copies =
             self.versions_ahead_of_catalog().map(|ahead| ahead.mirrored_versions.clone()).unwrap_or_default();
-        // Several links may deliver the same versions.
+        // Skip versions that are already known, because several links may deliver the same ones.
         let known_revision = copies.revision;
         copies.versions.extend(update.versions.into_iter().filter(|row| row.revision > known_revision));
         copies.revision = known_revision.max(update.revision);
@@ -115,7 +116,7 @@ impl KnownSchemas for MirroredSchemas {
     }
 }
 
-/// Adds the copies that `store` lacks to it. Returns `None` if it lacks none.
+/// Adds the mirrored versions that `store` lacks. Returns `None` if `store` already has them all.
 fn merge_with_catalog_schemas(
     mut store: SchemaStore,
     mut mirrored_versions: v1::SchemaUpdate,

@@ -26,8 +26,9 @@ pub(crate) fn history_limit(region: &RegionRow) -> Option<HistoryLimit> {
     region.history_start().map(|copy_history_from| HistoryLimit { region: region.id, copy_history_from })
 }
 
-/// Returns the other regions from which `local_region` may copy the history of `origin`: those that have all of it, and
-/// whose own link to `local_region` no operator has limited or paused. Returns none once `local_region` has joined.
+/// Returns the other regions from which `local_region` may copy the history of `origin`. A region qualifies if it has
+/// the whole history, and its link to `local_region` is neither limited nor paused. Returns none once `local_region`
+/// has joined.
 pub(crate) fn regions_to_copy_history_from(
     state: &Catalog,
     local_region: &RegionName,

@@ -1,7 +1,7 @@
 //! A bounded cache of compiled schemas.
 //!
-//! The cache has two generations. A schema moves to the current one when it is used. When that is full, it replaces the
-//! previous one, which evicts the schemas that were not used in between.
+//! The cache has two generations, and a schema moves to the current generation when it is used. A full current
+//! generation replaces the previous one, which evicts the schemas that were not used in between.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -11,9 +11,10 @@ use meridian_schema_store::{StoredSchema, TenantSchemas};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 
-/// Total source size of the schemas in one generation. A compiled schema needs several times as much memory.
+/// Maximum total source size of the schemas in one cache generation. A compiled schema needs several times as much
+/// memory.
 const MAX_TEXT_BYTES_PER_CACHE_GENERATION: usize = 4 * 1024 * 1024;
-/// Added to the source size of each schema, to limit the number of small ones.
+/// Added to the source size of each cached schema, to limit the number of small schemas.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
 
 type CompileResult = Result<Arc<Schema>, SchemaError>;
@@ -22,7 +23,8 @@ type CompileResult = Result<Arc<Schema>, SchemaError>;
 #[derive(Default)]
 pub struct SchemaCache(Mutex<CacheGenerations>);
 
-/// The maps are keyed by [`StoredSchema::revision`], because an id can be reused after a permanent deletion.
+/// The cache's two generations. They are keyed by [`StoredSchema::revision`], because a schema id can be reused after a
+/// permanent deletion.
 #[derive(Default)]
 struct CacheGenerations {
     current: HashMap<u64, Arc<SchemaCacheEntry>>,
@@ -93,7 +95,7 @@ impl CacheGenerations {
     }
 }
 
-/// Converts a format of the API. An unspecified format is Avro.
+/// Converts the API's schema format. An unspecified format is Avro.
 pub fn schema_format_from_wire(format: v1::SchemaFormat) -> Format {
     match format {
         v1::SchemaFormat::Unspecified | v1::SchemaFormat::Avro => Format::Avro,

@@ -63,7 +63,7 @@ pub fn check_batch(
     violations.map_or(BatchVerdict::Valid, BatchVerdict::Violated)
 }
 
-/// Why a key or value did not pass.
+/// The reason why a key or value violates the stream's contract.
 enum ContractFault<'a> {
     MalformedSchemaId(Violation),
     MissingSchemaId,
@@ -81,13 +81,13 @@ enum ContractFault<'a> {
 struct EventPartChecker<'a> {
     schemas: KnownTenantSchemas<'a>,
     event_part: EventPart,
-    /// `None` accepts every subject of the context.
+    /// The subject that an event's schema must belong to. `None` accepts every subject of the schema context.
     subject: Option<Subject>,
     schema_context: &'a str,
     validates_payloads: bool,
     may_block: bool,
-    /// The accepted ids of earlier events, where `None` is the latest version. The schema is compiled if payloads are
-    /// validated.
+    /// The schema ids accepted for earlier events of the batch, each with its version. The key `None` stands for the
+    /// latest version. The compiled schema is present only if payloads are validated.
     accepted_schemas_by_id: HashMap<Option<SchemaId>, (&'a Version, Option<Arc<Schema>>)>,
 }
 
@@ -104,7 +104,8 @@ impl<'a> EventPartChecker<'a> {
         (enforcement != SchemaEnforcement::Unspecified).then(|| Self {
             schemas,
             event_part,
-            // The store accepts no invalid subject other than `*`.
+            // Parsing fails only for `*`, which accepts every subject, because contracts with other invalid subjects
+            // are never stored.
             subject: Subject::parse(&event_part.subject(stream, contract)).ok(),
             schema_context: event_part.schema_context(contract),
             validates_payloads: enforcement == SchemaEnforcement::Payload,

@@ -11,13 +11,15 @@ use crate::cache::SchemaCache;
 #[derive(Clone, Copy)]
 pub struct KnownTenantSchemas<'a> {
     pub catalog_schemas: &'a TenantSchemas,
-    /// Has versions that arrived from another region before the local catalog had them. Its deletions may be outdated.
+    /// The schemas including versions that arrived from another region before the local catalog had them. Recent
+    /// deletions may be missing.
     pub mirrored_schemas: Option<&'a TenantSchemas>,
     pub cache: &'a SchemaCache,
 }
 
 impl<'a> KnownTenantSchemas<'a> {
-    /// Iterates over the stores that have a schema, the catalog first. A GUID is also found in other contexts.
+    /// Finds the schema `id` in each store, the catalog first. A numeric id is looked up only in `context`, but a GUID
+    /// also in other contexts.
     pub fn find_by_id(
         self,
         context: &str,

@@ -19,13 +19,13 @@ pub struct BatchViolations {
     pub invalid_event_count: u64,
     /// False if the contract is report-only.
     pub is_batch_rejected: bool,
-    /// Whether a registration that this node has not applied yet could make the first event valid.
+    /// Whether a schema registration that this node has not applied yet could make the first invalid event valid.
     pub schemas_may_be_outdated: bool,
-    /// The fault, starting with "the key" or "the value".
+    /// Describes the first violation, starting with "the key" or "the value".
     pub first_violation_description: String,
     pub(crate) event_part: EventPart,
     pub(crate) first_violation_path: String,
-    /// Never empty.
+    /// The indexes in the batch of the first invalid events. Never empty.
     pub(crate) event_indexes: Vec<u32>,
 }
 
@@ -57,8 +57,8 @@ impl BatchViolations {
     }
 }
 
-/// Makes an error from [`BatchViolations::to_error`] refer to positions in a request, of which the batch had the events at
-/// `positions`. Any other error is returned unchanged.
+/// Converts the event indexes in an error from [`BatchViolations::to_error`] from batch positions to request positions.
+/// `positions[i]` is the request position of the batch's event `i`. Any other error is returned unchanged.
 pub fn remap_error_event_indexes(mut error: ApiError, positions: &[usize]) -> ApiError {
     let to_position = |index: &str| positions.get(index.parse::<usize>().ok()?).map(usize::to_string);
     let Some(indexes) = error.metadata.get(EVENT_INDEXES_DETAIL_KEY) else { return error };

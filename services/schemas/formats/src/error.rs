@@ -23,7 +23,8 @@ pub struct Incompatibility {
 pub struct Violation {
     /// The location in the payload, such as `$.items[2].price`. `$` is the whole payload.
     pub path: String,
-    /// What was expected. Never quotes the payload's values, because principals that may not consume can see it.
+    /// What was expected. Never quotes the payload's values, because principals without permission to consume can see
+    /// this text.
     pub reason: String,
 }
 
@@ -34,14 +35,14 @@ impl Violation {
         Self { path: "$".to_owned(), reason: reason.into() }
     }
 
-    /// Moves the violation into the field `name` of an enclosing value.
+    /// Prefixes the violation's path with the field `name` of the enclosing value.
     #[must_use]
     pub fn prepend_field_to_path(mut self, name: &str) -> Self {
         self.path.insert_str(1, &format!(".{name}"));
         self
     }
 
-    /// Moves the violation into the item `index` of an enclosing list.
+    /// Prefixes the violation's path with the item `index` of the enclosing list.
     #[must_use]
     pub fn prepend_index_to_path(mut self, index: usize) -> Self {
         self.path.insert_str(1, &format!("[{index}]"));

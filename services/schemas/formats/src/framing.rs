@@ -13,7 +13,7 @@ pub const KEY_SCHEMA_ID_HEADER: &str = "__key_schema_id";
 /// The header that carries the schema id of an event's value.
 pub const VALUE_SCHEMA_ID_HEADER: &str = "__value_schema_id";
 
-/// The way in which a payload names its schema.
+/// A payload's schema id: a number or a GUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SchemaId {
     Number(u32),

@@ -74,7 +74,7 @@ impl Schema {
         for_any_format!(&self.0, schema => schema.identity())
     }
 
-    /// Returns the source with everything in a fixed order whose order has no meaning.
+    /// Returns the source in normal form: elements whose order has no meaning are sorted.
     pub fn normalized(&self) -> String {
         for_any_format!(&self.0, schema => schema.normalized())
     }
@@ -87,7 +87,7 @@ impl Schema {
         }
     }
 
-    /// Returns the source formatted for people, with one field on a line or more, so that diffs are readable.
+    /// Returns the source formatted for people, with at most one field per line, so that diffs are readable.
     pub fn pretty(&self) -> String {
         for_any_format!(&self.0, schema => schema.pretty())
     }
@@ -120,8 +120,8 @@ impl Schema {
         }
     }
 
-    /// Returns the reasons why this schema must not follow `previous`, whichever of the two reads the other's events: it
-    /// uses a Protobuf number that `previous` reserves.
+    /// Returns the reasons why this schema must not follow `previous`, regardless of which is the reader. The only such
+    /// reason is reusing a Protobuf number that `previous` reserves.
     pub fn incompatibilities_with_previous(&self, previous: &Self) -> Vec<Incompatibility> {
         match (&self.0, &previous.0) {
             (ParsedSchema::Protobuf(new), ParsedSchema::Protobuf(previous)) => {

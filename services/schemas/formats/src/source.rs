@@ -1,4 +1,5 @@
-//! The inputs from which schemas are parsed and compared, and the limits on them.
+//! FILE Defines the inputs for parsing and comparing schemas (format, dependencies and JSON compatibility policy), and
+//! their size limits.
 
 use std::fmt;
 

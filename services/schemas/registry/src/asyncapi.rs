@@ -9,7 +9,7 @@ use meridian_wire::v1;
 use serde_json::{Map, Value, json};
 
 const KAFKA_BINDING_VERSION: &str = "0.5.0";
-/// The subject in a contract that accepts every subject.
+/// The wildcard with which a contract accepts every subject.
 const ANY_SUBJECT: &str = "*";
 /// Nesting depth beyond which referenced Avro types are no longer inlined. It bounds the recursion for long chains of
 /// references.
@@ -159,7 +159,7 @@ fn inline_avro_types(schema: &mut Value, namespace: &str, pending: &mut BTreeMap
             let full_name = format!("{namespace}.{name}");
             if let Some(text) = pending.remove(full_name.as_str()).or_else(|| pending.remove(name.as_str())) {
                 *schema = parse_json(text);
-                // A type without a namespace must not inherit the one of its new surroundings.
+                // An inlined type without a namespace must not inherit the namespace of the enclosing type.
                 if let Value::Object(definition) = schema {
                     definition.entry("namespace").or_insert_with(|| "".into());
                 }
@@ -186,8 +186,8 @@ fn inline_avro_types(schema: &mut Value, namespace: &str, pending: &mut BTreeMap
 fn async_api_protobuf_schema(text: &str, dependencies: &[v1::SchemaDependency]) -> Value {
     let is_proto3 =
         text.lines().any(|line| line.trim_start().starts_with("syntax") && line.contains("proto3"));
-    // AsyncAPI's Protobuf parser rejects the whole document if a schema imports anything but Google's files. Tools treat
-    // a custom format as text.
+    // AsyncAPI's Protobuf parser rejects the whole document if a schema imports anything but Google's files. Such a
+    // schema therefore gets a custom format, which tools treat as text.
     let has_imports = !dependencies.is_empty()
         || text.lines().any(|line| line.trim_start().starts_with("import ") && !line.contains("google/"));
     let format = match (has_imports, is_proto3) {
@@ -195,7 +195,8 @@ fn async_api_protobuf_schema(text: &str, dependencies: &[v1::SchemaDependency]) 
         (false, true) => "application/vnd.google.protobuf;version=3",
         (false, false) => "application/vnd.google.protobuf;version=2",
     };
-    // If several messages are not used by others, that parser needs an annotation, and takes the first that has it.
+    // If a file has several candidate root messages, AsyncAPI's Protobuf parser needs a `@RootNode` annotation. It
+    // takes the first annotated message.
     let source = match text.matches("\nmessage ").count() {
         2.. if !has_imports => text.replace("\nmessage ", "\n// @RootNode\nmessage "),
         _ => text.to_owned(),
@@ -227,7 +228,8 @@ fn async_api_json_schema(text: &str, key: &str, dependency_keys: &BTreeMap<&str,
     json!({ "schemaFormat": "application/schema+json;version=draft-07", "schema": schema })
 }
 
-/// Points each `$ref` at the place of its target in the AsyncAPI document. `key_of` returns the key of a schema's URL.
+/// Rewrites each `$ref` to point at its target's location in the AsyncAPI document. `key_of` returns the key of a
+/// schema's URL.
 fn rewrite_json_references<'a>(schema: &mut Value, key_of: &impl Fn(&str) -> Option<&'a str>) {
     match schema {
         Value::Array(items) => items.iter_mut().for_each(|item| rewrite_json_references(item, key_of)),

@@ -1,4 +1,4 @@
-//! A schema from a request, parsed and with its references resolved.
+//! FILE Parses the schema in a request, and resolves its references.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const MAX_DEPENDENCY_BYTES: usize = 2 * 1024 * 1024;
 const MAX_REFERENCE_NAME_BYTES: usize = 512;
 const MAX_METADATA_BYTES: usize = 64 * 1024;
 
-/// How a request's schema is read.
+/// Options for parsing the schema in a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ParseOptions {
     pub normalize: bool,
@@ -28,7 +28,7 @@ pub(crate) struct ParseOptions {
 /// A valid schema that may or may not be registered.
 pub(crate) struct CandidateSchema {
     pub schema: Schema,
-    /// Covers the format, the schema's identity, its references and its metadata.
+    /// A hash of the format, the schema's identity, its references and its metadata.
     pub fingerprint: Digest,
     /// The revision of each referenced version.
     pub reference_revisions: Vec<u64>,

@@ -28,7 +28,7 @@ impl RequestDeadline {
         Self(Instant::now() + REQUEST_TIMEOUT)
     }
 
-    /// Fails if the deadline has passed. `remedy` tells the caller how to need less time.
+    /// Fails if the deadline has passed. `remedy` tells the caller how to make the request faster.
     pub fn check(self, remedy: &str) -> Result<(), RegistryError> {
         if Instant::now() < self.0 {
             return Ok(());
@@ -49,7 +49,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let permit = PARSER_THREAD_PERMITS.acquire().await;
-    // The thread holds the permit, because it keeps running if the call is cancelled.
+    // The thread holds the permit, because the thread keeps running if the call is cancelled.
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         work()
@@ -84,7 +84,8 @@ pub(crate) async fn find_in_tenant_schemas<T>(
     })
 }
 
-/// Runs work that parses schemas. If it fails, and this node then turns out to be missing changes, runs it once more.
+/// Runs `work`, which parses schemas, on a blocking thread. If it fails and this node's catalog turns out to be behind,
+/// runs it once more.
 pub(crate) async fn run_with_schema_store<T: Send + 'static>(
     gateway: &Gateway,
     work: impl Fn(&SchemaStore) -> Result<T, RegistryError> + Send + Sync + 'static,
@@ -128,7 +129,8 @@ pub(crate) async fn commit_schema_change(
         ))
     })?;
     if !gateway.catalog().state().has_feature_level(FeatureLevel::V0_3) {
-        // A raised level rules out a downgrade, so first try the command on the registry, which is still empty.
+        // Raising the feature level rules out a downgrade. First try the command on a copy of the still empty registry,
+        // and raise the level only if the command changes something.
         let mut store = gateway.catalog().state().schemas().clone();
         let reply = store.apply(v1::SchemaCommand::clone(&command), Timestamp::default())?;
         if reply.changes == 0 {

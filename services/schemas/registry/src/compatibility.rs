@@ -87,7 +87,7 @@ fn find_incompatibilities(
     settings: v1::SchemaSettings,
     deadline: RequestDeadline,
 ) -> Result<Vec<v1::SchemaIncompatibility>, RegistryError> {
-    // Each direction is true if the new schema is the reader.
+    // One entry per direction to check: true if the new schema is the reader, and false if it is the writer.
     let directions: &[bool] = match settings.compatibility() {
         Mode::None => return Ok(Vec::new()),
         Mode::Unspecified | Mode::Backward | Mode::BackwardTransitive => &[true],

@@ -18,7 +18,8 @@ pub(crate) async fn get_stream_contract(
     })
 }
 
-/// The store validates the contract. Its subjects need not exist yet, because serializers can register them on first use.
+/// Replaces a stream's contract, which the store validates. The contract's subjects need not exist yet, because
+/// serializers can register them on first use.
 pub(crate) async fn put_stream_contract(
     gateway: &Gateway,
     request: v1::PutStreamContractRequest,

@@ -98,7 +98,7 @@ impl PayloadDecoder<'_> {
         let payload = match Payload::parse(&encoded.data, schema_id_header(encoded)) {
             Ok(payload) => payload,
             Err(violation) if schema_id_header(encoded).is_some() => return Err(violation.reason),
-            // Short binary data, such as an integer key, can start like a schema id.
+            // Report no error, because short binary data, such as an integer key, can look like a truncated schema id.
             Err(_) => return Ok(()),
         };
         let Some(id) = payload.schema_id else { return Ok(()) };

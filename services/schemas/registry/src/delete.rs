@@ -1,4 +1,4 @@
-//! Deletes versions.
+//! FILE Deletes schema versions from the registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(crate) async fn delete_schema_versions(
     }
 }
 
-/// Returns the schemas that only `versions` have.
+/// Returns the schemas that are used only by `versions`, and so are removed with them.
 fn schemas_removed_with_versions(schemas: &TenantSchemas, versions: &[Arc<Version>]) -> Vec<RemovedSchema> {
     let removed = schemas_used_only_by(schemas, versions);
     let revisions: BTreeSet<u64> = removed.iter().map(|schema| schema.revision).collect();

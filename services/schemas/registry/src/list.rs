@@ -1,4 +1,4 @@
-//! Lists versions and contexts.
+//! FILE Lists the registry's schema versions and contexts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use crate::catalog::find_in_tenant_schemas;
 use crate::convert::{parse_guid, version_to_wire};
 
-/// A page ends once it has this size. With one more schema, it still fits gRPC's default limit of 4 MiB.
+/// A page ends once it reaches this size. Even if the last schema overshoots, the page fits gRPC's default limit of 4
+/// MiB.
 const TARGET_PAGE_BYTES: usize = 1024 * 1024;
 /// The start of a subject prefix that selects all contexts.
 const ALL_CONTEXTS_PREFIX: &str = ":*:";
@@ -35,7 +36,8 @@ pub(crate) async fn list_schema_versions(
     let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let query = ListVersionsQuery::parse(&request)?;
     let may_be_empty = query.subject.is_none() && request.id == 0 && request.guid.is_empty();
-    // An empty result for a particular subject or schema is a miss, which `find` repeats with newer state.
+    // Treat an empty result for a particular subject or schema as an error, so that `find_in_tenant_schemas` retries
+    // with newer state.
     let page = find_in_tenant_schemas(gateway, tenant, |schemas| {
         let page = Some(query.build_page(schemas)).filter(|page| may_be_empty || !page.versions.is_empty());
         page.ok_or_else(|| ErrorCode::VersionNotFound.error("no version matches"))

@@ -1,4 +1,4 @@
-//! Adds versions, by registration or by import.
+//! FILE Adds schema versions to the registry, by registration or by import.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ pub(crate) async fn register_schema(
     gateway: &Gateway,
     request: v1::RegisterSchemaRequest,
 ) -> Result<v1::RegisterSchemaResponse, ApiError> {
-    // All subjects of a context share its ids, so choosing one needs the permission on the tenant.
+    // All subjects of a context share its schema ids, so a request that chooses an id needs permission on the whole
+    // tenant.
     let tenant = match request.id {
         0 => gateway.authorize_subject(&request.tenant, &request.subject)?.tenant,
         _ => gateway.authorize_tenant(&request.tenant)?.tenant,

@@ -31,20 +31,20 @@ const MAX_CONCURRENT_STREAM_SCANS: usize = 16;
 const MAX_BYTES_PER_READ: usize = 1024 * 1024;
 /// Events that were received this long before a schema was registered are read too, in case the nodes' clocks differ.
 const CLOCK_SKEW_MARGIN_MS: u64 = 10 * 60 * 1000;
-/// The search for a lane's first recent event ends when it is this close.
+/// The binary search for a lane's first event that could use the schemas stops once the range is this small.
 const BINARY_SEARCH_TOLERANCE_EVENTS: u64 = 1000;
 
 /// A schema whose last version is being deleted.
 pub(crate) struct RemovedSchema {
     pub context: String,
     pub id: u32,
-    /// `None` if another schema keeps the GUID.
+    /// The schema's GUID, or `None` if a remaining schema has the same GUID.
     pub guid: Option<[u8; 16]>,
-    /// When the id was assigned. 0 if it was imported, because older events may then use it.
+    /// When the id was assigned. 0 if the id was imported, because events of any age may then use it.
     pub first_registered_at: Timestamp,
 }
 
-/// The context of each removed id and GUID.
+/// The schema context of each removed id and GUID.
 type ContextByRemovedSchemaId = HashMap<SchemaId, String>;
 
 /// Fails if a retained event uses one of the `removed` schemas, or if that cannot be ruled out in time.
@@ -81,13 +81,13 @@ struct SchemaUseScan<'a> {
     gateway: &'a Gateway,
     catalog: Arc<Catalog>,
     removed_schema_ids: Arc<ContextByRemovedSchemaId>,
-    /// Events that were received earlier cannot use the schemas.
+    /// Events received before this time cannot use the removed schemas.
     earliest_event_received_at: Timestamp,
 }
 
 /// The offsets of a lane that a region retains.
 struct RetainedLaneRange {
-    /// `None` for this region.
+    /// The node to read from in another region, or `None` if this region has the events.
     remote_node: Option<NodeId>,
     lane: Lane,
     offsets: Range<Offset>,
@@ -102,7 +102,8 @@ struct EventUsingSchema {
 }
 
 impl SchemaUseScan<'_> {
-    /// Fails with the reason to refuse the deletion.
+    /// Checks that none of the tenant's streams retains an event that uses a removed schema. The error is the reason to
+    /// refuse the deletion.
     async fn check_unused_in_tenant(&self, tenant: TenantId) -> Result<(), String> {
         let streams: Vec<Arc<StreamRow>> = self.catalog.streams_of(tenant, None).cloned().collect();
         let mut checks = FuturesUnordered::new();
@@ -181,7 +182,7 @@ impl SchemaUseScan<'_> {
         Ok(ranges.collect())
     }
 
-    /// Queries the nodes of another region, until every shard is accounted for.
+    /// Returns the lane ranges that another region retains. Queries that region's nodes until every shard is covered.
     async fn remote_ranges(
         &self,
         stream: &StreamRow,
@@ -265,8 +266,9 @@ impl SchemaUseScan<'_> {
         }
     }
 
-    /// Returns an offset from `start` on, before which all events are too old to use the schemas. It bisects by the time
-    /// of receipt, because the index of event timestamps would miss events that the publisher backdated.
+    /// Returns an offset at or after `start`, before which all events are too old to use the removed schemas. It
+    /// bisects by the time of receipt, because the index of event timestamps would miss events that the publisher
+    /// backdated.
     async fn skip_old_events(&self, range: &RetainedLaneRange, start: Offset) -> Result<Offset, ApiError> {
         let (mut low, mut high) = (start.0, range.offsets.end.0);
         while self.earliest_event_received_at.0 > 0 && low + BINARY_SEARCH_TOLERANCE_EVENTS < high {
@@ -336,8 +338,8 @@ fn search_batches(
     schemas: &TenantSchemas,
     removed_ids: &ContextByRemovedSchemaId,
 ) -> Result<Option<EventUsingSchema>, ApiError> {
-    // An event does not name its context. A number counts as the removed schema, unless the stream's own subject has it
-    // in another context.
+    // An event does not name its schema context. A numeric id therefore counts as the removed schema, unless the
+    // stream's subject is in another context and has a schema with that id.
     let is_removed = |id: SchemaId, subject: Option<&Subject>| match (removed_ids.get(&id), id, subject) {
         (None, ..) => false,
         (Some(context), SchemaId::Number(number), Some(subject)) => {

@@ -35,7 +35,8 @@ pub(crate) async fn update_schema_settings(
     gateway: &Gateway,
     request: v1::UpdateSchemaSettingsRequest,
 ) -> Result<v1::UpdateSchemaSettingsResponse, ApiError> {
-    // An import chooses ids, which all subjects of a context share.
+    // Import mode needs permission on the whole tenant, because an import chooses schema ids, which all subjects of a
+    // context share.
     let principal = match request.settings.unwrap_or_default().mode() {
         v1::SchemaMode::Import => gateway.authorize_tenant(&request.tenant)?,
         _ => gateway.authorize_subject(&request.tenant, &request.subject)?,

@@ -123,7 +123,7 @@ impl SchemaBody {
     }
 }
 
-/// Omits `schemaType` for Avro, and fields that are empty.
+/// Converts a schema definition to JSON. Omits empty fields, and omits `schemaType` for Avro.
 pub(crate) fn schema_definition_to_json(definition: v1::SchemaDefinition) -> Value {
     let mut object = json!({});
     match definition.format() {

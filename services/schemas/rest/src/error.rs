@@ -23,7 +23,7 @@ const MAX_CHARS_QUOTED_IN_ERROR: usize = 300;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RestError {
-    /// An HTTP status, optionally followed by two more digits.
+    /// The `error_code` of Confluent's REST API: an HTTP status, optionally followed by two more digits.
     pub code: u32,
     pub message: String,
     pub retry_after: Option<Duration>,
@@ -64,7 +64,8 @@ impl RestError {
         Self { message, ..self }
     }
 
-    /// Returns the message with `standard` at its start, in place of `own` if it starts with that.
+    /// Returns the message with the prefix `own` replaced by `standard`. If the message lacks that prefix, prepends
+    /// `standard`.
     fn message_with_standard_prefix(&self, own: &str, standard: &str) -> String {
         match self.message.strip_prefix(own) {
             Some(rest) => format!("{standard}{rest}"),
@@ -83,7 +84,8 @@ impl From<ApiError> for RestError {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => INVALID_REQUEST_CODE,
             Code::ResourceExhausted => 429,
             Code::Unimplemented => 501,
-            // Not 409 for a concurrent change, because clients would report an incompatible schema instead of retrying.
+            // Do not use 409 for a concurrent change, because clients would report an incompatible schema instead of
+            // retrying.
             Code::Unavailable | Code::Aborted => 503,
             Code::DeadlineExceeded => 504,
             _ => 500,

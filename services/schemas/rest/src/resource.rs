@@ -17,11 +17,13 @@ pub(crate) struct RequestTarget {
 pub(crate) struct RequestScope {
     /// Empty for the caller's home tenant.
     pub tenant: String,
-    /// The context as a subject prefix: `:.staging:`, or empty for the default context. `None` without a path prefix.
+    /// The context as a subject prefix: `:.staging:`, or empty for the default context. `None` if the path has no
+    /// `/contexts/NAME` prefix.
     pub context: Option<String>,
 }
 
-/// Subjects include their context. The subject of settings is empty for the tenant's settings.
+/// The resource that a request's path names. Subjects include their context. For settings, an empty subject means the
+/// tenant's settings.
 pub(crate) enum Resource {
     Root,
     Associations,

@@ -18,7 +18,7 @@ const ALL_CONTEXTS_PREFIX: &str = ":*:";
 /// Limit on the schema text in one list.
 const MAX_SCHEMA_BYTES_PER_RESPONSE: usize = 16 << 20;
 
-/// Serves one request.
+/// The schema and subject endpoints, bound to one request.
 pub(crate) struct SchemaEndpoints<'a, S> {
     pub session: &'a S,
     pub scope: &'a RequestScope,
@@ -50,7 +50,8 @@ impl<S: AuthenticatedSession> SchemaEndpoints<'_, S> {
             .into())
     }
 
-    /// Returns the schema's text as a JSON string for [`SchemaSubresource::Text`].
+    /// Returns a schema, or the part of it that `view` selects. For [`SchemaSubresource::Text`], that is the schema's
+    /// text as a JSON string.
     pub async fn schema(&self, key: &SchemaIdOrGuid, view: SchemaSubresource) -> Result<Value, RestError> {
         let subject =
             self.scope.add_context_to_subject(self.query.string_param("subject").unwrap_or_default());
@@ -159,7 +160,7 @@ impl<S: AuthenticatedSession> SchemaEndpoints<'_, S> {
         self.version(subject, found.version).await
     }
 
-    /// `is_detailed` adds the fields that older clients do not know.
+    /// Registers a schema. `is_detailed` adds the response fields that older clients do not know.
     pub async fn register(
         &self,
         subject: &str,
@@ -176,7 +177,8 @@ impl<S: AuthenticatedSession> SchemaEndpoints<'_, S> {
         };
         let v1::SchemaVersion { subject, version, id, guid, .. } =
             self.session.call(request).await?.version.unwrap_or_default();
-        // The schema is left out, because clients would cache it in place of the serialized form that they sent.
+        // Omit the schema from the response, because clients would cache it in place of the serialized form that they
+        // sent.
         Ok(if is_detailed {
             json!({ "id": id, "guid": guid, "subject": subject, "version": version })
         } else {
@@ -211,7 +213,7 @@ impl<S: AuthenticatedSession> SchemaEndpoints<'_, S> {
             ..Default::default()
         };
         let response = match self.session.call(request.clone()).await.map_err(RestError::from) {
-            // The first schema of a subject is compatible with `latest`, if it is valid.
+            // The subject has no versions yet, so any valid schema counts as compatible with `latest`.
             Err(error)
                 if error.code == SUBJECT_NOT_FOUND_CODE && version == Some(LATEST_VERSION_SENTINEL) =>
             {

@@ -23,7 +23,7 @@ use crate::schemas::SchemaEndpoints;
 use crate::session::AuthenticatedSession;
 use crate::settings::SettingsEndpoints;
 
-/// Fits the largest schema, in base64 or with JSON escapes.
+/// Maximum size of a request body. It fits the largest schema, in base64 or with JSON escapes.
 const MAX_BODY_BYTES: usize = 4 << 20;
 /// A request with a larger body, or one that lists a whole registry, counts against `MAX_CONCURRENT_LARGE_REQUESTS`.
 const LARGE_REQUEST_THRESHOLD_BYTES: u64 = 64 << 10;
@@ -160,7 +160,8 @@ async fn call_endpoint(
     let method = if parts.method == Method::HEAD { "GET" } else { parts.method.as_str() };
     let result = match (method, &target.resource) {
         ("GET", Resource::Root) => Ok(json!({})),
-        // Serializers ask for a topic's associations first, and fail on any error except 404.
+        // Serializers ask for a topic's associations first, and fail on any error except 404. Meridian has none, so
+        // return an empty list.
         ("GET", Resource::Associations) => Ok(json!([])),
         ("GET", Resource::Contexts) => schemas.contexts().await,
         ("GET", Resource::SchemaTypes) => Ok(json!(["JSON", "PROTOBUF", "AVRO"])),

@@ -29,7 +29,7 @@ const SCHEMA_MODE_NAMES: [(&str, SchemaMode); 4] = [
     ("IMPORT", SchemaMode::Import),
 ];
 
-/// Serves one request.
+/// The `/config` and `/mode` endpoints, bound to one request.
 pub(crate) struct SettingsEndpoints<'a, S> {
     pub session: &'a S,
     pub tenant: &'a str,
@@ -75,7 +75,7 @@ impl<S: AuthenticatedSession> SettingsEndpoints<'_, S> {
         Ok(settings_to_config_json(&settings, "compatibility"))
     }
 
-    /// Returns the previous configuration.
+    /// Deletes the configuration at this level, and returns the previous configuration.
     pub async fn delete_config(&self) -> Result<Value, RestError> {
         let previous = self.read_config(false).await?;
         self.session
@@ -103,7 +103,7 @@ impl<S: AuthenticatedSession> SettingsEndpoints<'_, S> {
         Ok(json!({ "mode": setting_value_name(&SCHEMA_MODE_NAMES, settings.mode()) }))
     }
 
-    /// Returns the previous mode.
+    /// Deletes the mode at this level, and returns the previous mode.
     pub async fn delete_mode(&self) -> Result<Value, RestError> {
         let previous = self.read_mode(false).await?;
         self.session

@@ -1,4 +1,4 @@
-//! The rules of each command. They follow Confluent's Schema Registry.
+//! FILE Validates and applies each schema registry command, following the rules of Confluent's Schema Registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -201,7 +201,8 @@ impl TenantSchemasDraft {
         let settings = fill_unset_settings(requested, kept);
         self.schemas.set_settings(level.key(), settings);
 
-        // One request may change the mode together with the other fields, in either direction.
+        // Other settings may change if the mode is writable before or after this request, so one request can both
+        // change them and set or clear read-only mode.
         let changes_config = v1::SchemaSettings { mode: previous.mode, ..settings } != previous;
         if changes_config && is_read_only(previous_mode) {
             check_writable(&level, self.schemas.effective_settings(&level).mode())?;
@@ -300,7 +301,7 @@ pub fn versions_to_delete(
     Ok(versions)
 }
 
-/// Returns the schemas that no version other than `versions` has. A permanent deletion removes them.
+/// Returns the schemas that are used only by `versions`. Permanently deleting those versions removes these schemas.
 pub fn schemas_used_only_by<'a>(
     schemas: &TenantSchemas,
     versions: &'a [Arc<Version>],
@@ -319,7 +320,7 @@ pub fn schemas_used_only_by<'a>(
 /// Checks that the subject's mode allows a registration with this id, which is 0 if the registry is to assign one.
 ///
 /// # Errors
-/// The subject is read-only, or only one of the id and import mode is set.
+/// The subject is read-only, or an id is given outside import mode, or no id is given in import mode.
 pub fn check_registration_mode(subject: &Subject, mode: SchemaMode, id: u32) -> Result<(), RegistryError> {
     check_writable(&SettingsLevel::Subject(subject.clone()), mode)?;
     let fault = match (mode == SchemaMode::Import, id != 0) {

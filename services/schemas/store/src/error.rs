@@ -5,7 +5,7 @@ use meridian_wire::{ApiError, Reason};
 /// The key of the error detail that contains the [`ErrorCode`]'s number.
 pub const REGISTRY_CODE_DETAIL_KEY: &str = "registry_code";
 
-/// Messages can quote a schema, but must fit in the headers of a gRPC response.
+/// Maximum length of an error message. Messages can quote a schema, but must fit in the headers of a gRPC response.
 const MAX_ERROR_MESSAGE_BYTES: usize = 1500;
 
 /// The kind of a [`RegistryError`]. Its number is the `error_code` of Confluent's REST API.

@@ -21,7 +21,7 @@ pub struct StoredSchema {
     pub context: Arc<str>,
     pub id: u32,
     pub guid: Digest,
-    /// Equal for schemas that differ only in spelling.
+    /// A hash that is equal for schemas that differ only in spelling, such as whitespace.
     pub fingerprint: Digest,
     /// Never `Unspecified`.
     pub format: v1::SchemaFormat,
@@ -30,8 +30,8 @@ pub struct StoredSchema {
     pub metadata_json: String,
     /// When the registry assigned the id. 0 if the id was imported, so that events of any age may use it.
     pub id_assigned_at: Timestamp,
-    /// Revision of the version with which the schema was added. No other schema in the cluster ever has it, and the
-    /// schema's dependencies never change, so it can key a cache of parsed schemas.
+    /// The revision of the version that added the schema. It can key a cache of parsed schemas, because it is unique in
+    /// the cluster and the schema's dependencies never change.
     pub revision: u64,
 }
 
@@ -140,7 +140,8 @@ impl StoredSchema {
 }
 
 impl Version {
-    /// Whether the version makes a registration of its schema unnecessary. An `id` or `number` of 0 accepts any.
+    /// Whether the version is not soft-deleted, and has this schema id and version number. An `id` or `number` of 0
+    /// matches any.
     pub fn is_live_with_id_and_number(&self, id: u32, number: u32) -> bool {
         !self.deleted && (id == 0 || id == self.schema.id) && (number == 0 || number == self.number)
     }
@@ -158,7 +159,7 @@ impl Version {
         }
     }
 
-    /// The size without the shared schema. Each reference adds an index entry.
+    /// The version's stored size, excluding its schema, which versions share. Each reference adds an index entry.
     pub(crate) fn stored_bytes(&self) -> usize {
         ROW_OVERHEAD_BYTES * (1 + self.schema.references.len()) + self.subject.as_str().len()
     }

@@ -17,11 +17,11 @@ pub(crate) const DEFAULT_SETTINGS: SchemaSettings = SchemaSettings {
     mode: SchemaMode::ReadWrite as i32,
 };
 
-/// What a set of settings applies to.
+/// The scope of a set of settings: the tenant, a context or a subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SettingsLevel {
     Tenant,
-    /// Never the default context, whose settings are the tenant's.
+    /// A named context. Never the default context, whose settings are the tenant's.
     Context(String),
     Subject(Subject),
 }

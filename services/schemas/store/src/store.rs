@@ -28,7 +28,7 @@ pub struct SchemaStore {
 }
 
 impl SchemaStore {
-    /// Returns a tenant's part, which is empty if the tenant is unknown.
+    /// Returns a tenant's schemas, settings and contracts, which are empty if the tenant is unknown.
     pub fn tenant(&self, tenant: TenantId) -> &TenantSchemas {
         self.tenants.get(&tenant).unwrap_or(&EMPTY_TENANT_SCHEMAS)
     }
@@ -121,7 +121,8 @@ impl SchemaStore {
         }
     }
 
-    /// Returns `None` if the registry was never used, so that the snapshot is the same as in earlier releases.
+    /// Encodes the state for a snapshot. Returns `None` if the registry was never used, so that the snapshot is the
+    /// same as in earlier releases.
     pub fn to_snapshot(&self) -> Option<v1::SchemaState> {
         (self.revision > 0 || !self.tenants.is_empty()).then(|| v1::SchemaState {
             revision: self.revision,

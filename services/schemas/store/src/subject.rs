@@ -7,7 +7,7 @@ use crate::error::{ErrorCode, RegistryError};
 
 /// The context of subjects that name none. The name of every other context also starts with a dot.
 pub const DEFAULT_CONTEXT: &str = ".";
-/// In a stream's contract, accepts every subject of the default context.
+/// The wildcard with which a stream's contract accepts every subject of the default context.
 pub const ANY_SUBJECT: &str = "*";
 
 /// Maximum length of a subject, including its context.
@@ -39,7 +39,7 @@ impl Subject {
         Ok(Self(qualified.into()))
     }
 
-    /// A position in the order of subjects, which need not be a valid name.
+    /// Wraps any text, even an invalid subject name, for use as a bound in range queries.
     pub(crate) fn range_bound(text: &str) -> Self {
         Self(text.into())
     }

@@ -1,6 +1,7 @@
 //! One tenant's schemas, settings and contracts, with their indexes.
 //!
-//! A schema is stored for as long as a version has it. A version is stored for as long as another one references it.
+//! A schema is stored for as long as any version uses it. A version is stored for as long as another version references
+//! it.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
@@ -27,7 +28,8 @@ type VersionIndex<K> = Map<K, Arc<Version>>;
 pub struct TenantSchemas {
     versions_by_subject: VersionIndex<VersionKey>,
     contexts: Map<Arc<str>, SchemaIdsInContext>,
-    /// Schemas by GUID and by fingerprint, which are equal unless the GUID was imported. Ordered by revision.
+    /// Schemas indexed by both GUID and fingerprint. The two keys are equal unless the GUID was imported. Each list is
+    /// ordered by revision.
     schemas_by_digest: Map<Digest, Vec<Arc<StoredSchema>>>,
     versions_by_revision: VersionIndex<u64>,
     /// For each referenced version, the versions that reference it, by revision.
@@ -37,7 +39,8 @@ pub struct TenantSchemas {
     stored_bytes: usize,
 }
 
-/// A context's ids. It outlives its schemas, so that their ids are not assigned again.
+/// The schema ids of one context. This entry is kept after the context's schemas are deleted, so that their ids are not
+/// assigned again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct SchemaIdsInContext {
     max_id: u32,

@@ -1,4 +1,4 @@
-//! Plans the copying of versions between registries with their ids, for backups and migrations.
+//! FILE Plans how to copy schema versions between registries while keeping their ids, for backups and migrations.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ pub fn select_with_references<'a>(
         unvisited.iter().filter(|(_, version)| is_selected(version)).map(|(key, _)| key.clone()).collect();
     let mut ordered = Vec::new();
     for key in selected {
-        // Each version on the path has its references that are not visited yet.
+        // Depth-first search. Each entry holds a version and the references of that version that remain to be visited.
         let mut path: Vec<(Option<&SchemaVersion>, Vec<VersionKey>)> = vec![(None, vec![key])];
         while let Some((version, mut references)) = path.pop() {
             let Some(next) = references.pop() else {
@@ -83,14 +83,15 @@ pub fn split_into_import_batches(versions: &[SchemaVersion]) -> Vec<Vec<SchemaVe
 pub struct SchemaTransferPlan {
     /// The versions to import.
     pub versions_to_import: Vec<SchemaVersion>,
-    /// The destination's versions whose ids have another text and GUID in the source, each with the source's schema.
-    /// Importing one changes nothing, and fails unless the two schemas differ only in spelling.
+    /// Destination versions whose schema id has a different text and GUID in the source. Each entry carries the
+    /// source's schema. Importing an entry changes nothing, but fails if the two schemas differ in more than spelling.
     pub mismatched_versions: Vec<SchemaVersion>,
 }
 
 impl SchemaTransferPlan {
-    /// A permanent deletion frees a version number, so the destination may use it for another id. The source's schema is
-    /// then added as a soft-deleted version of the subject `SUBJECT.deleted-ID`, and references to it are redirected.
+    /// Plans the imports from `source` into `destination`. A permanent deletion frees a version number, so the
+    /// destination may already use a source version's number for another schema id. The source's schema is then added
+    /// as a soft-deleted version of the subject `SUBJECT.deleted-ID`, and references to it are redirected.
     pub fn plan(source: &[SchemaVersion], destination: &[SchemaVersion]) -> Self {
         let existing: BTreeMap<SchemaIdKey, &SchemaVersion> =
             destination.iter().map(|version| (schema_id_key(version), version)).collect();
@@ -98,7 +99,7 @@ impl SchemaTransferPlan {
             destination.iter().map(|version| (version_key(version), version.id)).collect();
         let mut locations: BTreeMap<SchemaIdKey, VersionKey> =
             destination.iter().map(|version| (schema_id_key(version), version_key(version))).collect();
-        // Where the destination has each source version whose number is taken.
+        // Maps each source version whose number is taken in the destination to its new subject and number there.
         let mut moved: BTreeMap<VersionKey, VersionKey> = BTreeMap::new();
         let mut transfer = Self::default();
         for mut version in select_with_references(source, |_| true) {

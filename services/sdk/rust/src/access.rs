@@ -44,8 +44,8 @@ impl Admin {
         Ok(call!(self.access, create_tenant, v1::CreateTenantRequest { name: name.to_owned() })?.created)
     }
 
-    /// Creates a tenant that is restricted to `regions`. Returns `false` if it already existed. An existing tenant
-    /// without streams is restricted, unless it already has other regions.
+    /// Creates a tenant that is restricted to `regions`. Returns `false` if it already existed. The restriction is also
+    /// applied to an existing tenant that has no streams, unless that tenant is already restricted to other regions.
     ///
     /// # Errors
     /// The errors of [`Admin::set_tenant_regions`]. A tenant that this call created is then deleted again.
@@ -63,7 +63,7 @@ impl Admin {
         }
         let result = self.set_tenant_regions(name, regions).await;
         if result.is_err() && was_created {
-            // Do not leave an unrestricted tenant behind. If this fails too, the first error is the useful one.
+            // Do not leave an unrestricted tenant behind. If the deletion fails too, report only the first error.
             let _ = self.delete_tenant(name).await;
         }
         result.map(|()| was_created)

@@ -1,4 +1,5 @@
-//! Loads an API key or access token from a file or the environment, but never from the command line, which is public.
+//! FILE Loads an API key or access token from a file or the environment, but never from the command line, which other
+//! users can see.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -10,7 +11,8 @@ use meridian_access::{ApiKey, KeyError, KeyId, MAX_ACCESS_TOKEN_BYTES, looks_lik
 pub const KEY_VARIABLE: &str = "MERIDIAN_API_KEY";
 /// The environment variable that contains the path of the key file.
 pub const KEY_FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
-/// Limits how much of a key file is read, because a wrong path may be an endless file. The longest token fits as UTF-16.
+/// Limits how much of a key file is read, because a wrong path may lead to an endless file. The limit fits the longest
+/// access token encoded as UTF-16.
 const MAX_KEY_FILE_BYTES: u64 = 4 * MAX_ACCESS_TOKEN_BYTES as u64;
 
 /// An error loading an API key.

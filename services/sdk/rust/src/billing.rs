@@ -368,7 +368,7 @@ impl Resource for v1::RateCard {
     }
 
     async fn create(&self, admin: &Admin) -> Result<(), SdkError> {
-        // The card may come from a cluster with other regions.
+        // Allow unknown regions, because the rate card may come from a cluster with other regions.
         let (name, text) = (self.name.clone(), self.text.clone());
         let request = v1::PutRateCardRequest { name, text, dry_run: false, allow_unknown_regions: true };
         call!(admin.call_billing_service, put_rate_card, request).map(drop)

@@ -1,7 +1,8 @@
 //! Macros for idempotent admin calls. In each macro, `$admin` is an `Admin`, and `$service` names its method that calls
 //! one gRPC service with retries.
 
-/// Defines such a method for a generated client, optionally with a maximum response size. Needs `Channel`.
+/// Defines the `Admin` method `$service`, which calls the generated gRPC client `$client` with retries. `$max_bytes`
+/// sets the maximum response size. `Channel` must be in scope.
 macro_rules! service {
     ($service:ident, $client:ident $(, $max_bytes:expr)?) => {
         async fn $service<T, F>(&self, call: impl Fn($client<Channel>) -> F) -> Result<T, SdkError>

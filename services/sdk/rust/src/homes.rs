@@ -11,7 +11,7 @@ use crate::client::Channel;
 use crate::error::explain_unimplemented;
 use crate::{Admin, SdkError};
 
-/// Timeout of a move. The server cancels a move well before that, and reports why.
+/// Timeout for moving a stream's home. The server cancels a slow move well before this timeout, and reports why.
 const HOME_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a failover, which may move thousands of homes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30 * 60);

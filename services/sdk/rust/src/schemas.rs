@@ -36,7 +36,7 @@ impl Admin {
     tenant_calls! {
         /// Adds a schema to a subject, or returns the version that already has it.
         register_schema(RegisterSchemaRequest) -> RegisterSchemaResponse;
-        /// Copies versions with their ids, without compatibility checks.
+        /// Imports schema versions with their existing ids, without compatibility checks.
         import_schemas(ImportSchemasRequest) -> ImportSchemasResponse;
         /// Finds the version of a subject that has a given schema.
         lookup_schema(LookupSchemaRequest) -> LookupSchemaResponse;

@@ -1,4 +1,4 @@
-//! Decodes values with the schemas that wrote them, and caches those schemas.
+//! Decodes each value with the schema with which it was written, and caches the schemas.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ const SCHEMA_NOT_FOUND_CODE: u32 = 40403;
 /// The cache is emptied when it holds this many schemas.
 const MAX_CACHED_SCHEMAS: usize = 1000;
 
-/// A writer's schema, or the reason why none of its events can be decoded.
+/// The schema with which an event was written, or the reason why no event with that schema can be decoded.
 type WriterSchema = Result<Arc<ParsedSchema>, String>;
 
 /// Turns events into values. It fetches each writer's schema once, and can be shared between tasks.
 pub struct Deserializer<T> {
     admin: Admin,
-    /// Selects the context of the schema ids.
+    /// The subject whose schema context is used to look up schema ids.
     subject: String,
     format: Format,
     protobuf_message_name: Option<String>,
@@ -79,7 +79,8 @@ impl<T> Deserializer<T> {
         (self.decode)(body)
     }
 
-    /// An unknown id is not cached, because it may be registered later.
+    /// Returns the schema with this id, from the cache or the registry. An unknown id is not cached, because it may be
+    /// registered later.
     async fn writer_schema(&self, id: SchemaId) -> Result<WriterSchema, SdkError> {
         if let Some(cached) = self.writer_schemas.lock().get(&id) {
             return Ok(cached.clone());

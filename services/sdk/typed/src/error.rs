@@ -43,6 +43,6 @@ pub struct DecodeError {
     pub lane: Lane,
     /// The event's offset in its lane.
     pub offset: Offset,
-    /// What was expected.
+    /// Why the value cannot be decoded.
     pub reason: String,
 }

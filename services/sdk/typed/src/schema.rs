@@ -5,7 +5,7 @@ use meridian_sdk::v1;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The schema of a stream's values, and their conversion from and to `T`.
+/// The schema of a stream's values, and the functions that convert them to and from `T`.
 pub struct ValueSchema<T> {
     pub(crate) definition: v1::SchemaDefinition,
     /// The name of the Protobuf message. `None` for other formats.
@@ -103,12 +103,14 @@ pub(crate) fn format_of(definition: &v1::SchemaDefinition) -> Format {
 /// A schema from the registry, ready to encode and decode values.
 pub(crate) struct ParsedSchema {
     pub schema: Schema,
-    /// The encoded indexes of the Protobuf message. Empty for other formats.
+    /// The prefix that identifies the Protobuf message type within the schema (Confluent's message indexes). Empty for
+    /// other formats.
     pub message_prefix: Vec<u8>,
 }
 
 impl ParsedSchema {
-    /// Fails unless the schema has `format`, and defines the Protobuf `message`.
+    /// Parses a schema from the registry. Fails if its format is not `format`, or if a Protobuf schema does not define
+    /// `message`.
     pub fn new(
         response: v1::GetSchemaResponse,
         format: Format,

@@ -7,7 +7,7 @@ use meridian_sdk::{Admin, Client, Event, SdkError, v1};
 use crate::error::TypedError;
 use crate::schema::{ParsedSchema, ValueSchema, format_of};
 
-/// The registry's codes for an unknown subject, and for a schema that the subject does not have.
+/// The registry's error codes for "subject not found" and "schema not found in the subject".
 const SCHEMA_NOT_REGISTERED_CODES: [u32; 2] = [40401, 40403];
 
 /// Turns values into events. It contacts the registry only when it is created.
@@ -23,7 +23,7 @@ impl<T> Serializer<T> {
     ///
     /// # Errors
     /// [`TypedError::Registry`] if the schema is invalid or incompatible, or the registry is unreachable.
-    /// [`TypedError::Schema`] if the schema lacks the Protobuf message. It is registered in that case too.
+    /// [`TypedError::Schema`] if the schema lacks the Protobuf message; the schema is then still registered.
     pub async fn new(client: &Client, stream: &str, schema: &ValueSchema<T>) -> Result<Self, TypedError> {
         let (admin, subject) = (client.admin(), schema.subject_for(stream));
         let id = Box::pin(find_or_register_schema(&admin, &subject, schema)).await?;
@@ -68,7 +68,8 @@ impl<T> Serializer<T> {
     }
 }
 
-/// Returns the schema's id. The lookup comes first, because it does not need the permission `manage-streams`.
+/// Returns the schema's id, and registers the schema if necessary. Tries a lookup first, because a lookup does not need
+/// the permission `manage-streams`.
 async fn find_or_register_schema<T>(
     admin: &Admin,
     subject: &str,

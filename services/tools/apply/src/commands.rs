@@ -110,7 +110,7 @@ async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPl
         manifest = documents.resolve(Some(&tenant))?;
     }
     let target = args.connection.with_tenant(TenantName::default());
-    // Each region has its own groups.
+    // Each region has its own consumer groups, so files that declare a group need a specific region.
     let client = match manifest.resources.iter().any(|resource| resource.id().kind == Kind::Group) {
         true => target.region_client(args.timeout)?,
         false => target.any_region_client(args.timeout)?,

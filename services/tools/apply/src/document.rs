@@ -54,7 +54,7 @@ struct RawDocument {
     kind: Option<Spanned<String>>,
     metadata: Option<Spanned<BTreeMap<String, Value>>>,
     spec: Option<Spec>,
-    /// The spec, if it came before `apiVersion` or `kind`.
+    /// The unparsed `spec`, if it appeared in the document before `apiVersion` or `kind`.
     untyped_spec: Option<Spanned<Value>>,
     items: Vec<RawDocument>,
     unknown_field: Option<LineError>,
@@ -107,7 +107,7 @@ impl<'de> de::Visitor<'de> for DocumentVisitor {
                     Some(kind) => document.spec = map.next_value_seed(SpecDeserializeSeed(kind))?,
                     None => document.untyped_spec = Some(map.next_value()?),
                 },
-                // kubectl writes `items` before `kind`.
+                // Accept `items` while the kind is still unknown, because kubectl writes `items` before `kind`.
                 "items" if document.kind.is_none() || document.is_list() => {
                     document.items = map.next_value::<Option<_>>()?.unwrap_or_default();
                 }
@@ -166,8 +166,8 @@ impl RawDocument {
         contents.errors.extend(result.err());
     }
 
-    /// Returns the kind of a document that is to be ignored. Fails if it may be a misspelt resource, because `--prune`
-    /// would delete its object.
+    /// Returns the kind of a document that `meridian apply` ignores. Fails if the document may be a misspelt Meridian
+    /// resource, because `--prune` would then delete the object that it declares.
     fn ignorable_kind(&self) -> Result<String, LineError> {
         let (api_version, kind) = (text_or_empty(&self.api_version), text_or_empty(&self.kind));
         let lines = [line_of(&self.kind), line_of(&self.api_version), line_of(&self.metadata)];
@@ -224,7 +224,8 @@ impl RawDocument {
 }
 
 pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
-    // The default budget allows only 1,024 documents. Its limits on aliases and nesting remain.
+    // Lift the YAML parser's size limits, which by default allow only 1,024 documents. The limits on aliases and
+    // nesting remain.
     let budget =
         serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX };
     let options = serde_saphyr::options! { budget: budget, with_snippet: false };

@@ -1,4 +1,4 @@
-//! Converts the errors of resources to the failure of a command.
+//! Combines the errors of individual resources into one `CommandFailure`.
 
 use std::fmt::Display;
 
@@ -22,7 +22,7 @@ pub(crate) fn to_failure(error: Error) -> CommandFailure {
 pub(crate) struct FailureList(Vec<(String, CommandFailure)>);
 
 impl FailureList {
-    /// `context` is a position in a file, or the name of an object.
+    /// Records a failure. `context` is a position in a file, or the name of an object.
     pub(crate) fn add(&mut self, context: impl Display, error: Error) {
         self.0.push((context.to_string(), to_failure(error)));
     }
@@ -31,10 +31,12 @@ impl FailureList {
         self.add(context, Error::InvalidSpec(fault.to_string()));
     }
 
-    /// Fails with all problems, followed by `consequence`, and with the exit code of the first one.
+    /// Fails if any problem was recorded. The message lists the problems and ends with `consequence`. The exit code is
+    /// that of the first problem.
     pub(crate) fn fail_if_any(self, consequence: &str) -> Result<(), CommandFailure> {
         let Some((_, first)) = self.0.first() else { return Ok(()) };
-        // An outage or a missing key fails every resource in the same way. The request ID is on a later line.
+        // Detect a single cause, such as an outage or a missing API key, that fails every resource. Compare only first
+        // lines, because a later line has the request ID.
         let is_one_cause =
             self.0.iter().all(|(_, failure)| failure.message.lines().next() == first.message.lines().next());
         let shown = if is_one_cause && first.exit_code != CommandExitCode::BadInput {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use meridian_terminal::exit::CommandFailure;
 
 pub(crate) struct SourceFile {
-    /// The name in messages.
+    /// The file's name, as shown in messages.
     pub name: String,
     pub text: String,
 }

@@ -17,7 +17,7 @@ pub(crate) const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
 pub(crate) struct ParsedDocuments {
     /// Each document, with its position as `FILE:LINE`.
     documents: Vec<(String, ResourceDocument)>,
-    /// The tenants that list each namespace.
+    /// For each Kubernetes namespace, the tenants whose `MeridianTenant` documents list it.
     tenants_by_namespace: HashMap<String, Vec<TenantName>>,
     ignored_kinds: Vec<String>,
     /// The position and description of each syntax error.
@@ -28,7 +28,7 @@ pub(crate) struct ParsedDocuments {
 #[derive(Debug, Default)]
 pub(crate) struct Manifest {
     pub resources: Vec<Resource>,
-    /// The position of each resource as `FILE:LINE`, by the text of its ID.
+    /// The position of each resource as `FILE:LINE`, keyed by its `ObjectId` as a string.
     pub source_locations: HashMap<String, String>,
 }
 
@@ -61,7 +61,7 @@ impl ParsedDocuments {
         (!kinds.is_empty()).then(|| format!("ignored {documents} of other kinds: {}", listed(kinds)))
     }
 
-    /// Returns the tenant that the files determine for a document, if any.
+    /// Returns the tenant that a document names or that its namespace maps to, if any.
     fn tenant_of(&self, document: &ResourceDocument) -> Result<Option<TenantName>, Error> {
         if let Some(namespace) = &document.namespace
             && document.spec.kind() != Kind::Tenant
@@ -87,8 +87,8 @@ impl ParsedDocuments {
         self.documents.iter().any(|(_, document)| is_needed(document))
     }
 
-    /// Validates all documents. Those whose tenant the files do not determine get `default_tenant`. Without one, they
-    /// get the placeholder `TENANT`, and the result serves only as a check.
+    /// Validates all documents. A document for which the files specify no tenant gets `default_tenant`. If that is
+    /// `None`, the placeholder `TENANT` is used, and the result is only good for validation.
     pub(crate) fn resolve(&self, default_tenant: Option<&TenantName>) -> Result<Manifest, CommandFailure> {
         let default_tenant =
             default_tenant.cloned().unwrap_or_else(|| TenantName::new("TENANT").unwrap_or_default());

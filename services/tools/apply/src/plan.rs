@@ -1,4 +1,5 @@
-//! The changes that make a cluster match the files: their order, their description and their execution.
+//! Plans the changes that make a cluster match the YAML files, prints them as a diff and applies them in dependency
+//! order.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -24,7 +25,7 @@ pub(crate) struct ApplyPlan {
     unchanged_count: usize,
 }
 
-/// Groups items into steps of one kind, each after the steps that it depends on.
+/// Splits the items into steps, ordered so that dependencies come first. All resources in a step have the same kind.
 fn group_in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>> {
     let mut steps = Vec::new();
     while let Some(kind) = pending.iter().map(|(resource, _)| resource.id().kind).min() {
@@ -32,7 +33,7 @@ fn group_in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>>
         let is_ready = |resource: &Resource| {
             !resource.dependencies().iter().any(|id| id.kind == kind && ids.contains(id))
         };
-        // Subjects can reference each other's earlier versions, and then have no order.
+        // Schema subjects can form a cycle by referencing each other's earlier versions. They then share one step.
         let has_cycle = !pending.iter().any(|(resource, _)| resource.id().kind == kind && is_ready(resource));
         let step = pending
             .extract_if(.., |(resource, _)| resource.id().kind == kind && (has_cycle || is_ready(resource)));
@@ -65,7 +66,7 @@ impl ApplyPlan {
     ) -> Result<Self, CommandFailure> {
         let context = |id: &ObjectId| format!("{}: {id}", manifest.source_locations[&id.to_string()]);
         let (mut changes, mut problems) = (Vec::new(), FailureList::default());
-        // The first resource that needs each undeclared object.
+        // Maps each object that is needed, but not declared in the files, to the first resource that needs it.
         let mut required: BTreeMap<ObjectId, &ObjectId> = BTreeMap::new();
         for (resource, result) in manifest.resources.iter().zip(cluster.plan(&manifest.resources).await) {
             match result {
@@ -141,7 +142,7 @@ impl ApplyPlan {
         for change in self.changes_by_stage.iter().flatten() {
             let is_new = change.action == ChangeAction::Create;
             lines.push(format!("{} {}", if is_new { "+ create" } else { "~ update" }, change.id));
-            // A grant's name has all its fields.
+            // Omit a grant's fields, because its name already shows them.
             for field in change.field_changes.iter().filter(|_| change.id.kind != Kind::Grant) {
                 lines.extend(describe_field_change(field, is_new));
             }
@@ -185,7 +186,8 @@ fn report_applied_changes<'a>(
         match result {
             Ok(()) => {
                 *applied += 1;
-                // A closed pipe must not end the command successfully with only some changes applied.
+                // Ignore output errors. Otherwise a closed pipe would end the command successfully with only some
+                // changes applied.
                 let _ = output::print_line(escape_control_chars(&format!("{verb} {id}")));
             }
             Err(error) => problems.add(id, error),

@@ -1,7 +1,7 @@
 //! Selects the objects that `--prune` deletes.
 //!
-//! An object is deleted only if the files declare another object of its kind in its tenant. Files that have only
-//! streams therefore never cost a tenant its consumer positions or its API keys.
+//! An object is deleted only if the files declare another object of its kind in its tenant. For example, files that
+//! declare only streams do not prune the tenant's consumer groups or service accounts.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -19,11 +19,11 @@ pub(crate) struct PruneSelection {
     pub notices: Vec<String>,
 }
 
-/// The contents of the tenants that the files use.
+/// The objects that exist in the cluster, in the tenants that the files use.
 #[derive(Debug, Default)]
 pub(crate) struct ExistingObjects {
     objects: Vec<Resource>,
-    /// Dead-letter streams of the queues in all regions. Read only for tenants that may lose a stream.
+    /// Dead-letter streams of the queues in all regions. Fetched only for tenants in which a stream may be pruned.
     dead_letter_streams: Vec<ObjectId>,
 }
 
@@ -49,7 +49,8 @@ pub(crate) async fn existing_objects(
                     }
                     existing.objects.extend(rows);
                 }
-                // The principal need not have access to kinds that it does not manage.
+                // Ignore the error if the files declare no object of this kind in the tenant, because the principal may
+                // lack access to that kind.
                 Err(error)
                     if error.reason() != "ClusterUnavailable"
                         && !declared_kinds.contains(&(tenant, kind)) => {}
@@ -64,7 +65,8 @@ fn is_declared_in_manifest(manifest: &Manifest, resource: &Resource) -> bool {
     manifest.source_locations.contains_key(&resource.id().to_string())
 }
 
-/// Queues create these dead-letter streams, and files do not usually declare them.
+/// Returns whether `resource` is a dead-letter stream. Queues create such streams, so files do not usually declare
+/// them.
 fn is_dead_letter_stream(resource: &Resource) -> bool {
     let Spec::Stream(stream) = resource.spec() else { return false };
     stream.dead_letters_of.is_some()
@@ -101,7 +103,8 @@ fn non_blocking_dependencies(resource: &Resource) -> Vec<ObjectId> {
     }
 }
 
-/// Selects among the `existing` objects. `callers` are the principal that runs the command and its groups.
+/// Selects which of the `existing` objects to delete. `callers` holds the principal that runs the command, and that
+/// principal's groups.
 pub(crate) fn select_objects_to_prune(
     manifest: &Manifest,
     existing: ExistingObjects,
@@ -115,7 +118,7 @@ pub(crate) fn select_objects_to_prune(
     let needed: HashSet<String> = needed.map(|id| id.to_string()).collect();
     let in_use = |tenant: &TenantName| format!("other resources of tenant {tenant} use them");
     let mut deletions = Vec::new();
-    // Each undeclared object that stays, with the reason for its notice.
+    // Each undeclared object that is kept, with the reason to show the user, if any.
     let mut retained: Vec<(Resource, Option<String>)> = Vec::new();
     for resource in existing.objects.into_iter().filter(|row| !is_declared_in_manifest(manifest, row)) {
         let ObjectId { kind, tenant, name } = resource.id().clone();
@@ -146,13 +149,14 @@ pub(crate) fn select_objects_to_prune(
     let mut kept: BTreeMap<(Kind, String), BTreeSet<String>> = BTreeMap::new();
     while let Some((resource, reason)) = retained.pop() {
         let (kind, dependencies) = (resource.id().kind, resource.dependencies());
-        // A stream is deleted with its groups, and an account with its grants.
+        // Deleting a stream also deletes its groups, and deleting a service account also deletes its grants.
         if kind != Kind::Stream && dependencies.iter().any(|id| deleted_owners.contains(&id.to_string())) {
-            // The plan then rejects the deletion before it changes anything.
+            // List a protected object as a deletion, so that planning fails before anything is changed.
             deletions.extend(has_deletion_protection(&resource).then_some(resource));
             continue;
         }
-        // A stream rejects events without its subjects, and a schema needs its references.
+        // Keep the schemas that this object uses. A stream would reject events without its subjects, and a schema needs
+        // the schemas that it references.
         for id in dependencies
             .into_iter()
             .chain(non_blocking_dependencies(&resource))

@@ -218,7 +218,8 @@ impl Terms {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
 
-    /// Returns these terms without the billing resources that the cluster already has. The cluster is not changed.
+    /// Returns this billing configuration without the resources that the cluster already has. The cluster is not
+    /// changed.
     pub async fn missing_from_cluster(self, client: &Client, timeout: Duration) -> Result<Self, BackupError> {
         Ok(self.without(&Self::list(client, timeout).await?))
     }

@@ -1,16 +1,18 @@
 //! Makes an existing stream's contract report-only while events are restored, because old events may violate it.
 //!
-//! The contract itself records the suspension, so the next run ends one that an interrupted run has left behind.
+//! The suspension is recorded in the contract itself, so if a restore is interrupted, the next run can end the
+//! suspension.
 
 use meridian_sdk::{Client, SdkError, v1};
 
 use crate::BackupError;
 use crate::schemas::read_contract;
 
-/// Ends the description of a suspended contract. `meridian apply` and the operator do not change a stream that has it.
+/// Suffix added to the description of a suspended contract. `meridian apply` and the operator do not change a stream
+/// whose contract has this suffix.
 const CONTRACT_SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
-/// Returns `None` if the contract rejects no events.
+/// Returns the contract in report-only mode, marked as suspended. Returns `None` if it already rejects no events.
 fn to_suspended_contract(contract: v1::StreamContract) -> Option<v1::StreamContract> {
     let is_enforced =
         !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
@@ -21,7 +23,7 @@ fn to_suspended_contract(contract: v1::StreamContract) -> Option<v1::StreamContr
     is_enforced.then_some(v1::StreamContract { description, report_only: true, ..contract })
 }
 
-/// Returns `None` if no restore has suspended the contract.
+/// Returns a suspended contract with its enforcement turned back on, or `None` if no restore has suspended it.
 fn to_resumed_contract(contract: v1::StreamContract) -> Option<v1::StreamContract> {
     let description = contract.description.strip_suffix(CONTRACT_SUSPENSION_MARKER)?.to_owned();
     Some(v1::StreamContract { description, report_only: false, ..contract })

@@ -1,4 +1,4 @@
-//! The offset range that a backup has of each lane, and comparisons with other backups and regions.
+//! Tracks which offsets of each lane a backup contains, and compares them with other backups and regions.
 
 use std::collections::BTreeMap;
 

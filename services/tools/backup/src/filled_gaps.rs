@@ -73,7 +73,8 @@ async fn find_unreadable_range_end(
     let mut consumer = open(from)?;
     loop {
         let item = consumer.next_batch().await;
-        // In a home stream, the lanes of later homes must move back too.
+        // In a home stream, rewinding one lane requires rewinding the lanes of later homes too. Retry from the cursor
+        // that the server suggests.
         if let Some(cursor) = item.as_ref().err().and_then(nearest_valid_cursor) {
             consumer = open(cursor)?;
             continue;

@@ -1,8 +1,9 @@
-//! The rules that apply only to home streams and ordered streams.
+//! Backup and restore rules that apply only to home streams and ordered streams.
 //!
-//! A backup receives a home stream's batches in the stream's order, so its packs record that order. A restore publishes
-//! them in the home region, because it computes group positions from the lanes of the region that it is connected to.
-//! An ordered stream is read in the same way, but can be restored in any region: one region's lanes keep their order.
+//! A backup receives a home stream's batches in the stream's order, so its packs record that order. A restore must run
+//! in the home region, because it computes group positions from the connected region's lanes. An ordered stream is
+//! backed up in the same way, but can be restored in any region, because events published in one region keep their
+//! order.
 
 use meridian_sdk::{Admin, ConsumeError, Reason, SdkError, v1};
 use meridian_types::Cursor;
@@ -11,7 +12,7 @@ use meridian_types::settings::CleanupPolicy;
 use crate::BackupError;
 use crate::manifest::StreamEntry;
 
-/// The reason reported for the events that a backup cannot add after it has read past a forced cut.
+/// The reason reported if a backup cannot be continued because it contains events beyond the cut of a forced home move.
 pub(crate) const REORDERED_BY_FORCED_MOVE_REASON: &str = "the backup has events that a forced move of the stream's home has put later in the order, so it cannot \
  be continued. Run `meridian backup create --full`. Keep the earlier backups, because they may have the only copy \
  of those events";
@@ -35,21 +36,23 @@ pub(crate) fn nearest_valid_cursor(error: &ConsumeError) -> Option<Cursor> {
     }
 }
 
-/// Returns whether a stream has late events, or has moved too often for its status to show it.
+/// Returns whether a home stream may have late events: its status lists some, or it has moved so often that the status
+/// omits older segments.
 pub(crate) fn may_have_late_events(status: &v1::HomeStatus) -> bool {
     if !status.voters.is_empty() {
         // An ordered stream has no late events.
         return false;
     }
-    // Each earlier term ended with one segment that is not late.
+    // Each earlier term leaves one segment that is not late, so fewer segments than earlier terms means that the list
+    // is incomplete.
     status.segments.iter().any(|segment| segment.kind() == v1::home_segment::Kind::Late)
         || status.segments.len() + 1 < status.term as usize
 }
 
 /// Returns whether a stream is restored in the order of its packs instead of by HLC.
 ///
-/// A compacted topic with late events is restored by HLC. Its Kafka consumers have never received those events, which
-/// would otherwise replace newer values.
+/// A compacted topic with late events is restored by HLC. Its Kafka consumers never received the late events, and in
+/// pack order those events would replace newer values.
 pub(crate) fn is_restored_in_pack_order(entry: &StreamEntry) -> bool {
     entry.settings().is_ok_and(|settings| {
         let is_compacted = CleanupPolicy::effective(&settings.labels, false).compact;

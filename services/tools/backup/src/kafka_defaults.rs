@@ -20,7 +20,8 @@ pub(crate) async fn restore_kafka_defaults(
         if let Err(SdkError::Refused(reason)) = &result
             && defaults.automatic_failover
         {
-            // A cluster that is too small for automatic failover can still have the other defaults.
+            // Retry without automatic failover, because a cluster that is too small for it can still have the other
+            // defaults.
             rejections.push(format!(
                 "cannot restore automatic failover for the Kafka topics of tenant {name}: {reason}"
             ));

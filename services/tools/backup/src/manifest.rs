@@ -50,8 +50,8 @@ pub(crate) struct Manifest {
     /// them.
     #[serde(rename = "access")]
     pub access_control: Option<AccessControl>,
-    /// The number of the earlier backup from which `access` was copied. Set only if this backup lacked permission to
-    /// read the service accounts and grants.
+    /// The number of the earlier backup from which `access_control` was copied. Set only if this backup lacked
+    /// permission to read the service accounts and grants.
     #[serde(rename = "access_as_of", default, skip_serializing_if = "Option::is_none")]
     pub access_control_source_backup: Option<u64>,
     /// The billing configuration, or `None` if the cluster has none or an earlier release wrote the backup.
@@ -74,7 +74,7 @@ pub(crate) struct Manifest {
 pub(crate) struct SchemaRegistry {
     #[serde(with = "crate::billing::encoded")]
     pub versions: Vec<v1::SchemaVersion>,
-    /// By subject, by context, or for the tenant under the empty string.
+    /// Schema settings, keyed by subject or context. The key of the tenant-wide settings is the empty string.
     pub settings: BTreeMap<String, Base64Protobuf<v1::SchemaSettings>>,
 }
 
@@ -151,8 +151,9 @@ pub(crate) struct AccessControl {
 impl AccessControl {
     /// Keeps only the grants in `tenant`, and the service accounts and home tenants of the principals that may use them.
     ///
-    /// Only tokens say who is in a group. If a group has a grant in `tenant`, a principal is therefore kept if that is
-    /// its home tenant, or if it has neither a home tenant nor grants of its own.
+    /// Group membership is known only from access tokens. So if a group has a grant in `tenant`, all possible members
+    /// are kept: principals whose home tenant is `tenant`, and those with neither a home tenant nor grants of their
+    /// own.
     pub fn retain_tenant(&mut self, tenant: &str) {
         let is_in_tenant =
             |grant: &GrantEntry| grant.resource.split_once('/').is_some_and(|(name, _)| name == tenant);
@@ -204,7 +205,8 @@ pub(crate) struct StreamEntry {
     /// The gaps recorded in the packs, in pack order.
     #[serde(rename = "lacking")]
     pub gaps: Vec<LaneGap>,
-    /// The lane ranges that were not read because of an open transaction or a forced cut. The next backup tries again.
+    /// The lane ranges that were not read because of an open transaction or a forced move of the stream's home. The
+    /// next backup tries again.
     #[serde(rename = "deferred", default, skip_serializing_if = "Vec::is_empty")]
     pub gaps_to_retry: Vec<LaneGap>,
     /// Set if this backup's credentials could not see the stream: the number of the last backup that did read the
@@ -329,7 +331,7 @@ impl StreamEntry {
     }
 }
 
-/// Encodes settings for `StreamEntry::settings`.
+/// Encodes settings for `StreamEntry::encoded_settings`.
 pub(crate) fn encode_settings(settings: &v1::StreamSettings) -> String {
     STANDARD.encode(settings.encode_to_vec())
 }

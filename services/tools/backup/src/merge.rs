@@ -27,7 +27,7 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 pub(crate) struct MergedBatches<'a> {
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     lanes: LaneQueues,
-    /// Set if the packs' order is kept.
+    /// Set if the batches are returned in pack order instead of being merged by HLC.
     sequential_reader: Option<SequentialPackReader>,
 }
 
@@ -122,7 +122,7 @@ struct LaneQueue {
 /// Per-lane queues that merge batches into HLC order, although the batches of different lanes arrive interleaved.
 struct LaneQueues {
     lanes: HashMap<LaneKey, LaneQueue>,
-    /// The first queued batch of each lane.
+    /// The merge-order key of the first queued batch of each lane.
     queue_heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
     /// Lanes that have events left to read but no batch queued. The next batch in merge order may belong to one of
     /// these lanes.

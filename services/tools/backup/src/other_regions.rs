@@ -77,7 +77,7 @@ async fn count_older_events(
             retained_ranges.count_older_retained_events(&end_cursor, &response.lanes)
         }
         Ok(_) => 0,
-        // Give no warning if the stream is deleted or the client lacks permission.
+        // Do not warn about older events if the stream was deleted or the client lacks permission.
         Err(error) if error.is_not_found() || error.is_permission_denied() => 0,
         Err(BackupError::Client(error)) if error.allowed_regions().is_some() => 0,
         Err(error) => return Err(error),

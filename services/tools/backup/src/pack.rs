@@ -53,8 +53,8 @@ pub(crate) struct LaneSegment {
     /// The offset at which this segment starts, which is where the lane ended in the previous packs.
     #[serde(rename = "from")]
     pub start_offset: Offset,
-    /// The lane's end offset in this pack. If `events` is less than `next - from`, some offsets in that range were
-    /// unavailable at backup time.
+    /// The lane's end offset in this pack. If `event_count` is less than `next_offset - start_offset`, some offsets in
+    /// that range were unavailable at backup time.
     #[serde(rename = "next")]
     pub next_offset: Offset,
     #[serde(rename = "events")]

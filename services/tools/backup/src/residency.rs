@@ -20,7 +20,7 @@ pub(crate) struct RestoreRegions {
     local_region: String,
     cluster_regions: Vec<String>,
     tenant_regions_in_backup: TenantRegions,
-    /// The restrictions that apply in the cluster once `tenants_to_restrict` are restricted.
+    /// The regions that each restricted tenant will have in the cluster, including the `tenants_to_restrict`.
     tenant_regions_in_cluster: TenantRegions,
     /// The tenants that the restore must create with a restriction, or restrict while they have no streams.
     pub tenants_to_restrict: TenantRegions,
@@ -62,7 +62,8 @@ impl RestoreRegions {
             if can_restrict {
                 let mut available = regions.clone();
                 available.retain(|region| cluster_regions.contains(region));
-                // An empty list would lift the restriction. The cluster rejects the unknown regions instead.
+                // If the cluster has none of the regions, keep the original list, which the cluster will reject. An
+                // empty list would lift the restriction.
                 let regions = if available.is_empty() { regions.clone() } else { available };
                 tenants_to_restrict.insert(tenant.clone(), regions);
             }
@@ -88,7 +89,7 @@ impl RestoreRegions {
         existing: Option<&v1::StreamSettings>,
     ) -> Result<(), String> {
         let tenant_regions = self.tenant_regions_in_cluster.get(tenant);
-        // If the tenant cannot be restricted, each of its streams is.
+        // If the tenant is restricted in the backup but cannot be in the cluster, restrict each of its streams instead.
         let inherited = self.tenant_regions_in_backup.get(tenant).filter(|_| tenant_regions.is_none());
         let required = explicit_stream_regions(settings).or(inherited).cloned();
         if let Some(allowed) = tenant_regions.filter(|allowed| !allowed.contains(&self.local_region)) {
@@ -113,8 +114,8 @@ impl RestoreRegions {
         }
     }
 
-    /// Checks that a new stream, with the `settings` that [`Self::adapt_stream_settings`] has adapted, has enough regions for its
-    /// `min_regions`.
+    /// Checks that a new stream has enough regions for its `min_regions`. Call [`Self::adapt_stream_settings`] on
+    /// `settings` first.
     pub fn check_min_regions(&self, tenant: &str, settings: &v1::StreamSettings) -> Result<(), String> {
         let regions = explicit_stream_regions(settings).or(self.tenant_regions_in_cluster.get(tenant));
         let regions: BTreeSet<&String> = regions.unwrap_or(&self.cluster_regions).iter().collect();

@@ -236,7 +236,7 @@ pub async fn plan_restore(
         }
     }
     filter_manifest(&mut manifest, options, location.name())?;
-    // A dead-letter stream is created after the stream whose regions it follows.
+    // Restore dead-letter streams last, because each inherits its regions from its source stream.
     manifest.streams.sort_by_cached_key(|entry| {
         entry.settings().is_ok_and(|settings| !settings.dead_letters_of.is_empty())
     });
@@ -632,7 +632,7 @@ pub async fn execute_restore(
                 }
             }
         }
-        // The contract follows the events, because old events may violate it.
+        // Restore the contract after the events, because old events may violate it.
         let is_left_unchanged =
             plan.skips_conflicting_streams && stream.state == StreamRestoreState::FullyRestored;
         if summary.stream_count > stream_count_before && !is_left_unchanged {

@@ -145,8 +145,8 @@ impl RestoreTarget<'_> {
         Ok((stream_state, ExistingEvents { counts_by_partition: existing_counts, deleted_event_count }))
     }
 
-    /// Returns the cursor just after the restored events, or `None` unless this region's lanes begin with all events of
-    /// the backup.
+    /// Returns the cursor just after the restored events. Returns `None` if this region's lanes do not start with all
+    /// of the backup's events.
     pub(super) async fn find_restored_end_cursor(
         &self,
         progress: &mut BackupProgress,

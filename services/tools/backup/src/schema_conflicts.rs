@@ -1,4 +1,4 @@
-//! Finds the commands that free the schema ids of a backup in a registry that has assigned them to other schemas.
+//! Builds the CLI commands that free a backup's schema ids, if the cluster's registry uses those ids for other schemas.
 //!
 //! The restore does not run them, because it cannot tell whether a running client has cached one of the ids.
 
@@ -9,8 +9,9 @@ use meridian_schema_store::{
 };
 use meridian_sdk::v1::SchemaVersion;
 
-/// Returns the commands that delete each subject that has the id of a mismatch, has a `saved` version's number with
-/// another id, or references such a subject. A subject is deleted before those that it references.
+/// Returns the commands that delete the `existing` subjects that conflict with the backup. A subject conflicts if it
+/// uses an id in `mismatches`, has a `saved` version under a different id, or references a conflicting subject. A
+/// subject is deleted before the subjects that it references.
 pub(crate) fn subject_deletion_commands(
     tenant: &str,
     saved: &[SchemaVersion],
@@ -38,7 +39,7 @@ pub(crate) fn subject_deletion_commands(
             break;
         }
     }
-    // Deleting version by version also works for subjects that reference each other.
+    // Delete one version at a time, which works even if subjects reference each other.
     let mut commands = Vec::new();
     for version in select_with_references(existing, |_| true).iter().rev() {
         if subjects.contains(&version.subject) {

@@ -84,7 +84,7 @@ impl SchemaRestorePlan {
         };
         let mut transfer = SchemaTransferPlan::plan(&saved.versions, &existing.versions);
         if let Some(streams) = only_for {
-            // The events are read only if the cluster lacks some of the tenant's schemas.
+            // Scan the backed-up events for schema ids only if the cluster lacks some of the tenant's schemas.
             if transfer != SchemaTransferPlan::default() {
                 let selected = schema_versions_for_streams(&saved.versions, archive, &streams).await?;
                 transfer = SchemaTransferPlan::plan(&selected, &existing.versions);
@@ -127,7 +127,8 @@ impl SchemaRestorePlan {
             for versions in split_into_import_batches(&missing.versions) {
                 admin.import_schemas(v1::ImportSchemasRequest { versions, ..Default::default() }).await?;
             }
-            // In reverse order, a subject precedes its context and the tenant, whose read-only mode would block it.
+            // Iterate in reverse, so that a subject is updated before its context and tenant. Their read-only mode
+            // would block the subject's update.
             for (level, Base64Protobuf(settings)) in missing.settings.iter().rev() {
                 let request = v1::UpdateSchemaSettingsRequest {
                     subject: level.clone(),
@@ -149,7 +150,8 @@ impl SchemaRestorePlan {
     }
 }
 
-/// Returns the versions of the streams' subjects, those that their events name, and the references of both.
+/// Returns the schema versions that `streams` need: those of their subjects, those whose ids appear in their events,
+/// and all versions that these reference.
 async fn schema_versions_for_streams(
     versions: &[v1::SchemaVersion],
     archive: &Archive,
@@ -165,12 +167,13 @@ async fn schema_versions_for_streams(
         let contract = contract_with_explicit_subjects(entry);
         subjects.extend([contract.key_subject, contract.value_subject]);
         match remove_schema_ids_used_by_stream(&mut unused_ids, archive, entry).await {
-            // The restore of the stream reports the damage.
+            // Ignore damage here. It is reported when the stream is restored.
             Err(BackupError::Damaged(_)) => {}
             result => result?,
         }
     }
-    // An id is looked up in the default context and in the contexts of the streams' subjects.
+    // A numeric schema id in an event may belong to the default context, or to the context of one of the streams'
+    // subjects.
     let contexts: BTreeSet<&str> =
         subjects.iter().map(|subject| split_context_and_name(subject).0).chain(["."]).collect();
     Ok(select_with_references(versions, |version| {
@@ -202,7 +205,7 @@ async fn remove_schema_ids_used_by_stream(
     Ok(())
 }
 
-/// Returns a stream's contract with the subjects that are otherwise derived from the stream's name.
+/// Returns a stream's contract, with any unset subject replaced by its default, `STREAM-key` or `STREAM-value`.
 fn contract_with_explicit_subjects(entry: &StreamEntry) -> v1::StreamContract {
     let mut contract = entry.contract.clone().unwrap_or_default().0;
     for (subject, part) in [(&mut contract.key_subject, "key"), (&mut contract.value_subject, "value")] {
@@ -213,8 +216,8 @@ fn contract_with_explicit_subjects(entry: &StreamEntry) -> v1::StreamContract {
     contract
 }
 
-/// Gives `stream` the contract of `entry`, unless it has one. A renamed stream keeps its subjects. Returns a message if
-/// the cluster rejects the contract.
+/// Restores the contract in `entry` to `stream`, unless the stream already has a contract. A renamed stream keeps its
+/// original subjects. Returns a message if the cluster rejects the contract.
 pub(crate) async fn restore_contract(
     client: &Client,
     entry: &StreamEntry,

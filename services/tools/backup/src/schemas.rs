@@ -85,8 +85,8 @@ async fn find_contract(admin: &Admin, stream: String) -> Result<Option<v1::Strea
     }
 }
 
-/// Adds the `earlier` versions that were permanently deleted since, as soft-deleted versions. A backup keeps events that
-/// the cluster has deleted, and those events may use them.
+/// Adds to `current` each `earlier` schema version that has since been permanently deleted, and marks it as
+/// soft-deleted. The backup may still hold events that use such a version.
 fn keep_deleted_schemas(current: &mut Vec<v1::SchemaVersion>, earlier: &[v1::SchemaVersion]) {
     let deleted = SchemaTransferPlan::plan(earlier, current).versions_to_import;
     current.extend(deleted.into_iter().map(|version| v1::SchemaVersion { deleted: true, ..version }));

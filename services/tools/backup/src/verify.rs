@@ -30,7 +30,8 @@ pub struct VerifyReport {
     pub bytes_read: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
     pub matched_event_count: Option<u64>,
-    /// Messages on what the backup omits, because it was unavailable or the credentials could not read it.
+    /// Messages that describe the data that the backup omits, because that data was unavailable or the credentials
+    /// could not read it.
     pub omissions: Vec<String>,
     /// Whether any file of the backup is missing or corrupt.
     pub is_damaged: bool,
@@ -250,7 +251,8 @@ impl LiveCluster {
     }
 }
 
-/// Returns whether a batch has the late header, which is added on delivery and is not stored in the cluster.
+/// Returns whether a batch has the header that marks late events. That header is added on delivery, and is not stored
+/// in the cluster.
 fn has_late_event_header(batch: &PackedBatch) -> bool {
     let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
     first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))

@@ -23,14 +23,14 @@ const REFRESH_FILE_EXTENSION: &str = "sso-refresh";
 
 /// A token is renewed this long before it expires, or after half of its lifetime if that is later.
 const RENEW_BEFORE_EXPIRY_MS: u64 = 5 * 60 * 1000;
-/// A running command polls instead of sleeping until the renewal is due, because the machine may be suspended.
+/// Interval between checks for a due token renewal. One long sleep could end too late if the machine is suspended.
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Extra delay after a failure to renew a token that has expired.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The token files that this process keeps valid.
 static AUTO_RENEWED_TOKEN_FILES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
-/// Held from the use of a refresh token until its successor is saved.
+/// Held from when a refresh token is used until the new one is saved.
 static TOKEN_REFRESH_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The contents of the refresh file.
@@ -46,7 +46,7 @@ impl TokenRefreshState {
     fn read(token_file: &Path) -> Result<Self, CommandFailure> {
         let path = token_file.with_extension(REFRESH_FILE_EXTENSION);
         match std::fs::read(&path) {
-            // The parser's message is left out, because it can quote a token.
+            // Omit the JSON parser's message, because it can quote a token.
             Ok(bytes) if token_file.exists() => serde_json::from_slice(&bytes)
                 .map_err(|_| login_required_failure(token_file, &format!("{} is damaged", path.display()))),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error_to_failure(&path, &error)),
@@ -121,7 +121,7 @@ pub(crate) fn keep_token_renewed(token_file: &Path) -> Result<(), CommandFailure
             return;
         }
         loop {
-            // The command reports a failure when the cluster rejects its token.
+            // Ignore renewal errors. The command itself reports an error if the cluster rejects the token.
             thread::sleep(if renew().is_ok() { RENEWAL_POLL_INTERVAL } else { RENEWAL_RETRY_DELAY });
         }
     };
@@ -132,13 +132,13 @@ pub(crate) fn keep_token_renewed(token_file: &Path) -> Result<(), CommandFailure
     Ok(())
 }
 
-/// Waits for a running renewal and prevents further ones. Call it outside any runtime before the process exits, because
-/// a refresh token may work only once.
+/// Waits for any token renewal in progress, and prevents further ones. Call it outside any async runtime before the
+/// process exits. A refresh token may work only once, so exiting during a renewal could lose the login.
 pub fn stop_token_renewals() {
     std::mem::forget(TOKEN_REFRESH_LOCK.blocking_lock());
 }
 
-/// Fails only if there is no valid token afterwards.
+/// Renews the access token if renewal is due. Fails only if there is no valid token afterwards.
 async fn renew_token_if_due(token_file: &Path) -> Result<(), CommandFailure> {
     if now_ms() < TokenRefreshState::read(token_file)?.renew_at_ms {
         return Ok(());
@@ -187,7 +187,8 @@ fn write_tokens(
     let expires_at_ms = expires_at.0;
     let renew_at_ms =
         if refresh_token.is_some() { token_renewal_time_ms(now_ms(), expires_at_ms) } else { expires_at_ms };
-    // The token comes first, because commands read the refresh file without the lock and then trust the token.
+    // Write the token file first. Commands read the refresh file without locking, and assume that the token is at least
+    // as new.
     private_file::replace_private_file(token_file, &format!("{bearer_token}\n"))?;
     TokenRefreshState { provider, refresh_token, expires_at_ms, renew_at_ms }.write(token_file)
 }
@@ -196,7 +197,8 @@ fn token_renewal_time_ms(now_ms: u64, expires_at_ms: u64) -> u64 {
     expires_at_ms - (expires_at_ms.saturating_sub(now_ms) / 2).min(RENEW_BEFORE_EXPIRY_MS)
 }
 
-/// Excludes other commands from changing the logins in the same directory, until the result is dropped.
+/// Locks the token file's directory against other commands that change logins. Dropping the returned file releases the
+/// lock.
 fn lock_token_directory(token_file: &Path) -> Result<File, CommandFailure> {
     let dir = token_file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(dir)
@@ -204,7 +206,7 @@ fn lock_token_directory(token_file: &Path) -> Result<File, CommandFailure> {
         .map_err(|error| file_error_to_failure(dir, &error))
 }
 
-/// Returns the command that replaces the login in `token_file`.
+/// Returns the `meridian login` command line with which the user can replace the login in `token_file`.
 fn login_command(token_file: &Path) -> String {
     let contexts = contexts::load(&env_var).unwrap_or_default();
     let current = current_context(&env_var, &contexts).ok().flatten();

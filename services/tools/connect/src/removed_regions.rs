@@ -25,7 +25,7 @@ pub(crate) async fn filter_out_removed_regions(
     let retry_for = retry_for.min(TOPOLOGY_TIMEOUT);
     let connect_to_node = |endpoint: String| {
         let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
-        // The command reports invalid settings when it creates its own clients.
+        // Ignore invalid settings here. The command reports them when it creates its own clients.
         settings.connect(vec![endpoint], options).ok().map(|client| client.admin())
     };
     let endpoints: Vec<String> = regions.iter().flat_map(RegionEntry::endpoints).collect();

@@ -197,13 +197,13 @@ impl ConnectionFlags {
         Self { options }
     }
 
-    /// Returns the same target with a different tenant.
+    /// Returns the same connection flags with a different tenant.
     #[must_use]
     pub fn with_tenant(&self, tenant: TenantName) -> Self {
         Self { options: ConnectionOptions { tenant: Some(tenant), ..self.options.clone() } }
     }
 
-    /// Returns the target that `--cluster FILE` alone selects.
+    /// Returns the connection flags that are equivalent to `--cluster FILE`.
     pub fn from_cluster_file(cluster: &Path) -> Self {
         Self {
             options: ConnectionOptions { cluster: Some(cluster.to_owned()), ..ConnectionOptions::default() },
@@ -214,7 +214,8 @@ impl ConnectionFlags {
         with_token_renewal(Settings::from(self.options.clone()).resolve()?)
     }
 
-    /// Like `resolve_settings`, but accepts `--region` with endpoints, which forward admin calls to any region.
+    /// Like `resolve_settings`, but allows `--region` together with `--endpoint`, because any node can forward admin
+    /// calls to that region.
     fn resolve_settings_for_admin(&self) -> Result<ResolvedSettings, CommandFailure> {
         let settings = Settings::from(self.options.clone());
         match settings.resolve() {
@@ -390,7 +391,7 @@ async fn discover_regions(
 ) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), CommandFailure> {
     let admin = client.admin();
     let topology = admin.topology().await?;
-    // A region has no nodes yet just after it is added.
+    // Skip a newly added region that has no nodes yet.
     let has_started = |region: &&meridian_sdk::v1::Region| {
         region.added_at_ms == 0 || topology.nodes.iter().any(|node| node.region == region.name)
     };

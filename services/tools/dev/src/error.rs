@@ -70,7 +70,7 @@ pub enum DevError {
     )]
     PortInUse {
         port: u16,
-        /// `client`, `peer`, `admin` or `kafka`.
+        /// `client`, `peer`, `admin`, `kafka` or `schema_registry`.
         listener_name: &'static str,
         node: String,
         /// The command-line option that the user should change to avoid the port.

@@ -106,7 +106,7 @@ impl LocalCluster {
         }
     }
 
-    /// Starts a node.
+    /// Starts a node under a new supervisor task.
     fn supervise(&self, node: &PlannedNode, config: NodeConfig) -> NodeHandle {
         let is_founder = config.is_founder() || self.plan.is_in_added_region(node);
         let (commands, inbox) = mpsc::unbounded_channel();
@@ -130,7 +130,7 @@ impl LocalCluster {
     /// Starts the nodes of the regions that another process has added to `dev.json`, and stops those of
     /// removed regions. Call it periodically.
     pub async fn apply_saved_region_changes(&mut self) {
-        // The nodes report a directory that has become unreadable.
+        // Ignore a failure to load `dev.json`. The nodes themselves report an unreadable directory.
         let Ok(Some(saved_plan)) = ClusterPlan::load(&self.dir) else { return };
         for saved_region in &saved_plan.regions {
             match self.plan.regions.iter().position(|region| region.name == saved_region.name) {
@@ -151,7 +151,8 @@ impl LocalCluster {
     fn start_region(&mut self, region: &PlannedRegion, saved_plan: &ClusterPlan) {
         self.plan.regions.push(region.clone());
         let mut new_nodes = Vec::new();
-        // The nodes of an interrupted attempt may already be running as manually added nodes.
+        // Skip nodes that are already running. Those left by an interrupted `region add` may have been started as
+        // manually added nodes.
         for node in saved_plan.nodes_in(&region.name).filter(|node| !self.plan.nodes.contains(node)) {
             match NodeConfig::load(&node.config_file(&self.dir)) {
                 Ok(config) => new_nodes.push((node, config)),
@@ -177,7 +178,7 @@ impl LocalCluster {
         nodes
             .filter(|(node, _)| node.region == region.name)
             .all(|(_, handle)| *handle.state.borrow() == SupervisedNodeState::Removed)
-            // The user may have started replacement nodes by hand.
+            // Check the other node directories too, because the user may have started replacement nodes by hand.
             && load_node_configs(&self.dir).iter().all(|(_, config)| config.node.region != region.name || is_removed(config))
     }
 

@@ -291,7 +291,7 @@ impl ClusterPlan {
         };
         let existing_region_names =
             join_names(&mut self.regions.iter().filter(|r| !r.is_removed && !r.is_witness).map(|r| &r.name));
-        // The command that created the cluster also resumes it.
+        // Accept the original regions too, so that the command that created the cluster can still resume it.
         let founding_region_names = join_names(&mut self.founding_regions().map(|r| &r.name));
         if let Some(requested_regions) = &options.regions {
             let requested_regions = join_names(&mut requested_regions.iter());
@@ -636,7 +636,8 @@ pub(super) fn assign_schema_registry_ports(
         let patterned_port = node.client_port.checked_add(SCHEMA_REGISTRY_PORT_OFFSET);
         let patterned_port = patterned_port
             .filter(|port| node.has_ports_from_base_port() && ports::check_port_free(*port).is_ok());
-        // The ports of a stopped node look free. Each attempt reserves its port, so no port is tried twice.
+        // Try ports until one is not in `used_ports`, because a stopped node's ports look free. Each attempt reserves
+        // its port, so no port is tried twice.
         let free_ports = std::iter::from_fn(|| ports::reserve_free_ports(1)?.pop());
         let port = patterned_port.into_iter().chain(free_ports).find(|port| !used_ports.contains(port));
         node.schema_registry_port = Some(port.ok_or(DevError::NoFreePorts(1))?);

@@ -1,6 +1,6 @@
 //! Adds regions to the plan of a running local cluster, and removes them.
 //!
-//! These changes come from another process. The running cluster sees them in `dev.json`, and starts or stops the nodes.
+//! The changes are made by another process. The running cluster sees them in `dev.json`, and starts or stops the nodes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,8 @@ use super::{ClusterFile, ClusterPlan, DevError, PlannedNode, PlannedRegion, read
 const EDIT_LOCK_FILE: &str = "dev-regions.lock";
 const CLUSTER_FILE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Exclusive access to the regions of a running local cluster. The caller changes the catalog.
+/// Adds and removes the nodes of a running local cluster's regions, under an exclusive lock. The caller must update the
+/// catalog itself.
 #[derive(Debug)]
 pub struct LocalRegionEditor {
     dir: PathBuf,
@@ -96,7 +97,7 @@ impl LocalRegionEditor {
             .collect();
         let known_nodes = || existing_nodes.iter().chain(&self.plan.nodes);
         let last_id = known_nodes().map(|node| node.id.0).max().unwrap_or(0);
-        // The ports of a stopped node look free, so reserve enough to skip them.
+        // A stopped node's ports look free, so reserve extra ports and then discard those that any node uses.
         let used_ports: Vec<u16> = known_nodes().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
         let port_count = 4 * node_count + used_ports.len();
         let is_free = |port: &u16| !used_ports.contains(port) && ports::check_port_free(*port).is_ok();
@@ -128,10 +129,10 @@ impl LocalRegionEditor {
         Ok(nodes)
     }
 
-    /// Deletes the nodes that [`LocalRegionEditor::prepare_region`] has created.
+    /// Deletes the node directories that [`LocalRegionEditor::prepare_region`] has created.
     pub fn delete_created_dirs(self) {
         for dir in &self.created_dirs {
-            // A directory that remains is reused by the next attempt.
+            // Ignore errors, because the next attempt reuses any directory that remains.
             let _ = std::fs::remove_dir_all(dir);
         }
     }

@@ -40,7 +40,7 @@ impl GroupStatus {
     }
 }
 
-/// Whether a group can switch to Meridian.
+/// Whether a consumer group can switch from Kafka to Meridian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupMigrationState {
     /// The group has members in Kafka.
@@ -242,7 +242,7 @@ impl GroupPositionSyncer {
                 None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
             };
         if let Some(scope) = scope.filter(|_| meridian_group.scope() != v1::GroupScope::Global) {
-            // An earlier run created the group without `--global-groups`.
+            // Make the group global. An earlier run created it without `--global-groups`.
             admin.set_group_scope(stream, group, scope).await?;
         }
         let (target, created_at_ms) = ((stream, first_lane.stream), meridian_group.created_ms);

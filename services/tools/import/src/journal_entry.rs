@@ -32,19 +32,19 @@ pub(crate) enum JournalRecord {
         #[serde(rename = "steps")]
         offset_runs: Vec<KafkaOffsetRun>,
     },
-    /// Cancels the last `Offsets` record, because the previous import run had already stored those events.
+    /// Cancels the last `KafkaOffsets` record, because the previous import run had already stored those events.
     #[serde(rename = "undo")]
     UndoKafkaOffsets { partition: Partition },
-    /// A checkpoint: exactly `copied` events have been copied. The count is normally derived from the stored batches,
-    /// so this record is needed only after retention has deleted those batches. A later `Stores` record turns the count
-    /// into a lower bound.
+    /// Exactly `copied_events` events have been copied. The count is normally derived from the stored batches, so this
+    /// record is needed only after retention has deleted those batches. A later `InvalidateCheckpoint` record turns the
+    /// count into a lower bound.
     #[serde(rename = "rests")]
     Checkpoint {
         partition: Partition,
         #[serde(rename = "copied")]
         copied_events: u64,
     },
-    /// More events are about to be stored, so the count in the last `Rests` checkpoint is no longer exact.
+    /// More events are about to be stored, so the count in the last `Checkpoint` is no longer exact.
     #[serde(rename = "stores")]
     InvalidateCheckpoint { partition: Partition },
     /// The import state of one of the stream's groups.

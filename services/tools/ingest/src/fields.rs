@@ -112,7 +112,7 @@ pub fn json_field_names(text: &[u8]) -> Vec<String> {
     fields.map(|fields| fields.into_keys().collect()).unwrap_or_default()
 }
 
-/// Converts a JSON parser error to a `InputValueError`.
+/// Converts a JSON parser error to an `InputValueError`.
 pub fn value_error_from_json_error(error: &serde_json::Error) -> InputValueError {
     let reason = json_error_reason(error);
     if error.is_data() {

@@ -49,8 +49,8 @@ pub(crate) fn service_account_principal(name: &str) -> String {
     format!("{SERVICE_PRINCIPAL_PREFIX}{name}")
 }
 
-/// The description of an account whose spec has none. It also marks a new account until its home tenant is set, so
-/// that an interrupted creation can be resumed.
+/// Returns the description for an account whose spec has none. A new account also has this description until its home
+/// tenant is set, so that an interrupted creation can be recognised and resumed.
 fn default_account_description(tenant: &TenantName) -> String {
     let mut description = format!("Declared in tenant {tenant}");
     description.truncate(MAX_DESCRIPTION_BYTES);

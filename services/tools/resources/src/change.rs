@@ -75,11 +75,12 @@ impl Change {
                 new.check_update(old)?;
             }
             (Spec::Tenant(new), Some((Spec::Tenant(old), _))) => {
-                // Only a tenant without streams can be restricted for the first time.
+                // A tenant's first region restriction loses no data, because it is allowed only if the tenant has no
+                // streams.
                 let loses_region = !old.regions.is_empty() && removes_region(&old.regions, &new.regions);
                 data_loss_warning = loses_region.then_some(REGION_REMOVAL_WARNING);
             }
-            // A grant's ID has all its fields.
+            // An existing grant never needs an update, because its ID includes all its fields.
             (Spec::Grant(_), Some(_)) => return Ok(None),
             _ => {}
         }
@@ -103,7 +104,7 @@ impl Change {
     }
 }
 
-/// An empty list means all regions.
+/// Returns whether `new` drops a region of `old`. An empty list means all regions.
 fn removes_region(old: &[String], new: &[String]) -> bool {
     !new.is_empty() && (old.is_empty() || old.iter().any(|region| !new.contains(region)))
 }

@@ -28,7 +28,7 @@ where
     F: Future + Send + 'a,
     F::Output: Send + 'a,
 {
-    // With `buffered`, one call that is being retried would keep all later calls from starting.
+    // Avoid `buffered`, with which one call that is being retried would keep all later calls from starting.
     let numbered = futures.enumerate().map(|(index, future)| future.map(move |output| (index, output)));
     let results = stream::iter(numbered).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<BTreeMap<_, _>>();
     results.map(|results| results.into_values().collect::<Vec<_>>()).boxed()
@@ -47,7 +47,8 @@ struct Inner {
 }
 
 impl ClusterReconciler {
-    /// `client` must not use [`Client::in_own_tenant`]. The clients for other tenants get `options`.
+    /// Creates a reconciler. `client` must not use [`Client::in_own_tenant`]. `options` applies to the clients that are
+    /// created for other tenants.
     pub fn new(client: Client, options: ClientOptions) -> Self {
         let (tenant_admins, service_account_lock) = Default::default();
         Self(Arc::new(Inner { client, options, tenant_admins, service_account_lock }))
@@ -81,7 +82,8 @@ impl ClusterReconciler {
         Ok(change)
     }
 
-    /// Returns the change that each resource needs, in order. Only groups, schemas and contracts cost a call each.
+    /// Returns the change that each resource needs, in order. Groups, schemas and contracts need one API call each;
+    /// other objects are read in bulk.
     pub async fn plan(&self, resources: &[Resource]) -> Vec<Result<Option<Change>, Error>> {
         let observer = ObjectReader::for_objects(resources.iter().map(Resource::id));
         let plans = run_concurrently(resources.iter().map(|resource| self.plan_one(&observer, resource)));
@@ -113,7 +115,7 @@ impl ClusterReconciler {
         })
     }
 
-    /// Applies a planned change. After a failure, a new plan has the part that remains.
+    /// Applies a planned change. If it fails partway, planning again yields the remaining part.
     ///
     /// # Errors
     /// See [`Error::reason`].
@@ -147,7 +149,8 @@ impl ClusterReconciler {
                     Box::pin(spec.apply(&admin, &id.tenant, is_new)).await
                 }
                 Spec::Grant(spec) => {
-                    // The account may have been created since the plan, also by another tenant.
+                    // Check the service account again, because it may have been created since planning, possibly by
+                    // another tenant.
                     let observer = ObjectReader::default();
                     if let Some(name) = &spec.service_account
                         && let Some(accounts) = observer.visible_accounts(&admin).await?
@@ -164,7 +167,8 @@ impl ClusterReconciler {
         })
     }
 
-    /// Deletes an object, if it exists. Keeps the tenant `default`, and an account that is not the tenant's.
+    /// Deletes an object, if it exists. Never deletes the tenant `default`, or a service account that the object's
+    /// tenant does not own.
     ///
     /// # Errors
     /// The cluster refuses, for example because of deletion protection.

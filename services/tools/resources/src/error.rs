@@ -1,4 +1,4 @@
-//! The error of validating, planning or applying a resource.
+//! Errors from validating, planning or applying a resource.
 
 use meridian_sdk::{Reason, SdkError};
 
@@ -45,7 +45,8 @@ impl Error {
             Self::Client(_) => return "ClusterUnavailable",
         };
         match refusal.reason {
-            // The registry also reports a reference to a schema that is not registered yet as an invalid argument.
+            // Do not report a registry error as `InvalidSpec`, because it may only mean that a referenced schema is not
+            // registered yet.
             Reason::InvalidArgument if refusal.metadata.contains_key("registry_code") => "Rejected",
             Reason::InvalidArgument | Reason::BadName | Reason::BadPartitionCount => "InvalidSpec",
             Reason::TenantNotFound | Reason::StreamNotFound => "DependencyNotFound",

@@ -108,7 +108,8 @@ impl GrantSpec {
         Ok(grant.to_string())
     }
 
-    /// Returns the spec of a grant with `principal`, or `None` if the grant is not within the tenant.
+    /// Builds the spec of the grant with this name, using the `principal` field. Returns `None` if the grant is not
+    /// within the tenant.
     pub(crate) fn from_name(tenant: &TenantName, name: &str) -> Option<Self> {
         let grant = parse_grant_name(name);
         let target = grant.resource.strip_prefix(tenant.as_str())?.strip_prefix('/')?;
@@ -124,15 +125,15 @@ impl GrantSpec {
         })
     }
 
-    /// Returns the name of the service account that gets the role, from either field.
+    /// Returns the name of the service account that gets the role, from `serviceAccount` or `principal`.
     pub(crate) fn service_account_name(&self) -> Option<&str> {
         self.service_account
             .as_deref()
             .or_else(|| self.principal.as_deref()?.strip_prefix(SERVICE_PRINCIPAL_PREFIX))
     }
 
-    /// Returns whether `serviceAccount` exists, or is not set. Fails if it is not the tenant's own account: another team
-    /// may have taken the name first, and must not get the role.
+    /// Returns `true` if `serviceAccount` is unset or names an existing account. Fails if the tenant does not own that
+    /// account, because another team may have taken the name first and must not get the role.
     pub(crate) fn own_service_account_exists(
         &self,
         tenant: &TenantName,

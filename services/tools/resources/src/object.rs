@@ -81,7 +81,8 @@ impl ObjectId {
     }
 }
 
-/// Two IDs have the same text if, and only if, they name the same object. Names of service accounts are cluster-wide.
+/// Two IDs have the same text if, and only if, they name the same object. A service account's text omits the tenant,
+/// because its name is cluster-wide.
 impl fmt::Display for ObjectId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, tenant, name } = self;

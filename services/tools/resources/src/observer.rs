@@ -1,4 +1,5 @@
-//! Reads objects from the cluster. An observer fetches each listing at most once, so it serves one pass only.
+//! Reads the existing objects that resources describe from the cluster. An `ObjectReader` caches each listing, so
+//! create a new one for each reconciliation pass.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,13 +21,13 @@ use crate::tenant::TenantSpec;
 /// Maximum number of a tenant's streams that are read individually, instead of with a listing.
 const MAX_INDIVIDUAL_STREAM_LOOKUPS: usize = 16;
 
-/// A listing that is fetched on first use. A failure is kept too, so that an outage costs one timeout.
+/// A listing that is fetched on first use. A failure is cached too, so that an outage causes only one timeout.
 type CachedListing<T> = OnceCell<Result<T, SdkError>>;
 type StreamsByName = HashMap<String, v1::Stream>;
 
 #[derive(Default)]
 pub(crate) struct ObjectReader {
-    /// Has an entry for each tenant whose streams are listed.
+    /// The stream listing of each tenant whose streams are read in bulk instead of individually.
     streams: HashMap<TenantName, CachedListing<StreamsByName>>,
     tenants: CachedListing<Vec<v1::Tenant>>,
     quotas: CachedListing<Vec<v1::Quota>>,
@@ -59,7 +60,7 @@ async fn list_grants(admin: &Admin) -> Result<HashSet<String>, SdkError> {
 }
 
 impl ObjectReader {
-    /// Creates an observer that is about to read these objects.
+    /// Creates a reader for these objects. It lists a tenant's streams in bulk if many of them are needed.
     pub(crate) fn for_objects<'a>(ids: impl Iterator<Item = &'a ObjectId>) -> Self {
         let mut counts: HashMap<&TenantName, usize> = HashMap::new();
         for id in ids.filter(|id| id.kind == Kind::Stream) {

@@ -1,4 +1,4 @@
-//! A spec of any kind, and its validated, canonical form.
+//! Defines `Spec`, the spec of a resource of any kind, and `Resource`, its validated and canonical form.
 
 use meridian_types::{TenantName, listed};
 use serde::Serialize;

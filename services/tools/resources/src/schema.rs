@@ -182,8 +182,9 @@ impl SchemaSpec {
         }
     }
 
-    /// Asks the registry about this spec's schema. If the subject has it, in any spelling and as any version, returns
-    /// `current` with this spec's schema, so that they do not differ. Otherwise fails if a registration would.
+    /// Checks this spec's schema against the registry. If any version of the subject is equivalent to it, returns
+    /// `current` with this spec's schema, so that no schema change is planned. Otherwise fails if the registry would
+    /// reject the schema.
     pub(crate) async fn compare_with_registry(
         &self,
         admin: &Admin,
@@ -205,7 +206,8 @@ impl SchemaSpec {
             Err(error) if error.registry_code().is_none() => return Err(error.into()),
             Err(_) => {}
         }
-        // A check can override only the mode, with an explicit one. After other changes, the registration decides.
+        // A check can override only the compatibility mode, and only with an explicit value. If the spec changes the
+        // policy or unsets the mode, leave the compatibility check to the registration.
         let can_check = self.compatibility_policy == current.compatibility_policy
             && (self.compatibility.is_some() || current.compatibility.is_none());
         let mode = if can_check { self.compatibility } else { Some(Compatibility::None) };
@@ -222,7 +224,7 @@ impl SchemaSpec {
         };
         let mut result = none_if_not_found(admin.check_schema(request.clone()).await);
         if matches!(result, Ok(None)) {
-            // The tenant does not exist yet, but the syntax can be checked in any tenant.
+            // The tenant does not exist yet, so check the schema's syntax in the default tenant.
             let tenant = TenantName::default().into();
             result =
                 none_if_not_found(admin.check_schema(v1::CheckSchemaRequest { tenant, ..request }).await);
@@ -237,7 +239,8 @@ impl SchemaSpec {
                 )))
             }
             Ok(_) => Ok(()),
-            // A referenced version may be registered before this one.
+            // Accept this error if the schema has references, because a referenced version may not be registered until
+            // the plan is applied.
             Err(error) if error.registry_code() == Some(INVALID_SCHEMA_CODE) => {
                 if self.references.is_empty() { Err(Error::invalid_field("text", error)) } else { Ok(()) }
             }
@@ -246,7 +249,7 @@ impl SchemaSpec {
     }
 
     pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
-        // Settings come first, because they decide whether the schema is accepted.
+        // Apply the settings first, because they determine whether the schema is accepted.
         if self.settings() != current.map(Self::settings).unwrap_or_default() {
             let request = v1::UpdateSchemaSettingsRequest {
                 subject: self.subject(),

@@ -16,10 +16,10 @@ use crate::units::{
     parse_millis_field, sorted_unique, validate_and_sort_regions,
 };
 
-/// As in `meridian stream create`.
+/// The default partition count, which matches `meridian stream create`.
 const DEFAULT_PARTITIONS: u32 = 4;
 const MIN_RETENTION_MS: u64 = 60_000;
-/// Ends the description of a contract that `meridian backup restore` has made report-only.
+/// Suffix that `meridian backup restore` adds to a contract's description while it has made the contract report-only.
 const CONTRACT_SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
 /// A stream, which is the equivalent of a Kafka topic.
@@ -440,7 +440,8 @@ impl StreamSpec {
                         ..current.clone()
                     }) =>
             {
-                // An update preserves these three settings if they are unset, so their defaults must be explicit.
+                // The server leaves deletion protection, regions and priority unchanged if they are unset, so a reset
+                // to the default must be explicit.
                 settings.deletion_protection = Some(self.deletion_protection);
                 settings.regions = (self.regions != current.regions)
                     .then(|| v1::StreamRegions { names: self.regions.clone() });

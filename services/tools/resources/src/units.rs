@@ -1,4 +1,5 @@
-//! Durations and sizes as people write them, and helpers for the canonical form of other values.
+//! Parses and formats the durations and sizes in specs, such as `10GiB`, and helps to put other values in canonical
+//! form.
 //!
 //! Deserialisation accepts any text, because one invalid Kubernetes resource must not fail the operator's whole listing.
 
@@ -11,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::error::Error;
 
-/// The text of `u64::MAX`, with which a region's retention lifts the stream's limit.
+/// The text for `u64::MAX`. In a region's retention settings, it removes the limit that the stream sets.
 const UNLIMITED: &str = "unlimited";
 const TIME_UNITS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];

@@ -222,7 +222,7 @@ impl CompatibilityReport {
         let printed =
             if as_json { output::print_json(&self.to_json()) } else { output::print_text(&self.to_text()) };
         match printed {
-            // A closed pipe must not turn an incompatible schema into a success.
+            // Ignore a closed pipe, so that an incompatible schema still gives a failing exit code.
             Err(failure) if failure.exit_code != CommandExitCode::Ok => Err(failure),
             _ => Ok(if self.is_compatible() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed }),
         }

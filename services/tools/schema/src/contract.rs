@@ -125,7 +125,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Warns if `subject` has no schema, although the stream that it is named after enforces it. Ignores failed requests.
+/// Warns if `subject` has no schema although its stream's contract enforces one. The stream is derived from the
+/// subject's name. Ignores failed requests.
 pub async fn warn_if_enforced_without_schema(admin: &Admin, subject: &str) {
     for part in [EventPart::Key, EventPart::Value] {
         if let Some(stream) = subject.strip_suffix(&format!("-{part}"))

@@ -28,9 +28,10 @@ const REGISTERED_IDS_CACHE_TTL: Duration = Duration::from_secs(10);
 pub struct EventDecoder {
     admin: Admin,
     stream: String,
-    /// Selects the schema context of the ids. Fetched when the first id is seen.
+    /// The stream's contract, whose subjects determine the schema context in which ids are looked up. Fetched when the
+    /// first id is seen.
     contract: Option<v1::StreamContract>,
-    /// `None` marks an id that is not registered.
+    /// The cached schemas. `None` marks an id that is not registered.
     schemas: HashMap<(EventPart, SchemaId), Option<CachedSchema>>,
     unknown_id_count: usize,
     /// All registered ids, and the time at which they were listed.
@@ -115,7 +116,7 @@ impl EventDecoder {
         })
     }
 
-    /// Adds an id to the cache, unless the list of registered ids rules it out.
+    /// Fetches and caches the schema with this id, unless the list of registered ids shows that it does not exist.
     async fn load_schema(&mut self, part: EventPart, id: SchemaId) -> Result<(), SdkError> {
         if self.unknown_id_count >= MAX_UNKNOWN_SCHEMA_ID_LOOKUPS
             && self.cached_registered_ids.as_ref().is_none_or(|(_, ids)| !ids.contains(&id))

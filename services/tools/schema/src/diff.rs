@@ -16,7 +16,7 @@ use crate::registry::{
 };
 use crate::values::parse_version;
 
-/// Time after which the search for the shortest diff settles for a longer one.
+/// Time limit for finding the shortest diff. After it, a longer diff is accepted.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments for `schema diff`.
@@ -83,11 +83,12 @@ pub async fn run(args: DiffArgs) -> CommandOutcome {
             let file = SchemaFile::read(&path, &args.file_options)?;
             let references = &args.file_options.reference;
             let schema = match file.parse(&fetch_dependencies(&admin, references).await?) {
-                // Without `--reference`, assume that the file has the references of the version.
+                // Without `--reference`, assume that the file has the same references as the registered version.
                 Err(_) if references.is_empty() => file.parse(&old.dependencies)?,
                 result => result?,
             };
-            // Agree with `register` about spellings that formatting preserves, such as the order of JSON keys.
+            // Show no diff if `schema register` would treat the schemas as equal, for example if only the order of JSON
+            // keys differs.
             let is_same =
                 schema.format() == old_schema.format() && schema.identity() == old_schema.identity();
             (

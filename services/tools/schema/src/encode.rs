@@ -64,9 +64,9 @@ pub struct EventEncoder {
 /// Encodes either keys or values.
 struct EventPartEncoder {
     part: EventPart,
-    /// The subject and version, for messages.
+    /// The subject and version, as shown in messages.
     subject_and_version: String,
-    /// `None` if the stream accepts plain JSON, which is then only validated.
+    /// The schema id to prepend. `None` if the stream accepts plain JSON, which is then only validated.
     schema_id: Option<u32>,
     schema: Schema,
     protobuf_message_name: Option<String>,
@@ -85,7 +85,8 @@ impl EventEncoder {
             return Ok(Self { key_encoder: None, value_encoder: None, is_text_input });
         }
         let mut contract = contract_or_default(admin, stream).await?;
-        // Report-only mode must not change what existing scripts publish.
+        // Ignore the contract for plain text, and in report-only mode, which must not change what existing scripts
+        // publish.
         if contract.report_only || is_text_input {
             (contract.key_enforcement, contract.value_enforcement) = (0, 0);
         }
@@ -180,7 +181,8 @@ impl EventPartEncoder {
         }
         let registered =
             match RegisteredSchema::fetch(admin, &subject, version.unwrap_or(LATEST_VERSION)).await {
-                // Leave it to the server to reject the events, because some may need no encoding.
+                // If the contract's schema is unavailable, publish without encoding. Some events may need none, and the
+                // server rejects the others.
                 Err(error) if !is_requested && error.registry_code().is_some() => return Ok(None),
                 result => with_subject_suggestions(admin, &subject, result).await?,
             };
@@ -209,13 +211,14 @@ impl EventPartEncoder {
         }))
     }
 
-    /// Encodes JSON. If `may_be_text` is set, `data` may instead be the contents of a JSON string, as keys are.
+    /// Encodes JSON with the schema. If `may_be_text` is set, `data` may instead be a string without quotes, as is
+    /// usual for keys.
     fn encode(&self, data: &[u8], may_be_text: bool) -> Result<Vec<u8>, String> {
         let encode_json = |json: &str| self.schema.encode_json(json, self.protobuf_message_name.as_deref());
         let result = match std::str::from_utf8(data) {
             Ok(text) => encode_json(text).or_else(|violation| {
                 let is_json = serde_json::from_str::<&RawValue>(text).is_ok();
-                // An invalid object must not pass as a string, which a schema without `type` would accept.
+                // Do not retry an invalid object or array as a string, because a schema without `type` would accept it.
                 if !may_be_text || (is_json && text.trim_start().starts_with(['{', '['])) {
                     return Err(violation);
                 }

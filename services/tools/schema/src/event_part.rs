@@ -1,4 +1,4 @@
-//! The two parts of an event that can have a schema, and what a stream's contract says about each.
+//! Defines `EventPart`, an event's key or value, and looks up each part's schema rules in a stream's contract.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use meridian_sdk::{Admin, Header, SdkError, v1};
 
 use crate::values::Enforcement;
 
-/// The subject in a contract that accepts every subject.
+/// The wildcard with which a contract accepts schemas of any subject.
 pub const ANY_SUBJECT: &str = "*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -19,11 +19,11 @@ const MAX_SCHEMA_FILE_BYTES: u64 = 4 * MAX_SCHEMA_BYTES as u64;
 /// The values of `type` that only Avro has.
 const AVRO_TYPES: [&str; 10] =
     ["record", "error", "enum", "fixed", "map", "int", "long", "float", "double", "bytes"];
-/// The keywords of which a JSON Schema is expected to have at least one.
+/// A file is expected to have at least one of these keywords if it is a JSON Schema.
 const JSON_SCHEMA_KEYWORDS: [&str; 11] =
     ["type", "properties", "$id", "$ref", "$defs", "definitions", "oneOf", "anyOf", "allOf", "enum", "const"];
 
-/// The keywords that mark a string or an array, which both formats have, as a JSON Schema.
+/// Keywords that identify a schema of type `string` or `array` as JSON Schema, since Avro has those types too.
 const JSON_SCHEMA_CONSTRAINT_KEYWORDS: [&str; 10] = [
     "$id",
     "enum",
@@ -54,7 +54,7 @@ pub struct SchemaFile {
     /// The file's name, or `stdin`, for messages.
     pub name: String,
     pub definition: v1::SchemaDefinition,
-    /// The option with which the command accepts the schemas that this one uses.
+    /// The command-line option for passing the schemas that this one references.
     pub dependency_flag_name: &'static str,
 }
 

@@ -156,7 +156,8 @@ pub fn to_failure(error: SdkError) -> CommandFailure {
         return CommandFailure { exit_code: CommandExitCode::Rejected, message };
     }
     let registry_code = error.registry_code();
-    // All registry errors share two general reasons, which would only distract from the message.
+    // Strip the error reason from the message. All registry errors share two generic reasons, which tell the user
+    // nothing.
     let prefix = registry_code.and(error.reason()).map(|reason| format!("{reason}: ")).unwrap_or_default();
     let failure = CommandFailure::from(error);
     let exit_code = match registry_code {

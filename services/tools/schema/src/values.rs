@@ -6,7 +6,8 @@ use clap::ValueEnum;
 use meridian_schema::Format;
 use meridian_sdk::v1;
 
-/// Defines an option's values. Each variant has the name of a variant of the API's enum.
+/// Defines an enum of the values of a command-line option, with conversions to and from the API enum that has the same
+/// variant names.
 macro_rules! option_values {
     ($name:ident = $api:ident { $($(#[$attribute:meta])* $variant:ident),+ $(,)? }) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

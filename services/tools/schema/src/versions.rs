@@ -120,7 +120,7 @@ pub async fn register_schema(args: RegisterArgs) -> CommandOutcome {
         ..Default::default()
     };
     let response = match admin.register_schema(request).await {
-        // The error joins the reasons into one line. A check lists them separately.
+        // Run a compatibility check to list the reasons separately, because the error joins them into one line.
         Err(error) if error.registry_code() == Some(INCOMPATIBLE_SCHEMA_CODE) => {
             let request = v1::CheckSchemaRequest {
                 subject: args.subject,
@@ -249,7 +249,7 @@ pub async fn delete_schema_versions(args: DeleteArgs) -> Result<(), CommandFailu
         }
         false => prompt::abort_if_stdin_says_no()?,
     }
-    // Resolve `latest` first, because a retried request would delete the version before it as well.
+    // Resolve `latest` to a version number first. Otherwise a retried request would also delete the previous version.
     let result = async {
         let mut request = v1::DeleteSchemaVersionsRequest {
             subject: subject.clone(),

@@ -53,7 +53,8 @@ pub async fn print_stored_in_all_regions_note(admin: &Admin, kind: &str, name: &
     }
 }
 
-/// Warns if homes could not fail over, because the catalog loses its majority with one of two regions.
+/// Warns if the cluster has two regions and no witness. Losing one region can then cost the catalog its majority, so
+/// homes cannot fail over.
 pub async fn warn_if_no_witness(admin: &Admin) {
     let Ok(topology) = Box::pin(admin.topology()).await else { return };
     let active_count = topology.regions.iter().filter(|row| row.state() == RegionState::Active).count();

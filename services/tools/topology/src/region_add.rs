@@ -69,7 +69,7 @@ pub struct Args {
     connection: ClusterConnectionFlags,
 }
 
-/// The value of `--from`.
+/// The value of `--from`: the time from which the new region copies events.
 #[derive(Clone, Copy, Debug)]
 struct CopyStartTime {
     unix_ms: u64,
@@ -103,7 +103,8 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfigFn) -> CommandOutco
     if !nodes.is_empty() {
         check_nodes_match_cluster(&admin, &nodes).await?;
     }
-    // A repeated command keeps the time that `--from -7d` meant when the region was added.
+    // If the command is repeated with a relative time such as `--from -7d`, reuse the time recorded when the region was
+    // added.
     let recorded_start_ms = existing.filter(|_| !args.replace).and_then(|region| region.copy_start_time_ms);
     let history_from_ms =
         args.from.map_or(0, |from| recorded_start_ms.filter(|_| from.is_relative).unwrap_or(from.unix_ms));

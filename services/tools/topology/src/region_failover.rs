@@ -14,7 +14,7 @@ use serde_json::json;
 
 /// The estimate of the data at risk must not delay a failover for longer than this.
 const DATA_AT_RISK_ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of moved streams or groups in a table. It also has all listed ones that cannot be moved.
+/// Maximum number of successful moves shown in a table. Failed and pending moves do not count towards this limit.
 const MAX_HOME_MOVES_IN_TABLE: usize = 50;
 
 pub const HELP: &str = "\
@@ -90,7 +90,7 @@ impl DataAtRisk {
 struct FailoverReport {
     request: v1::FailOverRegionRequest,
     response: v1::FailOverRegionResponse,
-    /// The estimate from before the moves. `None` if it is unknown.
+    /// The data at risk, as estimated before the failover. `None` if it is unknown.
     data_at_risk: Option<DataAtRisk>,
 }
 

@@ -32,9 +32,9 @@ pub(crate) struct RegionRow {
     nodes: Vec<u32>,
     #[serde(rename = "shards")]
     shard_count: u32,
-    /// `None` if the cluster was bootstrapped with the region.
+    /// When the region was added, or `None` if the cluster was bootstrapped with it.
     added_at_ms: Option<u64>,
-    /// `None` if the region copies all events.
+    /// The time from which the region copies events, or `None` if it copies all events.
     #[serde(rename = "history_from_ms")]
     pub copy_start_time_ms: Option<u64>,
     #[serde(rename = "waiting_for")]

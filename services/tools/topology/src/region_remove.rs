@@ -116,7 +116,8 @@ async fn wait_until_removed(client: &Client, name: &str) -> Result<v1::RegionRem
             return Ok(removal);
         }
         let is_draining = removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Draining);
-        // Ask twice, because the first answer may come from a node that has not seen the removal yet.
+        // Require two such responses before reporting a cancellation, because the first may come from a node that has
+        // not seen the removal yet.
         if !is_draining && std::mem::replace(&mut was_not_draining, true) {
             let message = format!("the removal of region {name} was cancelled by another command");
             return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
@@ -169,8 +170,8 @@ async fn force_remove_region(
     Ok(CommandExitCode::Ok)
 }
 
-/// Estimates the events that only an unreachable region has. Its own last report is some seconds old, so also use the
-/// smallest backlog of its links, which follows the region's position until the connection breaks.
+/// Estimates how many events exist only in an unreachable region. Returns the larger of the region's last report, which
+/// is some seconds old, and the smallest backlog of its links, which is updated until the connection breaks.
 async fn estimate_lost_events(client: &Client, name: &str) -> Option<u64> {
     let overview = client.admin().world(Duration::ZERO).await.ok()?;
     let region = overview.regions.iter().find(|region| region.name == name)?;

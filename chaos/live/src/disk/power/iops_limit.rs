@@ -11,7 +11,7 @@ const MAX_BYTES_PER_DISK_OPERATION: u64 = 256 << 10;
 #[derive(Debug)]
 pub struct IopsLimit {
     operations_per_window: u64,
-    /// Start of the window of the latest operation, which is in the future while the disk stalls.
+    /// Start of the quota window that contains the latest operation. It is in the future while the disk stalls.
     window_start: Instant,
     operations_in_window: u64,
 }
@@ -22,7 +22,8 @@ impl IopsLimit {
         Self { operations_per_window, window_start: now, operations_in_window: 0 }
     }
 
-    /// Charges the writes of `dirty_bytes` and one cache flush, and returns the time for which the sync must wait.
+    /// Counts the operations of a sync (writing `dirty_bytes`, plus one cache flush), and returns how long the sync
+    /// must wait.
     pub fn record_sync_and_get_delay(&mut self, dirty_bytes: u64, now: Instant) -> Duration {
         let window = Duration::from_secs(1) / IOPS_WINDOWS_PER_SECOND;
         if now >= self.window_start + window {

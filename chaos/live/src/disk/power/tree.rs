@@ -166,7 +166,7 @@ impl FileSystemState {
         let Some(cached_file) = self.files_by_handle.lock().remove(&handle) else { return };
         let mut caches = self.files_by_inode.lock();
         let inode = cached_file.inode;
-        // Two references mean that only the map and this function hold the file.
+        // Two references mean that only `files_by_inode` and this function hold the file, so no handle is open.
         if Arc::strong_count(&cached_file) <= 2 && cached_file.page_cache.lock().is_synced() {
             caches.remove(&inode);
         }

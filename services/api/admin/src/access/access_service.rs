@@ -29,7 +29,6 @@ use meridian_transport::connections::Connection;
 /// Maximum number of grants in a `WhoAmI` response.
 const MAX_WHO_AM_I_GRANTS: usize = 1000;
 
-/// Implements AccessService.
 pub struct AccessApi(pub Gateway);
 
 fn parse_arg<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {

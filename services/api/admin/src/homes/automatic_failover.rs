@@ -1,5 +1,5 @@
-//! Takes over the homes of a region that a majority of the regions and witnesses no longer reaches. The leader of each
-//! region's placement group does this.
+//! Automatic failover of home streams: moves their homes away from a region that a majority of the regions and
+//! witnesses cannot reach. Runs on each region's placement leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::admin::Admin;
 
 const REGION_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the region that takes over a stream. `accusers` are the voters that do not reach its home, and `candidates`
-/// are its possible homes, in the order of preference.
+/// Returns the region that takes over a stream. `accusers` are the regions and witnesses that cannot reach the stream's
+/// home, and must be a majority. `candidates` are the possible homes, in order of preference.
 fn choose_next_home(
     voter_count: usize,
     accusers: &BTreeSet<RegionId>,
@@ -27,7 +27,8 @@ fn choose_next_home(
     candidates.find(|candidate| accusers.contains(candidate)).filter(|_| accusers.len() > voter_count / 2)
 }
 
-/// Probes the other regions that are homes with automatic failover, and fails them over. Never returns.
+/// Probes each remote region that is the home of a stream with automatic failover, and fails over the streams of an
+/// unreachable region. Never returns.
 pub async fn run_automatic_failover(admin: Admin) {
     let local_region = admin.shard_host().local_origin().region;
     let mut unreachable_since: BTreeMap<RegionId, Instant> = BTreeMap::new();
@@ -65,7 +66,8 @@ pub async fn run_automatic_failover(admin: Admin) {
     }
 }
 
-/// Returns the voters that do not reach `region`. Asks other voters than this region only if `is_suspect`.
+/// Returns the regions and witnesses that cannot reach `region`. Unless `is_suspect` is set, only the local region is
+/// asked.
 async fn voters_unable_to_reach(admin: &Admin, region: RegionId, is_suspect: bool) -> BTreeSet<RegionId> {
     let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
     let is_asked = |voter: &RegionId| *voter != region && (is_suspect || *voter == local_region);

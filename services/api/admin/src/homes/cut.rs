@@ -1,4 +1,5 @@
-//! Determines where a moving home's segment ends, and which late events follow it.
+//! Finds the cut for a move of a stream's home: the lane offsets at which the old home's events end, and the late
+//! events to append after them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,11 +18,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::Admin;
 
-/// How long a node waits to learn of a move, and for its last batches to commit. Shorter than the caller's timeout.
+/// How long a node of the old home waits to learn of a home move, and then for its last batches to commit. Shorter than
+/// the caller's timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a forced move waits for events that other regions have and the new home does not.
 const FORCED_MOVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a forced move waits for a node's ends. The old home's nodes usually do not respond.
+/// How long a forced move waits for a remote node to report lane end offsets. The old home's nodes usually do not
+/// respond.
 const REMOTE_END_OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
 const INITIAL_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,8 +38,8 @@ fn shards_of_stream(
     admin.reads().shards_of_stream(stream).into_iter().filter(|shard| is_wanted(shard.origin)).collect()
 }
 
-/// Implements `ReadFencedEnds`. Returns the final extents in the shards that this node leads, and the stream's other
-/// shards in this region.
+/// Implements `ReadFencedEnds` for a home move. Returns the stream's final lane offset ranges in the shards that this
+/// node leads, and the IDs of the stream's other shards in this region.
 ///
 /// # Errors
 /// NOT_READY if this node does not learn of the move in time.
@@ -72,7 +75,7 @@ pub(crate) async fn local_fenced_end_offsets(
     Ok((extents, other_shards))
 }
 
-/// Asks the old home's nodes for the final ends of its lanes, until every shard's leader has responded.
+/// Asks the old home's nodes for the final end offsets of its lanes, until every shard's leader has responded.
 async fn fetch_fenced_end_offsets(
     admin: &Admin,
     stream: &StreamRow,
@@ -103,7 +106,8 @@ async fn fetch_fenced_end_offsets(
     }
 }
 
-/// Returns the highest ends of the old home's lanes that the nodes of other regions report promptly.
+/// Returns the highest end offset that any other region's node reports for each lane of the old home. Slow nodes are
+/// ignored.
 async fn fetch_remote_end_offsets(
     admin: &Admin,
     stream: &StreamRow,
@@ -130,7 +134,7 @@ async fn fetch_remote_end_offsets(
     ends
 }
 
-/// Returns the extents of the lanes that are or were in the order, as this region stores them.
+/// Returns the offset ranges that this region stores of the lanes of a stream's current and earlier homes.
 ///
 /// # Errors
 /// A shard is unreachable.
@@ -140,7 +144,8 @@ pub(super) async fn stored_lane_offset_ranges(
     home: &StreamHome,
 ) -> Result<Vec<StoredLaneExtent>, ApiError> {
     let (origins, local_origin) = (home.origins(), admin.shard_host().local_origin());
-    // After a restore, only the leaders know when they have recovered everything that survived.
+    // If the home is an earlier incarnation of this region, ask the shard leaders. Only they know when the restore has
+    // recovered all surviving events.
     let restored =
         shards_of_stream(admin, stream, |origin| origin == home.origin && origin.is_past(local_origin));
     let others = &shards_of_stream(admin, stream, |origin| origins.contains(&origin)) - &restored;
@@ -149,8 +154,8 @@ pub(super) async fn stored_lane_offset_ranges(
     Ok(extents)
 }
 
-/// Returns the ends with which to finish the pending move to this region. A planned move waits for the old home for as
-/// long as it takes.
+/// Returns the cut (the lane end offsets) that completes the pending move of a stream's home to this region. A planned
+/// move waits for the old home without a timeout.
 ///
 /// # Errors
 /// A shard of this region is unreachable.
@@ -183,8 +188,8 @@ fn has_reached_end_offsets(extents: &[StoredLaneExtent], wanted_ends: &BTreeMap<
     wanted_ends.iter().all(|(lane, wanted)| ends.get(lane).copied().unwrap_or_default() >= *wanted)
 }
 
-/// Returns the end of each lane that has events which are not part of a segment yet. A forced cut is made before the
-/// first open transaction, because the old home may never end it.
+/// Returns the end offset of each lane that has events not yet placed in the home stream's order. A forced move cuts
+/// before the first open transaction, because the old home may never end that transaction.
 pub(super) fn choose_cut_offsets(
     stream: StreamId,
     home: &StreamHome,

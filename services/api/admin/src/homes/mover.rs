@@ -1,5 +1,5 @@
-//! Finishes the moves to this region, takes over the homes of ended origins, and appends late events. The leader of the
-//! region's placement group does this.
+//! Completes the moves of stream homes to this region, takes over the homes of restored or removed regions, and appends
+//! late events. Runs on the region's placement leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +34,8 @@ pub(super) fn is_placement_leader(admin: &Admin) -> bool {
     admin.is_ready() && admin.region().placement_group_status().1 == Some(admin.local_node().node)
 }
 
-/// Begins a move, unless `revision` is set and the home has changed since. Returns whether it began.
+/// Starts moving a stream's home, and returns whether the move started. Does nothing if `revision` is set and is no
+/// longer the home's revision.
 ///
 /// # Errors
 /// The catalog rejects the move or is unavailable.
@@ -134,7 +135,8 @@ fn next_move_step(
 pub async fn run_home_moves(admin: Admin) {
     let region = admin.shard_host().local_origin().region;
     let (mut applied, mut tasks) = (admin.catalog().watch_applied_entry_count(), JoinSet::new());
-    // Both are keyed by the home's revision, so that a move does not wait for the one that it replaced.
+    // `running` and `pending_since` are keyed by the home's revision as well as the stream, so that a new move does not
+    // wait for the move that it replaced.
     let mut running: BTreeSet<(StreamId, u64)> = BTreeSet::new();
     let mut pending_since: BTreeMap<(StreamId, u64), Instant> = BTreeMap::new();
     loop {
@@ -268,7 +270,7 @@ pub async fn run_voter_changes(admin: Admin) {
     }
 }
 
-/// Appends the events that arrive from the earlier homes of this region's streams. Never returns.
+/// Appends late events to the streams whose home is this region. Never returns.
 pub async fn run_late_event_appender(admin: Admin) {
     let mut last_checked = StreamId(0);
     let mut last_seen: BTreeMap<StreamId, Cursor> = BTreeMap::new();
@@ -290,7 +292,8 @@ pub async fn run_late_event_appender(admin: Admin) {
             extents.retain(|extent| extent.lane.origin != origin);
             let late_ends = choose_cut_offsets(stream, home, false, &extents);
             if previous.as_ref() == Some(&late_ends) {
-                // Each move pauses publishers, so it waits until no more events arrive.
+                // Late events are appended by moving the home to its current region. A move pauses publishers, so start
+                // it only once late events stop arriving.
                 let to_self = Move { to: origin.region, is_forced: false };
                 if let Err(error) = begin_move(&admin, stream, to_self, Some(home.revision)).await {
                     tracing::debug!(stream = %row.name, %error, "failed to append late events; retrying");

@@ -9,7 +9,8 @@ use meridian_types::{NodeId, RegionId};
 
 use crate::admin::Admin;
 
-/// How long a region must be unreachable before it is replaced. One whose nodes restart quickly keeps its homes.
+/// How long a region must be unreachable before it is replaced as a home or voter. A region whose nodes restart within
+/// this time keeps its homes.
 pub(super) const REGION_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn nodes_of_region(catalog: &Catalog, region: RegionId) -> BTreeSet<NodeId> {

@@ -1,5 +1,5 @@
-//! Finishes the moves of ordered streams, and keeps their voters equal to their available regions. A change of voters is a
-//! move of the home to itself.
+//! Completes the home moves of ordered streams, and updates a stream's voters to match its available regions. The
+//! voters are changed by moving the home to its current region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use super::probes::{REGION_UNREACHABLE_TIMEOUT, is_region_reachable};
 use crate::admin::Admin;
 
 const VOTER_PROMISE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a region may take to store what is ordered now, if it is to become one of two voters.
+/// How long to wait for a region to store an ordered stream's already ordered events, before the region can become the
+/// second of two voters.
 const VOTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const VOTER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_CONCURRENT_CATCH_UP_CHECKS: usize = 64;
@@ -24,14 +25,15 @@ fn possible_home_origins(catalog: &Catalog, stream: &StreamRow) -> BTreeSet<Orig
     possible_homes(catalog, stream).map(|region| region.origin()).collect()
 }
 
-/// Returns the other one of exactly two regions, if the catalog could remove it from the voters after its failure.
+/// If there are exactly two `regions`, returns the one that is not `local`. Returns `None` unless the catalog survives
+/// the loss of a region, and so could remove a failed voter.
 fn removable_other_voter(catalog: &Catalog, regions: &BTreeSet<Origin>, local: Origin) -> Option<Origin> {
     let other = regions.iter().copied().find(|origin| *origin != local);
     other.filter(|_| regions.len() == 2 && survives_region_loss(catalog))
 }
 
-/// Waits for the promises that the pending move to this region needs. Returns the move's ends and the next voters, or
-/// `None` if the stream was deleted.
+/// Waits for the voters' promises, which an ordered stream needs before its home moves to this region. Returns the cut
+/// and the next voters, or `None` if the stream was deleted.
 pub(super) async fn find_cut_and_next_voters(
     admin: &Admin,
     stream: &StreamRow,
@@ -70,7 +72,7 @@ pub(super) struct OutdatedVoterDetector {
 }
 
 impl OutdatedVoterDetector {
-    /// Returns each such stream with its home's revision.
+    /// Returns each ordered stream whose voters must change, with the revision of its home.
     pub async fn streams_with_outdated_voters(&mut self, admin: &Admin) -> Vec<(StreamId, u64)> {
         let (catalog, local) = (admin.catalog().state(), admin.shard_host().local_origin());
         let previously_unreachable = std::mem::take(&mut self.unreachable_since);
@@ -120,7 +122,8 @@ impl OutdatedVoterDetector {
     }
 }
 
-/// Whether a region soon stores all events that are ordered now. One of two voters would otherwise stop the order.
+/// Returns whether `region` stores all of the stream's already ordered events within a short timeout. With only two
+/// voters, a lagging voter would stall the ordering of new events.
 async fn has_region_caught_up(admin: &Admin, stream: StreamId, region: Origin) -> bool {
     let Some(order) = admin.gateway().sequencer().order_of(stream) else { return false };
     let Ok(decided) = order.decided_order().await else { return false };

@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::rows::region_to_wire;
 use crate::admin::Admin;
 
-/// How far the caller's clock may be ahead of this node's when it asks for the history from now on.
+/// How far in the future a request's `history_from_ms` may be, to allow for the caller's clock running ahead.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 pub(super) async fn add_region(

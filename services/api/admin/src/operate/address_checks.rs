@@ -181,7 +181,8 @@ impl Admin {
     async fn probe_addresses(&self, node: NodeId) -> Vec<UnreachedAddress> {
         let Some(row) = self.catalog().state().node(node).cloned() else { return Vec::new() };
         let mut addresses = vec![(Listener::Peer, &row.peer_address)];
-        // Where clients on other networks use an extra listener, the default client addresses may be private to a region.
+        // If clients on other networks use an extra listener, the default client addresses may be private to each
+        // region. In that case, probe a client address only from its own region.
         let is_local = row.region == self.shard_host().local_origin().region;
         if is_local || self.region().extra_listeners().iter().all(|listener| listener.client.is_empty()) {
             addresses.push((Listener::Client, &row.client_address));

@@ -19,7 +19,6 @@ use meridian_reads::digests::{parse_ranges, unknown_origin_error};
 use meridian_reads::node_report::inbound_links;
 use meridian_reads::residency::extents_on_this_node;
 
-/// Implements ClusterService.
 pub(crate) struct ClusterApi(pub Admin);
 
 impl ClusterApi {

@@ -1,5 +1,5 @@
-//! Surveys the logs of all nodes, to find out whether a region that leaves the cluster or a shard set has handed over
-//! its frames.
+//! Checks whether a region is drained: whether other regions have mirrored its frames, so that it can leave the cluster
+//! or a shard set. Queries the log ends of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,16 +14,16 @@ use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
 
-/// Time that the other regions get to mirror the frames that a leaving region has reported. Groups keep committing
-/// while a region drains, so the regions may never be level at one instant.
+/// Time allowed for other regions to mirror the frames that a leaving region has reported. Consumer groups keep writing
+/// offset commits during the drain, so the mirrors may never be fully caught up at any one instant.
 const TIME_FOR_MIRRORS_TO_CATCH_UP: Duration = Duration::from_secs(1);
 const LOG_ENDS_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The reports of the nodes that responded.
 pub(super) type LogEndsByNode = BTreeMap<NodeId, v1::ReadLogEndsResponse>;
 
-/// Checks that every node of `region` has applied the catalog's `revision`, and that the other regions have its frames
-/// of the shards that `is_included` selects. Takes at least a second.
+/// Checks that every node of `region` has applied catalog revision `revision`, and that other regions have mirrored the
+/// frames of `region` in the shards that `is_included` selects. Takes at least a second.
 ///
 /// # Errors
 /// The unmet condition, as a phrase that follows "waiting for".
@@ -38,7 +38,8 @@ pub async fn check_region_drained(
     let mut reports = node_log_reports_from_wire(&query_log_ends(admin, |_| true, None).await);
     let state = admin.catalog().state();
     for node in state.nodes().filter(|node| node.region == region) {
-        // Use the earlier log ends, but also the later transactions: those include every frame that was mirrored.
+        // Take the log ends from the first query, but the open transactions from both queries. Only the second query
+        // covers every frame that was mirrored.
         let (Some(mut report), Some(later)) = (earlier.get(&node.id).cloned(), reports.remove(&node.id))
         else {
             continue;
@@ -51,8 +52,8 @@ pub async fn check_region_drained(
     catalog::check_region_drained(&state, region, revision, &reports, is_included)
 }
 
-/// Asks the nodes of the regions that `is_asked` selects for their log ends, and for the lanes that would be lost with
-/// the region `lanes_of`.
+/// Queries the log ends of every node in the regions that `is_asked` selects. If `lanes_of` is set, the nodes also
+/// report the lanes affected by the loss of that region.
 pub(super) async fn query_log_ends(
     admin: &Admin,
     is_asked: impl Fn(RegionId) -> bool,
@@ -88,20 +89,21 @@ pub(super) fn node_log_reports_from_wire(survey: &LogEndsByNode) -> BTreeMap<Nod
     reports
 }
 
-/// Reports this node's logs. Anything that it appends afterwards obeys the reported revision of the catalog.
+/// Reports the end of each shard log on this node, and the node's catalog revision. Any frame that the node appends
+/// later is subject to that revision.
 pub(crate) async fn local_log_ends(
     admin: &Admin,
     lanes_of: Option<RegionId>,
 ) -> Result<v1::ReadLogEndsResponse, ApiError> {
     let (state, local_origin) = (admin.catalog().state(), admin.shard_host().local_origin());
     let mut logs = Vec::new();
-    // A copy that is being erased can never be fetched.
+    // Omit replicas that are being erased, because no other region can fetch their frames.
     let is_stored = |shard: ShardId| state.may_store_shard(local_origin.region, shard.no);
     for shard in admin.shard_host().all_shards() {
         if !is_stored(shard.id) {
             continue;
         }
-        // A stopped task belongs to an erased shard, or to a node that is stopping.
+        // `None` means that the shard's task has stopped, because the shard was erased or the node is stopping.
         let Some(appended) = shard.appended_seq().await else {
             admin.check_ready()?;
             continue;
@@ -117,7 +119,8 @@ pub(crate) async fn local_log_ends(
         Ok((reader.open_transactions()?, lanes))
     })
     .await?;
-    // A node that has left a replica set never sees the end of the transactions that were open at the time.
+    // Ignore shards that are now placed on other nodes. Their transactions would look open forever, because this node
+    // no longer receives the markers.
     let shards_in_transaction: BTreeSet<ShardId> = open_transactions
         .into_iter()
         .filter(|(lane, _)| lane.origin == local_origin && state.stream(lane.stream).is_some())

@@ -8,7 +8,8 @@ use meridian_wire::v1;
 
 use crate::admin::Admin;
 
-/// Higher than the limit for homes, because a takeover spends most of its time waiting for a timeout.
+/// Maximum number of groups that are moved concurrently. Higher than the limit for home moves, because a group takeover
+/// mostly waits for a timeout.
 const MAX_CONCURRENT_GROUP_MOVES: usize = 256;
 
 /// Moves `groups` from `from` to `to`, and returns the result for each group whose stream still exists.
@@ -30,7 +31,8 @@ pub(super) async fn move_groups(
                     to.name, stream.name
                 ))
             } else if admin.shard_host().local_origin().region != to.id {
-                // Nodes of other regions have read-only access to a region's groups.
+                // Only a node in the target region can move the group, because nodes of other regions have read-only
+                // access to that region's groups.
                 Err(format!(
                     "only a node in region {} can move it, but the request reached region {}; connect to \
                      region {} and repeat the failover",

@@ -95,7 +95,8 @@ pub(super) async fn fail_over_region(
         return Err(ApiError::new(Reason::InvalidArgument, message));
     }
     check_target_reachable(admin, to).await?;
-    // This also makes a dry run fail if the moves would, and lists the homes as they are now.
+    // The read barrier brings the list of homes up to date. It also makes a dry run fail if the catalog is unavailable,
+    // as the real moves would.
     let barrier = admin.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await;
     barrier.map_err(|_| {
         explain_catalog_unavailable(

@@ -55,7 +55,7 @@ fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldRes
         state.nodes_and_witnesses().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
     let mut row = region_to_wire(region);
     if region.is_removed() {
-        // The catalog keeps a removed witness in the state `Witness`.
+        // The catalog state of a removed witness is still `Witness`, so report `Removed` explicitly.
         row.set_state(v1::RegionState::Removed);
     }
     let mut status = v1::RegionStatus { region: Some(row), nodes, ..Default::default() };
@@ -114,8 +114,8 @@ fn inbound_links(
     links.filter(|link| origins.contains(&link.origin.as_str())).cloned().collect()
 }
 
-/// Returns the names of the regions whose events `region` must have before it becomes active. A region that is joining
-/// too, or has no nodes, may never respond.
+/// Returns the names of the regions whose events `region` must mirror before it becomes active. Omits regions that are
+/// also joining or have no nodes, because they may never respond.
 fn origins_required_for_activation<'a>(state: &'a Catalog, region: &RegionRow) -> Vec<&'a str> {
     let others = state.event_storing_regions().filter(|other| other.id != region.id);
     others
@@ -132,7 +132,8 @@ fn reason_not_caught_up(
     nodes: &[v1::WorldNode],
     links: &[v1::WorldLink],
 ) -> Option<String> {
-    // A node reports only the mirrors that it leads, so the links are incomplete without its report.
+    // Wait for a report from every live node. Each node reports only the mirrors that it leads, so the link data is
+    // otherwise incomplete.
     let silent_nodes = nodes.iter().filter(|node| node.usage.is_none()).filter_map(|node| node.node.as_ref());
     let mut silent_nodes = silent_nodes.filter(|node| node.live != Some(false) && node.joined != Some(false));
     if let Some(node) = silent_nodes.next() {
@@ -160,7 +161,8 @@ fn reason_not_caught_up(
     })
 }
 
-/// Returns the sum of the links' backlogs, and the time that the slowest link needs if every lagging link has a forecast.
+/// Returns the links' total backlog, and the milliseconds that the slowest link needs to catch up. The time is `None`
+/// if a lagging link has no forecast.
 fn total_backlog(links: &[v1::WorldLink]) -> (Option<v1::Backlog>, Option<u64>) {
     let (mut total, mut slowest_ms) = (v1::Backlog::default(), Some(0));
     for link in links {

@@ -16,7 +16,6 @@ use crate::admin::Admin;
 /// Maximum number of blocked streams that a preview names.
 const MAX_LISTED_BLOCKED_STREAMS: usize = 10;
 
-/// Implements LinkService.
 pub struct LinkApi(pub Admin);
 
 #[tonic::async_trait]
@@ -43,7 +42,7 @@ impl v1::link_service_server::LinkService for LinkApi {
     }
 }
 
-/// One direction between two regions.
+/// The two ends of a link: the origin region, and the region that mirrors it.
 struct LinkDirection {
     origin_region: Arc<RegionRow>,
     mirror_region: Arc<RegionRow>,

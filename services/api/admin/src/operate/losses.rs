@@ -1,4 +1,4 @@
-//! Computes from a survey of all nodes what the forced removal of a region loses.
+//! Computes which events are lost if a region is removed by force, from the log ends that all nodes report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,8 +23,8 @@ struct LaneOffsetsAtRemoval {
     last_surviving_hlc: u64,
 }
 
-/// Whether region `other` is set up to do without older events of the lane that `region` may retain. Otherwise, their
-/// lanes start at different offsets only until both have deleted the same expired events.
+/// Returns whether region `other` is configured to keep less of the lane's history than `region`. If not, their start
+/// offsets differ only until both have deleted the same expired events.
 fn retains_less_history(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {
     let rows = (catalog.region(other), catalog.region(region), catalog.stream(lane.stream));
     let (Some(other), Some(region), Some(stream)) = rows else { return false };
@@ -110,8 +110,8 @@ pub(super) fn compute_removal_losses(
     }
 }
 
-/// Returns the lanes that `region` may have of its restricted streams for which no node reported a lane. This covers a
-/// stream that only `region` stored, and that got another region after `region` went down.
+/// Returns the possible lanes of `region` in restricted streams for which no node reported any lane. This happens if
+/// only `region` stored a stream, and another region was added to the stream after `region` went down.
 fn unmirrored_lanes(
     catalog: &Catalog,
     region: RegionId,
@@ -135,7 +135,8 @@ fn unmirrored_lanes(
     lanes
 }
 
-/// Returns the last seq outside `region` of each shard of which a restored region is waiting for more.
+/// Finds the shards that a restored region is still recovering, and returns the last seq of each that survives outside
+/// `region`.
 pub(super) fn last_surviving_seqs(
     catalog: &Catalog,
     region: RegionId,

@@ -108,8 +108,8 @@ impl Service<Request<Body>> for NodeProxy {
     }
 }
 
-/// The response body of a forwarded call. It ends with an error when the caller's credential expires or is revoked,
-/// which the serving node cannot notice, because it receives only the caller's identity.
+/// The response body of a forwarded call. The body ends with an error when the caller's credential expires or is
+/// revoked. The serving node cannot check this itself, because it receives only the caller's identity.
 struct ForwardedBody {
     body: Body,
     credential_revocation: BoxFuture<'static, ApiError>,

@@ -1,4 +1,5 @@
-//! Starts, cancels, forces and reports the removal of a region, and carries planned removals through.
+//! Implements region removal: the RPCs that start, cancel, force and report a removal, and the task that advances
+//! planned removals.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +63,7 @@ pub(super) async fn remove_region(
     ))
 }
 
-/// Fails if readers in another region get events that are missing there only from `region`.
+/// Fails if `region` holds the only copy of events that are missing (a gap) in another region.
 async fn check_not_only_copy_of_gaps(admin: &Admin, region: &RegionRow) -> Result<(), ApiError> {
     let id = region.id;
     let reports = query_log_ends(admin, |other| other != id, None).await;
@@ -84,8 +85,8 @@ async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRe
     let running_nodes: Vec<NodeId> =
         reports.keys().copied().filter(|node| is_node_in_region(&state, *node, id)).collect();
     if !running_nodes.is_empty() {
-        // Stop the publishes first, so that the report is final. A removed node exits, so the running nodes must also
-        // give up their votes first.
+        // Stop the region's publishes first, so that the loss report is final. Its running nodes must also stop being
+        // catalog voters first, because a removed node exits.
         commit_removal_step(admin, id, RegionRemovalStep::Begin { discard_history: true }).await?;
         reports = query_log_ends(admin, |_| true, Some(id)).await;
         if may_be_catalog_voter(admin, |node| running_nodes.contains(&node)) {
@@ -129,7 +130,8 @@ pub(super) async fn get_region_removal(
     Ok(response)
 }
 
-/// Advances planned removals. One node of each other region does so, and a repeated step has no effect. Never returns.
+/// Advances the planned removals of other regions. One node in every remaining region does this, which is safe because
+/// the steps are idempotent. Never returns.
 pub async fn run_region_removals(admin: Admin) {
     let local_origin = admin.shard_host().local_origin();
     loop {
@@ -181,7 +183,8 @@ async fn check_removal_can_advance(
     check_region_drained(admin, region, removal.last_step_revision, |_| true).await?;
     let state = admin.catalog().state();
     if let Some(row) = state.region(region).filter(|_| !removal.discards_history) {
-        // A forced removal can have taken the other region that had this one's older events.
+        // Check again, because the other region that held this region's older events may since have been removed by
+        // force.
         check_region_removable(&state, row, false)
             .map_err(|error| format!("an operator: {}", error.message))?;
     }

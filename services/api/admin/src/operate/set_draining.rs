@@ -1,5 +1,5 @@
-//! Lets this region erase a shard set that it is leaving, once the set's other regions have its events. The leader of
-//! the region's placement group does this.
+//! Marks a shard set as drained once its other regions have mirrored this region's events, so that this region can
+//! erase the set. Runs on the region's placement leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::drain::check_region_drained;
 use crate::admin::Admin;
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Each check queries every node of the cluster.
+/// Limits concurrent drain checks, because each one queries every node of the cluster.
 const MAX_CONCURRENT_DRAIN_CHECKS: usize = 16;
 
-/// Finishes the draining of each set as soon as that is safe. Never returns.
+/// Marks each shard set that this region is leaving as drained, as soon as that is safe. Never returns.
 pub async fn run_shard_set_draining(admin: Admin) {
     let mut logged_reasons: BTreeMap<ShardNo, String> = BTreeMap::new();
     loop {
@@ -53,8 +53,8 @@ pub async fn run_shard_set_draining(admin: Admin) {
     }
 }
 
-/// Checks the set as it was at the catalog's `revision`, when it had `expected_version`. The error is the set and what it waits
-/// for.
+/// Marks a shard set as drained in this region, if other regions have mirrored its frames. `expected_version` is the
+/// set's version at catalog revision `revision`. The error holds the set's ID and the unmet condition.
 async fn finish_draining_shard_set(
     admin: Admin,
     shards: ShardRange,

@@ -1,5 +1,5 @@
-//! Erases this node's replicas of the shard sets that its region has left, or that are retired, and confirms that in
-//! the catalog.
+//! Erases this node's replicas of retired shard sets and of the shard sets that its region has left. Then records the
+//! erasure in the catalog.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -14,7 +14,8 @@ use meridian_types::{ShardId, ShardNo};
 use crate::admin::Admin;
 
 const ERASURE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay before a shard is closed, in which metering reads the shard's last bytes and links and readers let go of it.
+/// Delay before an erased shard is closed, so that metering can read its final usage, and links and readers can release
+/// it.
 const SHARD_CLOSE_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of shards or sets in one Raft command.
 const MAX_ERASURES_PER_RAFT_COMMAND: usize = 512;
@@ -30,8 +31,8 @@ pub async fn run_shard_set_erasure(admin: Admin) {
     }
 }
 
-/// `blocked_sets` collects the sets that a corrupt file keeps on the disk. They are tried again only after a restart,
-/// because each attempt reads the whole volume.
+/// Erases the shard sets that are due. A set that cannot be erased because of a corrupt file is added to
+/// `blocked_sets`. It is retried only after a restart, because each attempt reads the whole volume.
 async fn erase_due_shard_sets(
     admin: &Admin,
     blocked_sets: &mut BTreeSet<ShardNo>,
@@ -99,8 +100,8 @@ fn shard_removal_changes(admin: &Admin, catalog: &Catalog) -> Vec<PlacementChang
     erased_shards.map(|(shard, _)| PlacementChange::RemoveShard(shard)).collect()
 }
 
-/// Returns the shards whose frames must be off the disk before the erasure is confirmed. A retired set has none: it
-/// holds only deleted streams, which leave the disk within `storage.dropped_leaves_within` like any others.
+/// Returns the shards whose frames must be deleted from disk before the erasure is confirmed. Omits retired shard sets:
+/// they hold only deleted streams, whose frames are deleted within `storage.dropped_leaves_within` anyway.
 fn shards_to_purge(catalog: &Catalog, sets: &[&ShardSetRow]) -> BTreeSet<ShardId> {
     let numbers =
         sets.iter().filter(|set| set.owner != ShardSetOwner::Retired).flat_map(|set| set.shards.iter());

@@ -10,7 +10,6 @@ use super::remove_region::{get_region_removal, remove_region};
 use super::shard_count::set_shard_count;
 use crate::admin::Admin;
 
-/// Implements TopologyService.
 pub struct TopologyApi(pub Admin);
 
 #[tonic::async_trait]

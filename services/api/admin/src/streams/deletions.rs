@@ -291,13 +291,13 @@ impl Admin {
         }
     }
 
-    /// Returns the nodes for which this node confirms `deletion`: itself, and the removed nodes of its region and of
-    /// removed regions.
+    /// Returns the nodes on whose behalf this node confirms a stream deletion: itself, the removed nodes of its own
+    /// region, and the nodes of removed regions.
     fn nodes_represented_in_deletion(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
         let (local_node, local_region) = (self.local_node().node, self.shard_host().local_origin().region);
         let unconfirmed_nodes = deletion.unconfirmed_nodes.iter();
         let represented_entries = unconfirmed_nodes.filter(|(node, region)| {
-            // A region that does not store the stream cannot see a removed region's stray events.
+            // This region can check for a removed region's stray events only if it stores the stream.
             let holders = state.regions_of(&deletion.stream);
             let can_check =
                 **region == local_region || holders.is_empty() || holders.contains(&self.local_node().region);

@@ -18,7 +18,8 @@ pub(crate) fn parse_settings(
     catalog: &Catalog,
 ) -> Result<StreamSettings, ApiError> {
     let regions: Vec<&RegionName> = catalog.regions().map(|row| &row.name).collect();
-    // A stream's settings may still have a retention override for a removed region, but must not depend on one.
+    // A retention override may still name a removed region, so validate against all regions. `min_regions` counts only
+    // active regions.
     let settings = validate_settings(settings, &regions)?;
     let active_regions = catalog.active_regions().count();
     if settings.min_regions as usize > active_regions {

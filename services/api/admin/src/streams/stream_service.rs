@@ -25,7 +25,8 @@ use meridian_transport::pages::PageCapacity;
 /// Maximum time that a call waits for other nodes to confirm a change.
 const MAX_NODE_CONFIRMATION_WAIT: Duration = Duration::from_secs(5);
 const MAX_PAGE_SIZE: u32 = 1000;
-/// How often an unconditional update is attempted if other updates come between its read and its write.
+/// Maximum attempts of an unconditional stream update. It is retried if another update lands between its read and its
+/// write.
 const MAX_UPDATE_ATTEMPTS: u32 = 10;
 
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
@@ -39,7 +40,6 @@ fn node_confirmation_deadline(timeout_ms: u64) -> Instant {
         }
 }
 
-/// Implements StreamService.
 pub struct StreamApi(pub Admin);
 
 impl StreamApi {
@@ -176,7 +176,8 @@ impl StreamApi {
                 format!("an update cannot change the home of stream {}: {remedy}", row.name),
             ));
         }
-        // If the request leaves the regions as they are, it must not undo a concurrent change of them.
+        // A request that does not set `regions` must not undo a concurrent change to them, so make the write
+        // conditional on the version that was read.
         let keeps_regions = request.settings.as_ref().is_some_and(|settings| settings.regions.is_none());
         let read_version = (keeps_regions && row.shard_set_shards.is_some()).then_some(row.version);
         let mut requested_settings = request.settings;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use meridian_types::StreamId;
 
-/// A principal, stream or protocol type. Clients with the same group ID form one group only if shared claims connect
-/// them.
+/// A principal, stream or protocol type. Clients with the same group ID form one group only if shared attributes
+/// connect them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberAttribute {
     /// The authenticated principal. Empty if authentication is off, so that all clients with the same group ID share
-    /// this claim and form one group.
+    /// this attribute and form one group.
     Principal(String),
     /// A stream that the member subscribes to and may consume.
     Stream(StreamId),

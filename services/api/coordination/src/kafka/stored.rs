@@ -16,8 +16,8 @@ use v1::stored_kafka_group::Protocol;
 
 use super::modern::ConsumerGroup;
 
-/// The instance ID of the proxy member in its native group. All nodes use the same ID, so that a new coordinator's
-/// proxy member replaces the old coordinator's.
+/// The instance ID of the proxy member, which represents all members of a Kafka group in the Meridian group. All nodes
+/// use the same ID, so that a new coordinator's proxy member replaces the old coordinator's.
 pub const PROXY_MEMBER_INSTANCE_ID: &str = "kafka";
 const MEMBERSHIP_ROW_KIND: u8 = 6;
 /// Maximum size of a row, which must fit into one frame and one message between nodes.
@@ -52,7 +52,7 @@ pub fn decode_membership(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamMembershipSummary {
     pub member_count: usize,
-    /// Whether the group of one of these members is not in Kafka's state `Stable`.
+    /// Whether any of the counted members belongs to a group that is not in Kafka's state `Stable`.
     pub is_rebalancing: bool,
 }
 

@@ -11,17 +11,17 @@ use meridian_types::{Hlc, Offset};
 
 use crate::group::CurrentTime;
 
-/// Number of arrival spans per delivery delay: arrival times are tracked at a resolution of the queue's delivery delay
+/// Number of time buckets per delivery delay: arrival times are tracked at a resolution of the queue's delivery delay
 /// divided by this number. That resolution bounds the error when clocks are wrong.
 const TIME_BUCKETS_PER_DELIVERY_DELAY: u32 = 25;
-/// Upper bound on the number of spans per lane.
+/// Maximum number of arrival time buckets per lane.
 const MAX_TIME_BUCKETS_PER_LANE: usize = 32;
 /// Estimated maximum memory, in bytes, for the `ArrivalTimeBucket`s of one lane.
 pub const ARRIVAL_TIMES_MEMORY_BYTES_PER_LANE: usize =
     MAX_TIME_BUCKETS_PER_LANE * size_of::<ArrivalTimeBucket>();
 
 /// A range of a lane's events whose delivery delays started between `earliest_arrival` and `latest_arrival`. The range
-/// runs from the end of the previous span up to `end_offset`, exclusive.
+/// runs from the end of the previous bucket up to `end_offset`, exclusive.
 #[derive(Clone, Copy, Debug)]
 struct ArrivalTimeBucket {
     end_offset: Offset,
@@ -29,7 +29,7 @@ struct ArrivalTimeBucket {
     latest_arrival: Instant,
 }
 
-/// The times at which a lane's events started their delivery delay. Consecutive events are grouped into spans, in
+/// The times at which a lane's events started their delivery delay. Consecutive events are grouped into buckets, in
 /// offset order.
 #[derive(Debug, Default)]
 pub struct ArrivalTimes(VecDeque<ArrivalTimeBucket>);
@@ -55,8 +55,8 @@ impl ArrivalTimes {
             earliest_arrival: delay_start,
             latest_arrival: delay_start,
         });
-        // Merge the oldest offset spans into one once their delivery delay has passed, because their exact arrival
-        // times no longer matter.
+        // Merge the oldest buckets into one once their delivery delay has passed, because their exact arrival times no
+        // longer matter.
         while let [oldest, next, ..] = self.0.make_contiguous()
             && next.latest_arrival + delay <= now.instant
         {

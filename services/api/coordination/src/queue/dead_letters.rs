@@ -65,7 +65,7 @@ pub struct DeadLetterStreamState {
     pub dead_letter_count: u64,
     /// The position up to which dead letters have been redriven.
     pub redrive_cursor: Cursor,
-    /// The position in the dead-letter stream just after this queue's last failed event.
+    /// The position in the dead-letter stream just after this queue's last dead letter.
     pub end_cursor: Cursor,
     /// The stream's first retained position at the last check. Not stored in the log.
     pub first_retained_cursor: Cursor,
@@ -131,7 +131,7 @@ impl DeadLetterStreamState {
         self.retained_count_from(&BTreeMap::new())
     }
 
-    /// Like [`Self::retained_count`], but prefers the first retained offsets in `first_retained` to the recorded ones.
+    /// Like [`Self::retained_count`], but the offsets in `first_retained` override those in `first_retained_cursor`.
     pub(super) fn retained_count_from(&self, first_retained: &BTreeMap<Lane, Offset>) -> u64 {
         let retained_in_lane = |(lane, end): (Lane, Offset)| {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);

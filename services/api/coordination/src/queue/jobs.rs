@@ -427,7 +427,7 @@ impl JobTable {
         self.clock.to_instant(self.deadlines.first()?.0)
     }
 
-    /// Sets a job's `is_enqueued` flag and returns the previous value.
+    /// Sets a job's `is_in_ready_list` flag and returns the previous value.
     pub fn set_in_ready_list(&mut self, position: &EventPosition, is_enqueued: bool) -> bool {
         let entry = self.slot(position).and_then(|slot| self.entry_mut(slot));
         entry.is_some_and(|entry| std::mem::replace(&mut entry.job.is_in_ready_list, is_enqueued))

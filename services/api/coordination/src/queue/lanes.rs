@@ -8,7 +8,7 @@ use meridian_types::{Lane, Offset, Origin};
 
 use super::jobs::EventPosition;
 
-/// Minimum length of a polling round. A polling round is a period in which every waiting worker polls at least once.
+/// Minimum length of a poll period: a period in which every waiting worker polls at least once.
 const MIN_POLL_PERIOD_DURATION: Duration = Duration::from_secs(1);
 
 /// The lanes from which a worker leases events. An empty set matches all lanes.
@@ -67,14 +67,13 @@ impl ReadyEventList {
 
 /// Tracks the lanes that workers have requested recently.
 ///
-/// Time is counted in polling rounds. A round lasts at least a second and ends only when a request arrives, so a lane
+/// Time is counted in poll periods. A period lasts at least a second and ends only when a request arrives, so a lane
 /// still counts as requested while its worker is too busy to poll.
 #[derive(Debug, Default)]
 pub(super) struct RequestedLanes {
     poll_period_started_at: Option<Instant>,
     poll_period_number: u64,
-    /// The number of the latest polling round (a period of `MIN_POLL_PERIOD_DURATION`) in which a worker requested all
-    /// lanes.
+    /// The number of the latest poll period in which a worker requested all lanes.
     last_unfiltered_poll_period: u64,
     last_poll_period_by_lane: BTreeMap<Lane, u64>,
     last_poll_period_by_origin: BTreeMap<Origin, u64>,
@@ -96,7 +95,7 @@ impl RequestedLanes {
         }
     }
 
-    /// Whether a worker has requested any lane of `origin` in the current or the previous polling round. Tracked per
+    /// Whether a worker has requested any lane of `origin` in the current or the previous poll period. Tracked per
     /// origin because Kafka clients see each origin as a topic.
     pub fn is_origin_requested(&self, origin: Origin) -> bool {
         self.last_unfiltered_poll_period
@@ -105,7 +104,7 @@ impl RequestedLanes {
             >= self.poll_period_number
     }
 
-    /// Whether a worker has requested the lane in the current or the previous polling round.
+    /// Whether a worker has requested the lane in the current or the previous poll period.
     pub fn is_requested(&self, lane: Lane) -> bool {
         self.last_unfiltered_poll_period.max(self.last_poll_period_by_lane.get(&lane).copied().unwrap_or(0))
             + 1

@@ -73,7 +73,7 @@ const MAX_FAILURE_REASON_BYTES: usize = 500;
 /// Estimated memory used by the state of one lane.
 const LANE_OVERHEAD_BYTES: usize = 500;
 const BLOCKED_EVENT_OVERHEAD_BYTES: usize = 160;
-/// Estimated memory of one entry in `Queue::redriven_from`, which tracks the dead letters that were queued again.
+/// Estimated memory of one entry in `Queue::dead_letter_by_redriven_job`.
 const ESTIMATED_BYTES_PER_REDRIVEN_JOB: usize = 80;
 
 /// An event and the HLC at which it was stored.
@@ -244,7 +244,7 @@ pub struct Queue {
     /// The worker that polled last, and the time of that poll.
     last_worker_poll: Option<(Arc<str>, Instant)>,
     recent_workers: RecentWorkers,
-    /// When a worker last polled or settled, or a job's last lease expired.
+    /// When a worker last polled or reported an outcome, or the lease of a job's last try expired.
     last_active_at: Option<Instant>,
     buffer_usage: BufferUsage,
     jobs: JobTable,

@@ -13,7 +13,7 @@ use super::jobs::{EventPosition, Job, JobState};
 use super::losses::LossCertainty;
 use super::{LaneState, Queue};
 
-/// The state of a queue from which its lag follows.
+/// The queue state that is needed to compute the queue's lag.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueueBacklog {
     /// The position before which all events are settled.
@@ -24,8 +24,8 @@ pub struct QueueBacklog {
 }
 
 impl Queue {
-    /// Returns the backlog as it would be after recording `first_retained`, without changing the queue. The map can have
-    /// lanes of the queue's stream and of its dead-letter streams. See [`Queue::counts`] for `is_deleted`.
+    /// Returns the queue's backlog, assuming that each lane in `first_retained` now starts at the given offset. The
+    /// lanes may belong to the queue's stream or to its dead-letter streams. See [`Queue::counts`] for `is_deleted`.
     pub fn backlog(
         &self,
         first_retained: &BTreeMap<Lane, Offset>,
@@ -165,7 +165,8 @@ impl Queue {
         recorded_count + unsettled_count.saturating_sub(surviving_count)
     }
 
-    /// Returns the offsets before `retained` of unfinished events that a worker can still finish.
+    /// Returns the offsets of deleted events (those before `retained`) that are not lost, because a worker can still
+    /// finish them.
     fn deleted_offsets_not_lost(
         &self,
         lane: Lane,

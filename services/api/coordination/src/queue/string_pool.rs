@@ -46,7 +46,7 @@ pub struct StringPool {
 }
 
 impl StringPool {
-    /// Interns a string. The caller must then [acquire](StringPool::acquire) the returned id.
+    /// Interns a string. The caller must then pass the returned id to [`StringPool::add_reference`].
     pub fn intern(&mut self, text: &str) -> StringId {
         if let Some(id) = self.ids_by_text.get(text) {
             return *id;

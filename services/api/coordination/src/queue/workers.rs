@@ -7,7 +7,7 @@ use meridian_types::murmur2;
 
 /// A worker counts as present for this long after its last poll. A waiting worker polls every second.
 const WORKER_PRESENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Further workers are counted only while they hold a lease.
+/// Maximum number of workers whose polls are tracked. Further workers are counted only while they hold a lease.
 const MAX_TRACKED_WORKERS: usize = 1000;
 
 /// The time of each worker's last poll. Keyed by a hash of the worker's key, so that memory use stays small.

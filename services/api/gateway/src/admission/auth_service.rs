@@ -72,7 +72,8 @@ where
     }
 }
 
-/// Identifies the software that makes a call. An in-process call for another protocol has it in an extension.
+/// Identifies the client software that makes a call. For an in-process call from another protocol, such as Kafka, a
+/// request extension names the software.
 fn client_software_of(request: &Request<Body>) -> Arc<ClientSoftware> {
     request.extensions().get::<Arc<ClientSoftware>>().cloned().unwrap_or_else(|| {
         let client = ClientSoftware::new("grpc");

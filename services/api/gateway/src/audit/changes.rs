@@ -195,7 +195,8 @@ impl Gateway {
         new_key_id: NewKeyId,
     ) -> Result<RequestSummary, ApiError> {
         let state = self.catalog().state();
-        // The call may be addressed to a node in another region, with this node as a proxy.
+        // Record the region of the node that the call is addressed to, because this node may be only a proxy for
+        // another region.
         let target_node =
             headers.get(NODE_METADATA_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
         let region = target_node.and_then(|node| state.region(state.node(node)?.region)).map(|row| &row.name);

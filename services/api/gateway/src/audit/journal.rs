@@ -237,7 +237,8 @@ impl Gateway {
             let local_region =
                 self.catalog().state().region(self.shard_host().local_origin().region).cloned();
             if local_region.is_some_and(|region| region.removal.is_some()) {
-                // The region's lane will be closed before the node shuts down.
+                // The region is being removed, so write all pending denials now. Its audit lane will be closed before
+                // the node shuts down.
                 self.flush_audit().await;
             } else if self.is_audit_enabled() {
                 let due_denials = self.denial_aggregator().lock().take_due(self.clock().now());
@@ -278,7 +279,8 @@ impl Gateway {
         loop {
             tokio::time::sleep(PENDING_AUDIT_POLL_INTERVAL).await;
             let state = self.catalog().state();
-            // A region that is being removed leaves the records to the other regions.
+            // A region that is being removed does not publish the buffered audit records. The other regions publish
+            // them.
             let local_region = self.shard_host().local_origin().region;
             let region_index = state
                 .event_storing_regions()

@@ -28,7 +28,7 @@ impl InternalMemoryLimits {
 
     /// The smallest sizes at which every valid request can still succeed:
     ///
-    /// - `decoded_events` fits a publish with the most events and headers;
+    /// - `decoded_event_bytes` fits a publish with the most events and headers;
     /// - half of `cursor_bytes` fits the largest cursor, because held-back batches may use the other half;
     /// - `batch_unpacking_bytes` fits two of the largest splits, so that one stalled subscriber does not block all others.
     pub const MIN: Self = Self {

@@ -16,9 +16,11 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 const RESPONSE_TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a response is awaited after the batch's deadline, or after its stream's home has moved away.
+/// How long to keep waiting for the home region's response after a batch's deadline, or after the stream's home has
+/// moved.
 const HOME_RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// The most that the home's timeout is shortened by, so that its response arrives before the deadline.
+/// The timeout sent to the home region is shortened by up to this much, so that its response arrives before the
+/// client's deadline.
 const MAX_TIME_RESERVED_FOR_RESPONSE: Duration = Duration::from_secs(1);
 
 /// The home's report on a forwarded batch: the regions that store it, or the error that rejected it.
@@ -39,7 +41,7 @@ pub(crate) struct PendingForward {
     pub storing_regions: StoringRegionsResult,
 }
 
-/// The queue to each region. The publishers' memory permits bound its size.
+/// Holds a queue of batches to forward for each home region. The publishers' memory permits bound the queues' size.
 #[derive(Default)]
 pub(crate) struct HomeForwarder(Mutex<HashMap<RegionId, mpsc::UnboundedSender<ForwardedBatch>>>);
 
@@ -56,13 +58,15 @@ impl HomeForwarder {
     }
 }
 
-/// Connects to a node of `home` whenever there is a batch and no call, until the gateway is dropped.
+/// Forwards `batches` to a node of the region `home`, opening a new call whenever a batch arrives and no call is open.
+/// Runs until the gateway is dropped.
 async fn forward_batches(
     reads: ReadRouter,
     home: RegionId,
     mut batches: mpsc::UnboundedReceiver<ForwardedBatch>,
 ) {
-    // Start at a different node than this region's other nodes do.
+    // Start at an index based on this node's ID, so that this region's nodes connect to different nodes of the home
+    // region.
     let mut next_node = reads.local_node().node.0 as usize;
     while let Some(first_batch) = batches.recv().await {
         let nodes = reads.nodes_in(|region| region == home);
@@ -169,8 +173,8 @@ impl PublishAtHomeCall {
         }
     }
 
-    /// Whether a response is overdue. A network partition does not close the connection, so the wait for a batch also
-    /// ends soon after its stream has moved, and at once if the move was forced.
+    /// Whether the home region's response to any batch is overdue. A network partition does not close the connection,
+    /// so a response also counts as overdue soon after the stream's home has moved, or at once if the move was forced.
     fn has_timed_out(&mut self, reads: &ReadRouter, home: RegionId) -> bool {
         let (catalog, now) = (reads.catalog().state(), Instant::now());
         self.pending_by_request_id.values_mut().any(|(stream, pending)| {

@@ -15,7 +15,8 @@ const MAX_OBSERVED_CLIENTS_PER_STREAM: usize = 200;
 /// At this limit, the least recently seen half of all clients is forgotten.
 const MAX_OBSERVED_CLIENTS: usize = 20_000;
 const MAX_CLIENT_ID_CHARS: usize = 128;
-/// Number of streams and roles for which a [`ClientSoftware`] remembers its latest update of the table.
+/// Number of (stream, role) pairs for which a [`ClientSoftware`] remembers when it was last recorded in
+/// `ObservedClients`.
 const MAX_RECENTLY_RECORDED_STREAMS: usize = 16;
 
 /// How a client uses a stream.
@@ -45,7 +46,8 @@ impl ClientSoftware {
             .get_or_init(|| id.chars().filter(|c| !c.is_control()).take(MAX_CLIENT_ID_CHARS).collect());
     }
 
-    /// Returns true once per second for each stream and role, or more often if several of them share a slot.
+    /// Whether to record this client's use of `stream` again. True once per second for each stream and role, or more
+    /// often if two pairs share a slot of `recently_recorded_streams`.
     pub(super) fn is_observation_due(&self, stream: StreamId, role: ClientRole, now: Timestamp) -> bool {
         let key = (stream.0 << 1) | u64::from(role == ClientRole::Publisher);
         let (slot, update) = (
@@ -56,7 +58,7 @@ impl ClientSoftware {
     }
 }
 
-/// One use of a stream.
+/// A record that a client has published to or consumed a stream.
 pub(super) struct ClientObservation<'a> {
     pub stream: StreamId,
     pub role: ClientRole,
@@ -79,7 +81,7 @@ struct ObservedClientTable {
 }
 
 impl ObservedClients {
-    /// Returns a stream's clients, without their region.
+    /// Returns the clients seen using a stream. Their region field is not filled in.
     pub fn for_stream(&self, stream: StreamId) -> Vec<v1::StreamClient> {
         self.0.lock().clients_by_stream.get(&stream).cloned().unwrap_or_default()
     }

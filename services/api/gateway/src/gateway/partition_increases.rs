@@ -46,7 +46,7 @@ impl PartitionIncreaseTracker {
         }
     }
 
-    /// Whether all nodes know the stream's partition count. `revision` is this node's catalog revision, and
+    /// Whether all nodes know the stream's partition count. `catalog_revision` is this node's revision, and
     /// `peers_have_applied` reports whether the other nodes have reached a revision.
     fn check_propagated(
         &self,

@@ -35,7 +35,7 @@ pub struct QuotaAccounts {
 }
 
 impl QuotaAccounts {
-    /// Iterates over the allowances of every tenant account and principal account.
+    /// Iterates over the limiters of every tenant account and principal account.
     pub fn limiters(&self) -> impl Iterator<Item = &Arc<QuotaLimiter>> {
         self.tenants.values().chain(self.principals.values()).flat_map(|account| account.limiters())
     }

@@ -23,7 +23,7 @@ const MAX_LANE_CACHE_BATCHES: usize = 1024;
 const MEMORY_BYTES_PER_LANE_CACHE: u64 =
     (MAX_LANE_CACHE_RESPONSE_BYTES + MAX_LANE_CACHE_BATCHES * size_of::<CachedBatch>()) as u64;
 
-/// The encoding of responses. Readers that use the same form receive identical bytes.
+/// The encoding of responses. Readers that use the same encoding receive identical bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ResponseEncoding {
     /// Responses carry whole batches, as stored in the log.

@@ -187,7 +187,8 @@ pub struct PendingBatchUsage {
 
 impl PendingBatchUsage {
     /// Records the batch's usage according to the shard's response: as ingress if the batch was newly stored, as
-    /// doubtful if it is a duplicate or its outcome is unknown, and not at all if it was rejected.
+    /// `unconfirmed_or_duplicate_bytes` if it is a duplicate or its outcome is unknown, and not at all if it was
+    /// rejected.
     pub fn record_outcome(mut self, result: &Result<PublishAck, PublishRejection>) {
         match result {
             Ok(ack) if !ack.is_duplicate => {

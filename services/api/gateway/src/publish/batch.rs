@@ -39,7 +39,8 @@ const SUGGESTED_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a batch waits for its shard to elect a leader before the publish fails with NOT_LEADER.
 const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Suggested delay before a retry after NOT_LEADER. It is short because the retry waits for the election on the node.
+/// Suggested delay before a client retries after NOT_LEADER. It is short because the node itself holds the retry until
+/// the election ends.
 const NOT_LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns the error for a shard queue that stayed full until the client's deadline.
@@ -231,14 +232,15 @@ impl Gateway {
             BatchSource::KafkaClient => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
-                    // Another node has just issued the producer's id, but this node's catalog does not yet show that
-                    // transactions are enabled.
+                    // Return a retryable error: another node has just enabled transactions and issued the producer's
+                    // id, but this node's catalog does not show that yet.
                     return Err(self.not_ready_error());
                 }
                 (true, None)
             }
         };
-        // The shard never stores a batch with an outdated partition count. It only looks for an earlier copy.
+        // A batch that was partitioned with an outdated partition count is never stored. The shard only checks whether
+        // it already has a copy.
         let may_be_stored = !partitioning.is_some_and(|partitioning| partitioning.is_outdated());
         let mut verdict = BatchVerdict::Valid;
         let validated_batch = if may_be_stored && has_enforced_contract(self, stream) {
@@ -666,7 +668,7 @@ pub fn batch_error_to_api(error: BatchError) -> ApiError {
             Reason::BatchTooLarge
         }
         BatchError::EventTooLarge { .. } => Reason::EventTooLarge,
-        // The Kafka listener recognises corruption by this detail.
+        // Add the `computed_crc` detail, by which the Kafka listener recognises a corrupt batch.
         BatchError::Crc { computed, .. } => {
             return ApiError::new(Reason::BadBatch, error.to_string()).with("computed_crc", computed);
         }

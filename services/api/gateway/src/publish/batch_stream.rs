@@ -158,8 +158,8 @@ async fn read_publish_requests(
             Ok(enqueued) => drop(tokio::spawn(finish_publish_and_respond(pending_response, Ok(enqueued)))),
             Err(EnqueueError::Rejected(error)) => pending_response.send(Err(error)),
             Err(EnqueueError::NoLeader(batch)) => {
-                // Limit the bytes of parked batches, which are waiting to be queued at their shards. At the limit,
-                // reading pauses until a parked batch is queued or rejected.
+                // Limit the bytes of batches that are waiting for their shard's leader. At the limit, reading pauses
+                // until a waiting batch is queued or rejected.
                 let parked_permit = parked_budget
                     .clone()
                     .acquire_many_owned(batch.size_bytes().min(MAX_BYTES_AWAITING_LEADER));
@@ -225,7 +225,8 @@ impl RequestBurst {
         if batch.route(gateway) != HomeRoute::Local {
             return Ok(None);
         }
-        // The batch may have waited for its quota or for the catalog.
+        // Forget the cached leaders if the burst has ended, for example while the batch waited for its quota or for the
+        // catalog.
         if !self.is_active_at(batch.started_at) {
             self.local_leaders.clear();
         }
@@ -408,7 +409,8 @@ async fn finish_publish_and_respond(pending: PendingResponse, enqueued: Result<Q
 #[derive(Default)]
 struct LeaderWaitQueues(HashMap<ShardId, oneshot::Receiver<()>>);
 
-/// A batch's place in the queue of batches that wait for a shard's leader. Dropping it lets the next batch proceed.
+/// A batch's place in the queue of batches that wait for a shard's leader. Dropping the place lets the next batch
+/// proceed.
 struct PlaceInLeaderQueue {
     predecessor: Option<oneshot::Receiver<()>>,
     _successor: oneshot::Sender<()>,
@@ -428,7 +430,7 @@ impl LeaderWaitQueues {
         has_waiters
     }
 
-    /// Joins the end of a shard's queue, and returns a ticket with which to wait for the front.
+    /// Joins the end of a shard's queue, and returns the new place in the queue.
     fn push(&mut self, shard: ShardId) -> PlaceInLeaderQueue {
         let (successor, released) = oneshot::channel();
         PlaceInLeaderQueue { predecessor: self.0.insert(shard, released), _successor: successor }
@@ -436,10 +438,10 @@ impl LeaderWaitQueues {
 }
 
 impl PlaceInLeaderQueue {
-    /// Waits until this ticket is at the front of its queue.
+    /// Waits until this place is at the front of its queue.
     async fn wait_for_turn(mut self) -> Self {
         if let Some(predecessor) = self.predecessor.take() {
-            // The preceding ticket signals by dropping its sender, so the receive error is expected.
+            // The preceding batch signals by dropping its sender, so the receive error is expected.
             let _ = predecessor.await;
         }
         self

@@ -28,7 +28,7 @@ pub(crate) fn has_enforced_contract(gateway: &Gateway, stream: &StreamRow) -> bo
         .is_some_and(|contract| is_contract_enforced(contract))
 }
 
-/// Checks a batch if that is quick.
+/// Checks a batch against its stream's contract on the current thread. Returns `WouldBlock` if the check would be slow.
 pub(crate) fn check_contract_inline(
     gateway: &Gateway,
     stream: &StreamRow,
@@ -68,7 +68,8 @@ pub(crate) async fn find_contract_violations(
         BatchVerdict::Violated(violations) => Some(violations),
         BatchVerdict::WouldBlock => check_contract_on_blocking_thread(gateway, stream, batch).await?,
     };
-    // A report-only contract never makes a publisher wait for the catalog.
+    // Wait for the latest schemas only if the batch would be rejected. A report-only contract never makes a publisher
+    // wait for the catalog.
     let is_doubtful =
         |violations: &BatchViolations| violations.is_batch_rejected && violations.schemas_may_be_outdated;
     if !violations.as_deref().is_some_and(is_doubtful) {

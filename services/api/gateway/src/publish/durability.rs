@@ -22,7 +22,8 @@ use meridian_reads::residency::first_shard_in_range;
 pub struct FramePosition {
     pub shard: ShardId,
     pub seq: Seq,
-    /// Determines whether a region that was added with `--from` skips the frame. With `None`, no region skips it.
+    /// The frame's tenant and HLC, which determine whether a region that was added with `--from` skips the frame. With
+    /// `None`, no region skips it.
     pub tenant_and_hlc: Option<(TenantId, Hlc)>,
 }
 
@@ -118,7 +119,8 @@ impl Gateway {
         regions
     }
 
-    /// Whether this region wrote a frame. A retry in a stream's new home can find its batch in a mirror instead.
+    /// Whether this region is the origin of `frame`. It may not be: after a stream's home has moved, a retried batch
+    /// can be found in a mirror of the old home.
     fn is_written_by_local_region(&self, frame: FramePosition) -> bool {
         frame.shard.origin.region == self.shard_host().local_origin().region
     }
@@ -140,7 +142,7 @@ impl Gateway {
         waiter: Box<dyn DurabilityWaiter>,
     ) {
         if !self.is_written_by_local_region(frame) {
-            // Only the origin learns which other regions have the frame.
+            // Do not wait, because only the frame's origin learns which other regions have the frame.
             return waiter.notify();
         }
         let (other_regions, ignored) = (min_regions as usize - 1, self.regions_without_history_for(frame));

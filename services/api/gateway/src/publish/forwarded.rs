@@ -62,7 +62,7 @@ pub async fn store_forwarded_batches(
 }
 
 /// Queues a batch that the forwarding node has validated. Returns `None` if this region cannot store it now. Does not
-/// wait for an election, because the batches of other shards are behind this one.
+/// wait for an election, because that would delay the later batches for other shards.
 async fn enqueue_forwarded_batch(
     gateway: &Gateway,
     request: v1::PublishAtHomeRequest,
@@ -105,7 +105,7 @@ async fn enqueue_forwarded_batch(
         memory: BatchMemoryPermits::new(permit, BytePermit::default()),
         min_regions: request.min_regions,
         is_from_client: request.from_client,
-        // If the home has just moved again, the shard rejects the batch.
+        // Never forward the batch a second time. If the home has just moved again, the shard rejects the batch.
         routes_to_current_home: false,
     };
     match gateway.try_enqueue_batch(batch).await {

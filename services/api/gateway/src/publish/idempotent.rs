@@ -117,7 +117,8 @@ pub(crate) async fn publish_idempotent(
             .await?;
         let mut queued_probe = gateway.enqueue_batch(probe).await?;
         match gateway.wait_for_ack(&mut queued_probe).await? {
-            // The batch may continue a sequence that its producer started in the key's former partition.
+            // The partition does not know this producer. Check the key's former partitions next, because the producer
+            // may have started its sequence there.
             Err(PublishRejection::ProducerExpired) => memory = queued_probe.into_memory(),
             result => {
                 return gateway

@@ -30,7 +30,8 @@ const RESPONSE_DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A publish response that has not been sent yet. It holds a reserved slot in the gRPC response stream.
 pub(crate) struct PendingResponse {
-    /// Shared by the call's reader and its pending responses, so the reference count shows whether any are pending.
+    /// Shared by the task that reads the call's requests and by its pending responses, so the reference count shows
+    /// whether any response is pending.
     pub gateway: Arc<Gateway>,
     permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
     request_id: u64,

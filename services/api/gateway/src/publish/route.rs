@@ -1,4 +1,4 @@
-//! Decides which region stores a batch of a home stream, and explains why none can.
+//! Decides which region stores a batch of a home stream, and builds the errors for when no region can.
 
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};
@@ -35,7 +35,8 @@ fn stream_and_region_names(gateway: &Gateway, stream: StreamId, region: RegionId
     (stream, catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default())
 }
 
-/// Rewords NOT_LEADER if the cause is the stream's home rather than an election in this region.
+/// Rewords a NOT_LEADER error if the cause is a moving or unreachable home region, rather than an election in this
+/// region.
 pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error: ApiError) -> ApiError {
     let message = match home_route(gateway, stream) {
         HomeRoute::Local => return error,
@@ -55,7 +56,8 @@ pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error:
     ApiError { message, ..error }
 }
 
-/// The error for a transactional batch outside the home. Only the home's coordinator can end a transaction in its lanes.
+/// Returns the error for a transactional batch that is published outside its stream's home region. Only the home's
+/// coordinator can end a transaction in the home's lanes.
 pub(crate) fn transaction_outside_home_error(
     gateway: &Gateway,
     stream: StreamId,

@@ -99,8 +99,8 @@ impl DeliveryFormat {
         self.delivers_individual_events
     }
 
-    /// Returns the form in which responses can be shared with other subscribers. `None` for time-filtered events, which
-    /// hardly any other reader would share.
+    /// Returns the encoding under which responses can be shared with other subscribers. `None` for time-filtered
+    /// events, which hardly any other reader would share.
     pub fn shareable_response_encoding(&self) -> Option<ResponseEncoding> {
         match self.min_event_time() {
             Some(_) => None,
@@ -188,7 +188,7 @@ pub(crate) struct BatchSplitter {
     format: DeliveryFormat,
     lane: Lane,
     hlc: u64,
-    /// The value by which latest-by-key compares the batch with those of other lanes.
+    /// The HLC that a latest-by-key read uses to decide whether this batch is newer than batches in other lanes.
     recency_hlc: u64,
     base_offset: Offset,
     epoch: LogEpoch,

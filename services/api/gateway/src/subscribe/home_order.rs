@@ -7,8 +7,9 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 
 use crate::late_events::is_transactional_data;
 
-/// Returns the span of `lane` that a reader at `cursor` may read, or `None` if it must first finish earlier segments of
-/// the `ordered_partitions`, or if the lane's next event is not part of the order yet.
+/// Returns the next offset range of a home stream's `lane` that a reader at `cursor` may read. Returns `None` if the
+/// reader must first finish earlier segments (runs of one origin's events) in `ordered_partitions`, or if the lane's
+/// next event is not yet placed in the stream's order.
 pub(crate) fn next_readable_lane_range(
     home: &StreamHome,
     cursor: &Cursor,
@@ -24,13 +25,14 @@ pub(crate) fn next_readable_lane_range(
     (span.segment_index == 0 || ordered_partitions.into_iter().all(has_reached_span)).then_some(span)
 }
 
-/// Whether `cursor` has events of a home that `home` does not list, because this node has not applied that move yet.
+/// Whether `cursor` has read events from an origin that `home` does not list. This means that this node has not yet
+/// applied the home's move to that origin.
 pub(crate) fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor) -> bool {
     let origins = home.origins();
     cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
 }
 
-/// Removes the batches from `limit` on from a read that started before it, and returns the end offset to report.
+/// Removes the batches at or after offset `limit` from a read that started at `from`. Returns the end offset to report.
 pub(crate) fn truncate_batches_at(
     limit: Offset,
     from: Offset,
@@ -45,7 +47,7 @@ pub(crate) fn truncate_batches_at(
     lane_end.min(limit)
 }
 
-/// Marks the transactional batches of a lane as aborted if they are late, or will be.
+/// Marks a lane's transactional batches as aborted if they are late events, or will be appended as late events.
 pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &mut [LaneBatch]) {
     for batch in batches.iter_mut().filter(|batch| is_transactional_data(&batch.batch)) {
         if home.span_of(lane.partition, lane.origin, batch.base_offset).is_none_or(|span| span.is_late) {
@@ -54,12 +56,13 @@ pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &m
     }
 }
 
-/// Returns a lane in which the reader at `cursor` has received events that now come later in the order, and the offset
-/// of the first such event.
+/// Finds a lane in which the reader at `cursor` has read past the cut of a forced home move. Returns the lane and the
+/// offset of the first event after the cut.
 pub(crate) fn first_event_read_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
     let prefix = home.longest_prefix(cursor);
     let ahead = cursor.lanes().map(|(lane, next)| (lane, prefix.next(lane.origin, lane.partition), next));
-    // A cursor is also no prefix if it only lacks a segment's last transaction markers, which readers never receive.
+    // Count a lane only if its extra events are late. A cursor can also be ahead of `prefix` merely because it stops
+    // before an earlier home's last transaction markers, which readers never receive.
     let is_cut_off = |lane: Lane, offset| {
         home.span_of(lane.partition, lane.origin, offset).is_none_or(|span| span.is_late)
     };

@@ -58,7 +58,8 @@ pub async fn latest_cursor_and_blocking_offsets(
     Ok((cursor, open_transactions))
 }
 
-/// Moves a cursor of an ordered stream past the ordered events that this region has not mirrored yet.
+/// Advances a cursor of an ordered stream past all events that are already ordered, including those that this region
+/// has not mirrored yet.
 pub(crate) async fn advance_to_end_of_order(gateway: &Gateway, cursor: &mut Cursor) -> Result<(), ApiError> {
     if let Some(order) = gateway.sequencer().order_of(cursor.stream) {
         order

@@ -31,21 +31,22 @@ const MIN_AND_MAX_BYTES_PER_RESERVATION: (u64, u64) = (16 << 10, 1 << 20);
 /// event is likely to be late too.
 const MIN_KEY_INDEX_LOOKBACK: Duration = Duration::from_secs(10);
 
-/// When and where an event was stored. Greater means newer. Ordered by rank, with ties broken by the other fields so
-/// that all nodes agree.
+/// When and where an event was stored. Greater means newer. Ordered by `recency_hlc`, with ties broken by the other
+/// fields so that all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EventRecency {
-    /// The HLC, or for an ordered stream, the cut that ordered the event.
+    /// The event's HLC. For an ordered stream, a synthetic HLC derived from the number of the cut that ordered the
+    /// event.
     recency_hlc: Hlc,
     origin: Origin,
-    /// Decides between a key's events in two partitions, if one cut ordered both.
+    /// Breaks the tie if one cut of an ordered stream contains events with the same key in two partitions.
     hlc: Hlc,
     partition: Partition,
     offset: Offset,
 }
 
 impl EventRecency {
-    /// Returns the position of an event in a batch stored at `hlc`.
+    /// Returns the recency of the event at `offset`, in a batch stored at `hlc`.
     pub fn new(hlc: u64, lane: Lane, offset: Offset) -> Self {
         Self { recency_hlc: Hlc(hlc), origin: lane.origin, hlc: Hlc(hlc), partition: lane.partition, offset }
     }
@@ -119,7 +120,8 @@ impl NewestEventByKey {
         if self.indexed_since.is_some_and(|since| since <= hlc) {
             return None;
         }
-        // Double the lookback each time, because late lanes arrive in order.
+        // Extend the index at least twice as far back as this event needs, so that further late events rarely need
+        // another scan.
         let lateness_ms = self.indexed_since.map_or(0, |since| since.time().0 - hlc.time().0);
         let lookback_ms = lateness_ms.max(MIN_KEY_INDEX_LOOKBACK.as_millis() as u64);
         Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(lookback_ms))))

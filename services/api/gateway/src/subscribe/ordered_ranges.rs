@@ -6,12 +6,12 @@ use meridian_order::{ConsecutiveCuts, Cut};
 use meridian_types::home::Span;
 use meridian_types::{Cursor, Lane, Offset, Partition};
 
-/// The next events of a lane that a reader may receive.
+/// The next range of an ordered stream's lane that a reader may receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadableRange {
-    /// The events are the next ones of their partition.
+    /// The span holds the next events in the partition's order.
     NextInOrder(Span),
-    /// The events before this offset are in the order, but the reader does not follow it.
+    /// The events before this offset have been ordered. Used for a reader that does not need them in that order.
     AnyOrderUpTo(Offset),
     /// The order of the events before this offset is no longer retained, so the reader gets a gap.
     OrderDeletedUpTo(Offset),
@@ -26,7 +26,8 @@ impl ReadableRange {
     }
 }
 
-/// Iterates over the lanes in which `cut` is past a reader of the partitions for which `is_read` holds.
+/// Iterates over the lanes that have unread events between `cursor` and `cut`, each with the cut's offset. Only
+/// partitions that pass `is_read` are included.
 pub(crate) fn unread_lanes(
     cut: &Cut,
     cursor: &Cursor,
@@ -38,8 +39,8 @@ pub(crate) fn unread_lanes(
     lanes.map(|(origin, partition, end)| (Lane { stream: cursor.stream, partition, origin }, end))
 }
 
-/// Returns the next range of each partition. With `is_lockstep`, returns only those of the earliest cut and origin, so
-/// that a key's events stay in order even if they are in several partitions.
+/// Returns the next range to read in each partition of an ordered stream. With `is_lockstep`, returns only the ranges
+/// of the earliest cut and origin, so that a key's events stay in order even across partitions.
 pub(crate) fn next_readable_ranges(
     window: &ConsecutiveCuts,
     cursor: &Cursor,

@@ -281,7 +281,7 @@ struct Subscription {
     home_state: Option<home::HomeStreamReadState>,
     /// Set for an ordered stream.
     order_state: Option<OrderedStreamReadState>,
-    /// The span of the stream's order whose events are being packed, if the stream has one order.
+    /// For a home stream or an ordered stream, the lane range whose events are being packed into responses.
     current_order_range: Option<Span>,
     /// Keeps the events of each key in order across lanes. `None` if the reader or `key_index` handles that ordering.
     merge_state: Option<KeyOrderMergeState>,

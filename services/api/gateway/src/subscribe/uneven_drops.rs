@@ -46,8 +46,8 @@ pub(crate) async fn lanes_with_newer_dropped_events(
         .collect())
 }
 
-/// Records in the catalog the HLC timestamp of the newest event that a trim drops from each lane, where
-/// [`lanes_with_newer_dropped_events`] needs that timestamp. Must be called before the events are dropped.
+/// Records in the catalog the HLC of the newest event that a trim drops from each lane, if
+/// [`lanes_with_newer_dropped_events`] will need that HLC. Must be called before the events are dropped.
 pub async fn record_newest_trimmed_hlcs(
     gateway: &Gateway,
     stream_row: &StreamRow,

@@ -86,8 +86,8 @@ async fn has_committed_past_partition_increase(
         .lane_extents(stream_row.id, manager.reads().shards_of_stream(&stream_row), None)
         .await
         .ok()?;
-    // Check each origin separately, because a region behind a network partition applies the partition increase later
-    // than the others.
+    // Check each origin separately, because a region that is cut off applies the partition increase later than the
+    // others.
     let origins: BTreeSet<Origin> =
         extents.iter().map(|extent| extent.lane.origin).chain([local_origin]).collect();
     for origin in origins {
@@ -108,8 +108,8 @@ async fn has_committed_past_partition_increase(
                 cursor.set(origin, partition, if is_stalled { extent.end_offset } else { committed_offset });
             }
         }
-        // The cursor starts the added partitions at their first events, so their lag shows how long ago they were
-        // added.
+        // `cursor` points at the first event of each added partition, so the lag of those partitions shows how long ago
+        // they were added.
         let (lags, _) = manager.group_lag(&stream_row, &cursor).await.ok()?;
         if !is_backlog_newer_than_increase(partition_increase, &lags, now) {
             return Some(false);
@@ -135,8 +135,8 @@ async fn origin_end_offsets(manager: &GroupManager, row: &StreamRow) -> LaneEndO
     origin_end_offsets.collect()
 }
 
-/// Whether this region has mirrored the partitions that existed before `increase` up to `target_ends`. Each lane's
-/// target is the first end offset that its origin reported, and is recorded here.
+/// Whether this region has mirrored every partition that existed before `increase` up to `target_ends`. A lane without
+/// a target gets its offset from `origin_ends` as the target, which is stored in `target_ends`.
 fn are_old_partitions_mirrored(
     increase: PartitionIncrease,
     local_ends: &LaneEndOffsets,

@@ -146,7 +146,7 @@ impl GroupRequestContext<'_> {
     }
 
     fn may_take_over(&self, state: &GroupState) -> bool {
-        // A joining region may have mirrored only the group's oldest commits.
+        // A joining region never takes over, because it may have mirrored only the group's oldest commits.
         let local_region = self.manager.shard_host().local_origin().region;
         if self
             .manager
@@ -283,8 +283,9 @@ pub(super) fn apply_region_statuses(
     }
 }
 
-/// Returns when the active region last had members, if its report shows that. For a queue, the time counts from the
-/// last worker request, because a killed worker stays a member until its leases expire.
+/// Returns when a group was last in use, according to the active region's report `group`, or `None` if the report does
+/// not show that. A queue's idle time counts from the last worker request, because a killed worker stays a member until
+/// its leases expire.
 fn group_last_active_at(group: &v1::Group) -> Option<Instant> {
     if !group.members.is_empty() {
         return Some(Instant::now());

@@ -30,7 +30,7 @@ impl GroupRequestContext<'_> {
                 )
             };
             if is_standby || is_global == Some(true) {
-                // Limit the long poll, because the active region is only checked between requests.
+                // Limit the long poll, because a change of the queue's active region is noticed only between requests.
                 request.wait_ms = request.wait_ms.min(saturating_millis(MAX_GLOBAL_GROUP_POLL_WAIT));
             }
             if is_standby {

@@ -100,7 +100,7 @@ impl QueueHandle {
                 }
             },
         };
-        // The regions of either stream may have changed since the queue was configured.
+        // Check the streams' regions again, because they may have changed since the queue was configured.
         let Some(source) = self.source_stream() else { return Ok(()) };
         check_dead_letter_regions(&self.manager, &source, &dead_letter_stream)?;
         // A retried batch must contain the same dead letters as before.
@@ -258,8 +258,9 @@ impl QueueHandle {
         }
     }
 
-    /// Returns the change that gives a dead-letter stream the subjects of the queue's stream, if one of them is in a
-    /// schema context. Readers would otherwise look up the schema ids of dead letters in the default context.
+    /// Returns a catalog change that copies the schema subjects of the queue's stream to its dead-letter stream, if
+    /// either subject is in a schema context. Without it, readers would look up the schema ids of dead letters in the
+    /// default context.
     fn build_subject_inheritance_change(&self, dead_letter_stream: &StreamRow) -> Option<CatalogChange> {
         let catalog = self.manager.catalog().state();
         let source = catalog.schemas().tenant(self.id.tenant).contract(self.id.stream)?;
@@ -497,10 +498,10 @@ impl QueueHandle {
             return;
         };
         for stream in streams {
-            // Treat a failed lookup, as for a deleted stream, as a stream without lanes.
+            // If the lookup fails, for example because the stream was deleted, treat the stream as having no lanes.
             let lanes = self.lane_start_offsets(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
-                // The update is irrelevant if the queue was deleted meanwhile.
+                // Ignore a failure, because the update is not needed if the queue was deleted meanwhile.
                 let _ = self.update(|queue_state, _| {
                     queue_state.queue.set_first_retained_dead_letters(stream, &lanes)
                 });

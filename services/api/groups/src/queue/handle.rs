@@ -105,8 +105,8 @@ impl QueueHandle {
         })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_queue_start(position, response);
-        // The queue reports an event that is withheld by a transaction as waiting, and later as done. Check whether
-        // that is the real reason for this state.
+        // An event that a transaction withholds from workers appears in the queue as waiting, and later as done. Check
+        // whether a transaction is withholding this event.
         if matches!(response.state(), State::Waiting | State::Done)
             && response.tries == 0
             && response.reason.is_empty()

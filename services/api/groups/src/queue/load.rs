@@ -17,7 +17,7 @@ use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of a queue's state rows that are loaded per page. This many rows always fit into one message.
 const ROWS_PER_PAGE: usize = 100;
-/// Loading a queue fails for lack of memory only if its state exceeds this size. A smaller queue is subject to the same
+/// A queue larger than this size fails to load if the memory budget is full. A smaller queue is subject to the same
 /// memory limit as a consumer group.
 const LARGE_QUEUE_THRESHOLD_BYTES: usize = 64 << 10;
 

@@ -17,11 +17,11 @@ use crate::runtime::coordinator::QueueState;
 use meridian_gateway::subscribe::response_decoder::decode_messages;
 use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_auto_credit_subscription};
 
-/// The reader stops after this long without a worker request. It exceeds the longest time that a worker may wait for an
-/// event.
+/// The queue's stream reader stops after this long without a worker request. This timeout exceeds the longest time that
+/// a worker may wait for an event.
 const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
-/// as a slow consumer.
+/// The queue's subscription is closed once the prefetch buffer has been full for this long, because it would otherwise
+/// be disconnected as a slow consumer.
 const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
@@ -30,8 +30,9 @@ const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
 /// so it divides its credit among the lanes.
 const MIN_CREDIT_BYTES_PER_LANE: u64 = 8 * 1024;
 
-/// The results of the last two lookups of the lanes' end offsets. A lookup reads the lanes at different moments, so
-/// `latest_end_offsets` is only guaranteed to include an event that was stored before some event in `previous_end_offsets`.
+/// The last two snapshots of the lanes' end offsets. A snapshot reads the lanes one after another, so it can miss an
+/// event that is older than one that it includes. `latest_end_offsets` is complete only up to the newest event in
+/// `previous_end_offsets`.
 struct LaneEndSnapshots {
     previous_end_offsets: Cursor,
     latest_end_offsets: Cursor,
@@ -178,7 +179,8 @@ impl QueueHandle {
             let mut known_end_offset =
                 self.manager.reads().transaction_blocking_offset(&extent).unwrap_or(extent.end_offset);
             if let Some(decided) = &decided {
-                // The queue must not wait for events that its subscription does not deliver yet.
+                // An ordered stream delivers only events whose order is decided, so the queue must not wait for later
+                // events.
                 known_end_offset =
                     known_end_offset.min(decided.end_cut.get(extent.lane.origin, extent.lane.partition));
             }

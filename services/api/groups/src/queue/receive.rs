@@ -32,7 +32,7 @@ const UNREADABLE_EVENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks that the stream still exists.
 const STREAM_DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Counts a worker as waiting. On drop, it wakes another waiting worker to check for events.
+/// Counts a worker as waiting for events. Dropping the guard wakes another waiting worker to check for events.
 struct WaitingWorkerGuard(Arc<GroupCell>);
 
 impl WaitingWorkerGuard {

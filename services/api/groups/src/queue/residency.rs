@@ -19,7 +19,8 @@ pub(crate) fn check_dead_letter_regions(
     node.check_stores_stream(dead_letters)?;
     let catalog = node.catalog().state();
     let members_of = |stream| catalog.shard_set_of(stream).and_then(|set| set.regions.as_ref());
-    // An unrestricted stream is never safe, because it also reaches regions that are added later.
+    // An unrestricted dead-letter stream never counts as contained in the source's regions, because it also reaches
+    // regions that are added later.
     let is_contained = members_of(dead_letters).is_some_and(|members| {
         catalog.event_storing_regions().all(|region| {
             !members.get(&region.id).copied().is_some_and(ShardSetMembership::may_store_events)

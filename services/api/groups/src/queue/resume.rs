@@ -40,7 +40,7 @@ pub async fn run_queue_resumer(manager: GroupManager) {
                 Ok(Ok(())) => {
                     resumed_epochs.insert(shard.id, epoch);
                 }
-                // The next tick retries.
+                // Only log the failure, because the next tick retries.
                 Ok(Err(error)) => {
                     tracing::debug!(shard = %shard.id, %error, "failed to resume queues; will retry")
                 }

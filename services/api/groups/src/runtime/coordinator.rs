@@ -32,7 +32,7 @@ const IDLE_EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum ActiveRegion {
     /// The group is active in this node's region.
     Local,
-    /// Another region, and when it was last known to be active.
+    /// The group is active in another region. The `Instant` is when that was last confirmed.
     Remote(RegionId, Instant),
 }
 

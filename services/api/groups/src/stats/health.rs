@@ -24,7 +24,7 @@ pub(super) struct HealthInput {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GroupProgress {
     last_health_input: HealthInput,
-    /// Time of the first sample at this position since which the group has had due events.
+    /// When the group was first sampled with deliverable events at its current position. `None` if it has none.
     behind_since: Option<Instant>,
     /// Time of the last sample that found a new commit by a consumer that is not a member.
     non_member_commit_seen_at: Option<Instant>,
@@ -46,8 +46,8 @@ pub(super) fn assess_group_health(
         Some(_) => Some(was_behind_since.unwrap_or(now)),
         None => was_behind_since,
     };
-    // Consumers that assign their own partitions, such as Flink, commit without joining the group. Both samples must have
-    // no members, so that the last commit of a member that left does not count.
+    // Consumers that assign their own partitions, such as Flink, commit without joining the group. Detect such a commit
+    // only if this sample and the previous one have no members, to exclude the last commit of a member that left.
     let non_member_commit_seen_at = match previous {
         Some(previous) if member_count == 0 && previous.last_health_input.member_count == 0 => {
             if committed_at_ms > previous.last_health_input.committed_at_ms {
@@ -62,7 +62,7 @@ pub(super) fn assess_group_health(
     let has_consumers = member_count > 0 || non_member_commit_seen_at.is_some_and(is_recent);
     let health = match behind_since {
         Some(since) if !has_consumers || !is_recent(since) => GroupHealth::Stalled,
-        // Without its lag, an empty group cannot be told from a stalled one.
+        // The lag is unknown, so a group without members could be either caught up or stalled.
         None if member_count == 0 && deliverable_event_count.is_none() => GroupHealth::Unspecified,
         None if member_count == 0 => GroupHealth::Empty,
         _ if is_rebalancing => GroupHealth::Rebalancing,

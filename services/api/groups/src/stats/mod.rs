@@ -35,7 +35,7 @@ use crate::runtime::coordinator::GroupCell;
 /// Time that a sample may spend on each of three steps: reading shards that this node does not lead, looking up events,
 /// and looking up the remaining extents.
 const SAMPLING_PHASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for [`stored_group_stats`], for which a client is waiting.
+/// Time that [`stored_group_stats`] may spend on each of its steps. It is short because a client is waiting.
 const STORED_STATS_PHASE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_STREAM_MEASUREMENTS: usize = 16;
 /// Number of a stream's groups after which a pass yields to other tasks.
@@ -44,7 +44,7 @@ const GROUPS_MEASURED_BETWEEN_YIELDS: usize = 32;
 /// Samples the groups that this node coordinates, and remembers their progress between samples.
 #[derive(Default)]
 pub struct GroupSampler {
-    /// The leader epoch of each shard that this node leads, and the time of the first sample in that epoch.
+    /// For each shard that this node leads: the leader epoch, and the time of the first sample in that epoch.
     leader_since_by_shard: BTreeMap<ShardId, (LeaderEpoch, Instant)>,
     progress_by_group: HashMap<GroupId, GroupProgress>,
     stream_caches: HashMap<StreamId, LagLookupCache>,
@@ -85,7 +85,7 @@ impl GroupSampler {
         measured_groups.into_iter().map(assess_group).collect()
     }
 
-    /// Returns the shards of this region that this node leads, and notes since when it has led them.
+    /// Returns the shards of this region that this node leads, and records when its leadership of each was first seen.
     fn update_led_shards(&mut self, manager: &GroupManager) -> BTreeMap<ShardId, LocallyLedShard> {
         let (previous_leaderships, now) = (std::mem::take(&mut self.leader_since_by_shard), Instant::now());
         let mut led_shards = BTreeMap::new();
@@ -144,7 +144,8 @@ pub async fn stored_group_stats(
     groups.into_iter().map(|group| group.into_message(&region_name, v1::GroupHealth::Unspecified)).collect()
 }
 
-/// Returns the shards of a restored region's earlier incarnations. They store a group until it is next loaded.
+/// Returns the shards of a restored region's earlier incarnations. A group stays in one of these shards until its
+/// coordinator next loads it.
 fn earlier_incarnation_shards(catalog: &Catalog, region: RegionId) -> Vec<ShardId> {
     let Some(row) = catalog.region(region) else { return Vec::new() };
     row.origins()
@@ -157,7 +158,7 @@ fn region_name(catalog: &Catalog, region: RegionId) -> String {
     catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default()
 }
 
-/// A group with all its figures except its health.
+/// A group with its measured lag and member count, before its health is assessed.
 struct MeasuredGroup {
     id: GroupId,
     term: u64,
@@ -193,7 +194,7 @@ impl MeasuredGroup {
 
 /// Computes the lag of each group, and replaces `caches` with the lookups of this pass.
 ///
-/// The order of the streams differs between passes, so that a lack of time does not always affect the same ones.
+/// The order of the streams differs between passes, so that a timeout does not always affect the same streams.
 async fn measure_groups(
     manager: &GroupManager,
     catalog: &Catalog,
@@ -270,7 +271,7 @@ async fn measure_group(
                 Some(queue) => measure_queue(manager, stream_lag, &queue).await,
                 None => None,
             };
-            // The counts must be set even if they are unknown, because they mark the group as a queue.
+            // Set `queue_counts` even if the counts are unknown, because its presence marks the group as a queue.
             figures.unwrap_or_else(|| GroupMeasurements {
                 queue_counts: Some(v1::QueueCounts::default()),
                 ..GroupMeasurements::default()
@@ -327,7 +328,8 @@ async fn measure_queue(
     })?;
     let (cursor, settled_events, counts) = (backlog.cursor, backlog.settled_event_count, backlog.counts);
     let lag = stream_lag.lag(&cursor).await.map(|lag| queue_lag(lag, settled_events, counts.redriven));
-    // An event that waits for an earlier one with the same key is due only if that one is, which is counted itself.
+    // Leave out events that are blocked by an earlier event with the same key. If that earlier event is deliverable, it
+    // is counted, so the queue still shows pending work.
     let deliverable_event_count =
         match lag.map(|lag| lag.events.saturating_sub(counts.delayed + counts.behind_keys)) {
             Some(events) if events > 0 && !delay.is_zero() => {

@@ -1,4 +1,4 @@
-//! Reads the state rows of many groups with few storage reads.
+//! Reads the state rows of many groups with few storage reads, for the groups' statistics.
 //!
 //! All kinds of rows sort by tenant, group name and stream. A scan visits the groups in that order, so a page that was
 //! read for one group usually also has the rows of the following groups.
@@ -14,11 +14,11 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::manager::GroupManager;
 
-/// Number of rows of groups, positions or queues that always fit into one message.
+/// Number of group, position or queue rows to read per page. This many rows always fit into one message.
 pub(super) const ROWS_PER_PAGE: usize = 100;
-/// Timeout for a page of a shard that this node leads. It only guards against a stalled disk.
+/// Timeout for reading a page of rows from a shard that this node leads. It only guards against a stalled disk.
 const LOCAL_PAGE_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a page of any other shard.
+/// Timeout for reading a page of rows from a shard that this node does not lead.
 const PAGE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A shard did not return its rows in time.
@@ -29,7 +29,7 @@ pub(super) struct ShardUnreadable;
 pub(super) struct RowPageSource<'a> {
     manager: &'a GroupManager,
     led_shards: BTreeSet<ShardId>,
-    /// After this time, only `led_shards` are read.
+    /// After this time, only the shards that this node leads (`led_shards`) are read.
     deadline: Instant,
     failed_shards: Mutex<BTreeSet<ShardId>>,
 }
@@ -70,7 +70,8 @@ struct ReadAheadBuffer {
 /// Returns rows by key prefix. For each shard and kind of row, prefixes must be requested in ascending order.
 pub(super) struct RowReader<'a> {
     source: &'a RowPageSource<'a>,
-    /// The number of leading bytes that all requested prefixes of one kind share. Reading ahead stays within them.
+    /// Length of the key prefix that all requests for one kind of row share. Reading ahead stops at the first key
+    /// without that prefix.
     shared_key_prefix_len: usize,
     /// Keyed by shard and by the first byte of the keys, which is the kind of row.
     read_ahead: BTreeMap<(ShardId, u8), ReadAheadBuffer>,

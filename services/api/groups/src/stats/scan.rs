@@ -28,15 +28,15 @@ use crate::runtime::coordinator::GroupCell;
 const MAX_CONCURRENT_SHARD_SCANS: usize = 8;
 /// Pages of Kafka memberships are small, because one such row can take megabytes.
 const MEMBERSHIP_ROWS_PER_PAGE: usize = 8;
-/// Limit on the rows of one queue that is not in memory. An idle queue has few, but a mirrored queue can have a million
-/// jobs.
+/// Maximum size of the rows that a scan reads for one queue that is not in memory. An idle queue has few rows, but a
+/// mirrored queue can have a million jobs.
 const MAX_ROW_BYTES_PER_QUEUE: usize = 4 << 20;
-/// Limit on the rows of all such queues in one pass.
+/// Maximum total size of the rows that one scan reads for queues that are not in memory.
 const MAX_QUEUE_ROW_BYTES_PER_SCAN: usize = 64 << 20;
 
 /// A shard that this node leads.
 pub(super) struct LocallyLedShard {
-    /// How long this node has led the shard, at least.
+    /// A lower bound on how long this node has led the shard.
     pub leadership_duration: Duration,
     pub group_cells: HashMap<GroupId, Arc<GroupCell>>,
 }
@@ -59,13 +59,13 @@ pub(super) struct ScannedGroup {
     pub term: u64,
     pub is_global: bool,
     pub committed_at_ms: u64,
-    /// 0 for a queue.
+    /// Number of members of a consumer group. 0 for a queue.
     pub member_count: usize,
     pub is_rebalancing: bool,
     /// The committed position of a consumer group, or the start position of a queue.
     pub cursor: Cursor,
     pub queue_state_source: Option<QueueStateSource>,
-    /// Whether one of `member_count` is the proxy of a Kafka group.
+    /// Whether `member_count` includes a proxy member, which represents all members of a Kafka group.
     has_kafka_proxy_member: bool,
 }
 
@@ -113,7 +113,8 @@ impl GroupScan<'_> {
         let scans: Vec<_> = shards.into_iter().map(|shard| self.scan_shard(shard)).collect();
         let results: Vec<_> =
             futures::stream::iter(scans).buffered(MAX_CONCURRENT_SHARD_SCANS).collect().await;
-        // Two incarnations can both list a group while it is being loaded. Keep the one from the later shard.
+        // While a group is being loaded after a restore, the shards of two incarnations can both list it. Keep the
+        // entry from the later shard.
         let groups: BTreeMap<GroupId, ScannedGroup> =
             results.into_iter().flatten().flatten().map(|group| (group.id.clone(), group)).collect();
         let mut groups_by_stream: HashMap<StreamId, Vec<ScannedGroup>> = HashMap::new();
@@ -174,7 +175,8 @@ impl GroupScan<'_> {
             return Ok(None);
         };
         if let Some(led_shard) = led_shard {
-            // A heartbeat would have loaded the group, so none has arrived since this node became the leader.
+            // Drop the members whose sessions must have expired. The group is not in memory, so no heartbeat has
+            // arrived since this node became the leader.
             group.members.retain(|_, member| member.session_timeout > led_shard.leadership_duration);
         }
         let queue = match group.queue_settings.clone() {
@@ -187,7 +189,8 @@ impl GroupScan<'_> {
         Ok(Some(ScannedGroup::new(id, &group, queue)))
     }
 
-    /// Whether the record is that of an existing group of an existing stream, in the shard that should store it.
+    /// Whether `record` describes an existing group of an existing stream, and was read from the shard that should
+    /// store it.
     fn is_valid_record(&self, id: &GroupId, record: &GroupRecord) -> bool {
         let origin = record.shard.origin;
         !record.stored_group.deleted
@@ -272,7 +275,7 @@ async fn count_kafka_members(reader: &mut RowReader<'_>, shard: ShardId, groups:
         if !group.has_kafka_proxy_member {
             continue;
         }
-        // The groups of one name share a row.
+        // Groups with the same name on different streams share one Kafka membership row, so read that row only once.
         let key = membership_row_key(group.id.tenant, &group.id.name);
         if key != current_key {
             let row = reader.next_row(shard, &key, MEMBERSHIP_ROWS_PER_PAGE).await.ok().flatten();

@@ -1,5 +1,6 @@
-//! Computes the lag of all groups of one stream, with the same result as `GroupManager::group_lag`. The groups share one
-//! lookup of the stream's extents, and lookups of single events are reused for as long as a position stays the same.
+//! Computes the lag of all groups of one stream, with the same result as `GroupManager::group_lag`. The groups share
+//! one lookup of the lanes' offset ranges. The lookup of a group's next event is reused until the group's position
+//! changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,21 +22,22 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which other regions are asked for the events that only they retain.
 const REMOTE_RANGES_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The times after which a pass starts no further lookups.
+/// The times after which a sampling pass starts no further lookups.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LookupDeadlines {
-    /// For lookups of single events, and for waiting for other regions.
+    /// Deadline for looking up single events, and for waiting for other regions.
     pub event_lookup_deadline: Instant,
-    /// For lookups of extents. It is later, so that groups that need no other lookup still get their lag.
+    /// Deadline for looking up the lanes' offset ranges. It is later than `event_lookup_deadline`, so that groups that
+    /// need only the ranges still get their lag.
     pub extent_lookup_deadline: Instant,
 }
 
-/// The first event at or after a position that a consumer receives.
+/// The next event that a consumer at a given offset would receive.
 #[derive(Clone, Copy, Debug)]
 struct NextDeliverableEvent {
-    /// The lane's end if there is no such event.
+    /// The event's offset, or the lane's end offset if no deliverable event remains.
     offset: Offset,
-    /// `None` if this region does not store the event.
+    /// When the event was stored. `None` if this region does not store the event.
     stored_at: Option<Timestamp>,
     /// The lane's last stable offset and its end at the time of the lookup.
     stable_and_end_offsets: (Offset, Offset),
@@ -44,7 +46,8 @@ struct NextDeliverableEvent {
 impl NextDeliverableEvent {
     fn is_valid_for(&self, extent: &StoredLaneExtent) -> bool {
         let (last_stable_offset, end_offset) = self.stable_and_end_offsets;
-        // An event in an open transaction can still be aborted.
+        // An event in an open transaction can still be aborted, so its lookup stays valid only while the last stable
+        // offset is unchanged.
         let is_same_open_transaction =
             last_stable_offset == extent.last_stable_offset && self.offset < end_offset;
         self.offset < last_stable_offset
@@ -53,16 +56,16 @@ impl NextDeliverableEvent {
     }
 }
 
-/// The lookups of one stream that the next pass can reuse.
+/// Cached lookups for one stream's lag, which the next sampling pass can reuse.
 #[derive(Default)]
 pub(super) struct LagLookupCache {
     next_events: BTreeMap<(Lane, Offset), NextDeliverableEvent>,
-    /// Written by a background task.
+    /// The offset ranges that other regions retain. Written by a background task.
     remote_ranges: Arc<Mutex<RemoteOffsetRanges>>,
     remote_ranges_requested_at: Option<Instant>,
 }
 
-/// Computes lags on one stream during one pass.
+/// Computes the lag of each group of one stream during one sampling pass.
 pub(super) struct StreamLagCalculator<'a> {
     manager: &'a GroupManager,
     stream_row: &'a StreamRow,
@@ -103,8 +106,8 @@ impl<'a> StreamLagCalculator<'a> {
         }
     }
 
-    /// Extends the extents to the events that only other regions retain, if `cursor` needs any. Call this before the
-    /// other methods that take the cursor.
+    /// Extends the lanes' offset ranges to include events that only other regions retain, if `cursor` needs any. Call
+    /// this before the other methods that take the cursor.
     pub async fn include_remote_events(&mut self, cursor: &Cursor) {
         let Some(extents) = &mut self.lane_extents else { return };
         if self.includes_remote_events || !self.manager.needs_remote_events(extents, &[cursor]) {
@@ -123,7 +126,8 @@ impl<'a> StreamLagCalculator<'a> {
                     () = manager.wait_until_draining() => {}
                 }
             });
-            // Wait only for the first response. Later passes use the previous one until the refresh has finished.
+            // Wait only for the stream's first lookup of remote ranges. Later passes use the cached ranges while the
+            // refresh runs.
             if requested_at.is_none() {
                 let _ =
                     timeout_at(self.deadlines.event_lookup_deadline.min(now + LOOKUP_TIMEOUT), refresh).await;
@@ -149,7 +153,8 @@ impl<'a> StreamLagCalculator<'a> {
                 has_confirmed_lag = true;
             }
         }
-        // If no lookup found an event, the remaining offsets may all be transaction markers.
+        // Report the lag as unknown if offsets remain but no lookup found an event, because those offsets may all be
+        // transaction markers.
         (has_confirmed_lag || lag.events == 0).then_some(lag)
     }
 
@@ -230,7 +235,7 @@ fn lookup_deadline(pass_deadline: Instant) -> Option<Instant> {
     (now < pass_deadline).then(|| now + LOOKUP_TIMEOUT)
 }
 
-/// Returns the extents of all lanes of a stream, or `None` if this region cannot read them all at once.
+/// Returns the offset ranges of all lanes of a stream, or `None` if this region cannot read all of them now.
 async fn look_up_lane_extents(
     manager: &GroupManager,
     stream: StreamId,

@@ -36,8 +36,8 @@ use crate::runtime::row_writer::WriteTicket;
 /// read its own events and start the next transaction as soon as the response arrives.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Rejects the commit of a transaction that wrote to a home stream before its home was moved by force. Readers count its
-/// events there as aborted, so the producer must not be told that they were committed.
+/// Rejects the commit of a transaction that wrote to a home stream before the stream's home was moved by force. Readers
+/// treat the transaction's events in that stream as aborted, so the producer must not be told that they were committed.
 fn check_not_aborted_by_home_move(catalog: &Catalog, lanes: &[v1::Lane]) -> Result<(), ApiError> {
     let is_cut_off = |lane: &Lane| {
         let Some(home) = catalog.homes().get(lane.stream) else { return false };

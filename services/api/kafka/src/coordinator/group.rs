@@ -151,8 +151,8 @@ struct GroupState<C> {
     member_contexts: BTreeMap<Arc<str>, MemberContext<C>>,
     /// The client that is waiting to become the first member, and the time of its last attempt.
     pending_join: Option<(Instant, MemberContext<C>)>,
-    /// The time at which a joining client last reserved each claim (a principal, stream or protocol). A reservation
-    /// keeps the group claimed for that client until the client becomes a member.
+    /// When a joining client last reserved each attribute (a principal, stream or protocol). The reservation holds the
+    /// group for that client until the client becomes a member.
     attributes_reserved_at: BTreeMap<MemberAttribute, Instant>,
     /// For each stream, the single member that represents this Kafka group in the stream's Meridian consumer group.
     /// Includes members that are still joining.
@@ -400,8 +400,9 @@ impl<C: Caller> Group<C> {
 
     /// Returns whether the group has this member.
     ///
-    /// If `caller` has the member's principal, the group uses `caller` from now on to run the proxy members for the
-    /// member's streams. A restored member has no caller yet, and a reauthenticated one may be in other groups now.
+    /// If `caller` has the member's principal, it replaces the member's stored caller, which the proxy members use for
+    /// backend calls. A restored member has no caller yet, and a reauthenticated member may now belong to different
+    /// user groups.
     pub(super) fn refresh_member_caller(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
         let Some(context) = state.member_contexts.get_mut(member) else { return false };
@@ -413,8 +414,8 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Whether a member or a joining client shares any of `claims`. Claims are the principals, streams and protocols
-    /// that decide which clients belong to the same group.
+    /// Whether a member or a joining client has any of the attributes in `claims`. Attributes (principals, streams and
+    /// protocols) decide which clients belong to the same group.
     pub(super) fn shares_any_attribute(&self, claims: &MemberAttributes) -> bool {
         let mut state = self.state.lock();
         state.expire_join_reservations();

@@ -139,7 +139,7 @@ impl<C: Caller> GroupsSharingId<C> {
         if self.is_unloaded() { Vec::new() } else { self.groups.lock().clone() }
     }
 
-    /// Returns the group for a client with these claims (principal, streams and protocol). If several groups match,
+    /// Returns the group for a client with these attributes (principal, streams and protocol). If several groups match,
     /// returns the oldest and makes the members of the others rejoin.
     ///
     /// # Errors

@@ -2,8 +2,8 @@
 //! `meridian_coordination::kafka`. The backend stores membership and positions, and decides which node coordinates a
 //! group.
 //!
-//! This module answers members' requests and sends heartbeats to the backend for them. It never calls the backend on
-//! behalf of a client that is not present.
+//! This module answers members' requests and sends heartbeats to the backend for them. It calls the backend only on
+//! behalf of clients that are still present.
 
 pub(crate) mod group;
 pub(crate) mod membership;

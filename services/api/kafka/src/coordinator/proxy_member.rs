@@ -59,7 +59,8 @@ impl MemberSession {
     }
 }
 
-/// Returns the scope to request for a native group that the request may create. An existing group keeps its scope.
+/// Returns the scope to put in a request that may create a native group: global if that is the tenant's default and the
+/// group is new, otherwise unspecified. An existing group keeps its scope.
 ///
 /// # Errors
 /// The backend call fails.

@@ -321,8 +321,8 @@ impl FetchCollector {
         self.budget.used_bytes == 0
     }
 
-    /// Whether at least `min_bytes` are available, or the response is full. As in Kafka, a partition with more data
-    /// than fits counts with its whole limit, because whole batches rarely add up to a limit exactly.
+    /// Whether at least `min_bytes` are available, or the response is full. As in Kafka, a partition that has more data
+    /// than fits is counted as if it had filled its byte limit, because whole batches rarely fill a limit exactly.
     pub fn has_enough_bytes(&self, min_bytes: usize) -> bool {
         let full_partitions = self.partitions.iter().flatten().filter(|read| read.is_response_full);
         let unfilled_bytes: usize = full_partitions.map(|read| read.budget.remaining_bytes).sum();

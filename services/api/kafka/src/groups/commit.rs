@@ -131,8 +131,8 @@ impl<'a> ResolvedCommit<'a> {
                 });
             }
         }
-        // Load the group only if the commit has a member id. Without one, the backend itself rejects the commit while
-        // the group still has a stored proxy member.
+        // Load the group only if the commit has a member id. A commit without one needs no check here: the backend
+        // rejects it while the native group still has a proxy member.
         if !request.member_id.is_empty() {
             session.groups().load(session.caller(), &name).await?;
         }

@@ -143,7 +143,7 @@ async fn handle_heartbeat<C: Caller>(
             readable_topics.insert(name);
         }
     }
-    // A group has one position per lane, so assign each lane under one name only.
+    // Drop topic names that are aliases for the same lanes, because a group has only one position per lane.
     names::remove_redundant_aliases(&mut topics);
     let partition_count_by_topic =
         topics.iter().map(|topic| (topic.id(), topic.stream().partition_count.cast_signed())).collect();

@@ -53,7 +53,8 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     let to_group_error = |error| error_codes::to_kafka_group_error(&error);
     let (groups, queues) =
         list_groups_and_queues(caller, name.name.as_str()).await.map_err(to_group_error)?;
-    // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
+    // Check for share group members only if no consumer group has this name. As in ListGroups, a consumer group takes
+    // precedence over a queue of the same name on another stream.
     if groups.is_empty() && share_group_has_members(session, &name) {
         return Err(ResponseError::NonEmptyGroup);
     }

@@ -67,8 +67,8 @@ impl PartitionOffset {
         let CommittedOffset { offset, leader_epoch, metadata } =
             notes::decode_committed_offset(committed_lane.next, &committed_lane.note);
         // Omit the leader epoch for another region's topic. After a failover the group may be ahead of this region's
-        // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting.
-        // The same holds for a home stream, whose offset has already been limited to any forced cut.
+        // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting. Omit it
+        // for a home stream too: after a forced move, the offset has already been limited to the cut.
         let leader_epoch = if topic.is_writable_by_clients() && topic.stream().home.is_none() {
             leader_epoch
         } else {

@@ -109,8 +109,8 @@ async fn collect_group_listings<C: Caller>(
             }),
         });
         let name = group.name.name.to_string();
-        // List a Kafka group that has streams only if the client may see the underlying Meridian group and at least
-        // one of the streams.
+        // List a Kafka group that reads streams only if the client may see the underlying Meridian group and at least
+        // one of those streams.
         let streams = group.streams();
         let can_see_stream = streams.iter().any(|stream| caller.cached_stream(stream.as_str()).is_some());
         if let Some(listing) = listing

@@ -176,7 +176,7 @@ fn check_no_duplicate_topic_alias<C: Caller>(
         .filter_map(|name| names::resolve_topic_name(name, |stream| caller.cached_stream(stream)))
         .collect();
     let Some(alias) = names::remove_redundant_aliases(&mut topics).pop() else { return Ok(()) };
-    // A JoinGroup response has no error message.
+    // Log the reason, because a JoinGroup response cannot carry an error message.
     tracing::warn!(
         group = %group.name,
         topic = %alias.name(),

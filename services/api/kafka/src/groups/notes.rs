@@ -46,9 +46,9 @@ pub(super) fn encode_committed_offset(
     (next_offset, note_with_epoch.filter(|note| note.len() <= MAX_OFFSET_METADATA_BYTES).unwrap_or(note))
 }
 
-/// Returns whether a Kafka commit can be stored as a Meridian position and its metadata string (note) without loss. The
-/// note may be too long, because it also has to hold the offset if that is negative. Metadata that starts with one of
-/// the note's delimiters may decode to a different value.
+/// Returns whether a Kafka commit can be stored without loss as a Meridian position and its note (metadata string).
+/// That fails if adding a negative offset makes the note too long, or if the client's metadata starts with a note
+/// delimiter and would decode differently.
 pub(super) fn is_commit_storable(committed: CommittedOffset<'_>) -> bool {
     let (next_offset, note) = encode_committed_offset(committed);
     let decoded = decode_committed_offset(next_offset.0, &note);

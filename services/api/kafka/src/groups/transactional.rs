@@ -42,7 +42,8 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         .with_group_instance_id(request.group_instance_id.clone())
         .with_topics(request.topics.iter().map(to_offset_commit_topic).collect());
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &commit_request).await;
-    // Producers before version 3, and those that are given only the group id, do not identify a member.
+    // A commit names no member if the request version is below 3, or if the application gave the producer only the
+    // group id.
     let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
     let validated_commit = match resolved_commit.validate(session, has_member).await {
         // Accept the commit during a rebalance, because the generation is valid and the partitions' next owner waits

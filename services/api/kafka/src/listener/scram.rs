@@ -77,7 +77,7 @@ impl ScramChallenge {
     /// Extracts the proof from the client's final message, `c=HEADER,r=NONCE,p=PROOF`.
     ///
     /// # Errors
-    /// A message for the client if its message is malformed or does not match this exchange.
+    /// Returns error text to send to the client if `message` is malformed or does not match this exchange.
     pub fn parse_proof(self, message: &str) -> Result<ScramProof, &'static str> {
         const MALFORMED_ERROR_TEXT: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED_ERROR_TEXT)?;

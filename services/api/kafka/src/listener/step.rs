@@ -85,7 +85,8 @@ pub(super) fn decide_frame_action<B: Backend>(
     let frame_len = bytes.len();
     let header = RequestHeader::decode(&mut bytes, key.request_header_version(version));
     let client_id = header.map_err(|_| ConnectionError::MalformedRequest)?.client_id;
-    // A produced batch can take over the frame's buffer, so the buffer must have no other user and little other data.
+    // Copy the client id out of the frame, because a produced batch can take over the frame's buffer only if nothing
+    // else refers to it.
     let client_id = client_id.map(|client_id| StrBytes::from_string(client_id.to_string()));
     if frame_len - bytes.len() > MAX_WASTED_BUFFER_BYTES {
         bytes = Bytes::copy_from_slice(&bytes);
@@ -116,7 +117,8 @@ pub(super) fn decide_frame_action<B: Backend>(
                         response.with_session_lifetime_ms(if version > 0 { lifetime_ms } else { 0 });
                     return Ok(FrameAction::Respond(request.encode_response(&response)?));
                 }
-                // Clients give up after a SASL error, but try again after a disconnect.
+                // Disconnect instead of returning a SASL error, because clients give up after a SASL error but retry
+                // after a disconnect.
                 Err(error) if error.reason == Reason::NotReady => return Err(error.into()),
                 Err(error) => error.message,
             };

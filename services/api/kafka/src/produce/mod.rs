@@ -77,7 +77,8 @@ pub(crate) async fn produce<C: Caller>(
 
 async fn handle_produce<C: Caller>(caller: &C, request: ProduceRequest) -> Option<ProduceResponse> {
     let acks = request.acks;
-    // The Java client abandons the request after the same timeout, so respond slightly earlier.
+    // Respond slightly before the request's timeout, because the Java client abandons the request when that timeout
+    // expires.
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     let publish_timeout = (timeout * 9 / 10).max(MIN_PUBLISH_TIMEOUT);
     let mut topics = Vec::new();
@@ -221,7 +222,8 @@ fn to_kafka_error(error: &ApiError) -> ResponseError {
             ResponseError::NotEnoughReplicasAfterAppend
         }
         Reason::DurabilityUnavailable => ResponseError::NotEnoughReplicas,
-        // The Java client drops the message of an authorization error, and the message names the allowed regions.
+        // Use POLICY_VIOLATION so that the user sees the message, which names the allowed regions. The Java client
+        // drops the message of an authorization error.
         Reason::PlacementRefused => ResponseError::PolicyViolation,
         _ => error_codes::to_kafka_error(error),
     }
@@ -232,7 +234,8 @@ async fn log_start_offset<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane:
     extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start_offset)
 }
 
-/// Lists the invalid events. The first one repeats the partition's message, which librdkafka otherwise drops.
+/// Builds an error entry for each invalid event. The first entry repeats the partition's error message, which
+/// librdkafka otherwise drops.
 fn build_record_errors(indexes: Vec<i32>, message: &str) -> Vec<BatchIndexAndErrorMessage> {
     let mut message = Some(message);
     let to_record_error = |index| {
@@ -247,8 +250,8 @@ fn partition_response(
 ) -> PartitionProduceResponse {
     let response = PartitionProduceResponse::default().with_index(partition);
     match result {
-        // The start offset may be stale here. That is harmless, because producers use it only from error responses,
-        // where it is exact.
+        // The partition's start offset may be stale here. That is harmless, because producers read it only from error
+        // responses, which carry the exact value.
         Ok(PublishResult { base_offset, log_start_offset }) => {
             response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start_offset.0 as i64)
         }

@@ -15,7 +15,8 @@ pub(super) fn split_batches(mut records: Bytes) -> Result<Vec<Bytes>, ProduceErr
     while !records.is_empty() || batches.is_empty() {
         let batch_length = first_batch_len(&records)?;
         let batch = records.split_to(batch_length);
-        // Give each of several batches its own buffer, because a cached batch would keep the others alive.
+        // If there are several batches, copy each into its own buffer. With a shared buffer, one cached batch would
+        // keep the others in memory.
         let is_only_batch = batches.is_empty() && records.is_empty();
         batches.push(if is_only_batch { batch } else { Bytes::copy_from_slice(&batch) });
     }

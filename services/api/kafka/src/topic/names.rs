@@ -28,16 +28,17 @@ pub(crate) struct Topic {
     stream: Arc<StreamView>,
     /// Index of the topic's origin in the stream's list of writing regions. Index 0 is this region.
     writer_region_index: usize,
-    /// `None` for the topic under which the lanes are listed.
+    /// The kind of alias, or `None` if this is the topic's main name, which appears in topic lists.
     alias: Option<TopicAlias>,
 }
 
-/// An unlisted name for the lanes of a region's current incarnation.
+/// An alternative topic name for the lanes of a region's current incarnation. Topic lists omit aliases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TopicAlias {
-    /// `us.orders` in region `us`: the name that the other regions list.
+    /// A name such as `us.orders` used within region `us`. The other regions list the same lanes under this name.
     RegionPrefixed,
-    /// `us-v1.orders` in any region: the name and id that the lanes will be listed under if `us` is restored.
+    /// A name such as `us-v1.orders`, valid in any region. The lanes are listed under this name and its id if `us` is
+    /// restored.
     IncarnationPrefixed,
 }
 
@@ -118,7 +119,8 @@ impl Topic {
         self.writer_region_index == 0 && !self.is_internal()
     }
 
-    /// Whether no other region can know of a later end of the topic than this one.
+    /// Whether this region's end offset for the topic is authoritative, which means that no other region can have a
+    /// later one.
     pub(crate) fn has_authoritative_end_offset(&self) -> bool {
         self.is_written_here() && (self.stream.home.is_none() || self.stream.is_home_region)
     }
@@ -132,8 +134,8 @@ impl Topic {
         }
     }
 
-    /// Returns the Kafka topic id. It changes when the name comes to mean other lanes: when the region is restored or
-    /// the stream is recreated.
+    /// Returns the Kafka topic id. The id changes whenever the topic's name starts to refer to different lanes: when
+    /// the region is restored or the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
         // Lanes from before a region's restore get a different id prefix. Otherwise a client with a cached topic id
@@ -247,7 +249,7 @@ pub(crate) fn resolve_alias_id(
     resolve_topic_name(&alias.name(), find_stream).filter(|topic| topic.id() == id)
 }
 
-/// Removes from a subscription each topic whose lanes another of its topics also has. A listed topic is kept in
+/// Removes topics from a subscription so that no two of them refer to the same lanes. A listed topic is kept in
 /// preference to an alias. Returns the aliases that were removed.
 pub(crate) fn remove_redundant_aliases(topics: &mut Vec<Topic>) -> Vec<Topic> {
     topics.sort_by_key(|topic| (topic.stream.id, topic.writer_region().origin, topic.alias));

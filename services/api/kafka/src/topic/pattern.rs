@@ -64,7 +64,7 @@ impl TopicPattern {
     }
 }
 
-/// Rewrites `\Q…\E`, as produced by Java's `TopicPattern.quote`, to escapes that the parser supports.
+/// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
 fn expand_quoted_literals(pattern_text: &str) -> String {
     let (mut expanded, mut remaining_text) = (String::with_capacity(pattern_text.len()), pattern_text);
     while let Some((before_backslash, escaped)) = remaining_text.split_once('\\') {

@@ -13,7 +13,8 @@ impl StreamView {
         !self.ordered_lane_origins.is_empty()
     }
 
-    /// Returns the stored lanes behind a topic's lane, with their positions for a reader at `offset`.
+    /// Returns the stored lanes that make up a topic's lane, each with the next offset for a reader at topic offset
+    /// `offset`.
     pub(crate) async fn stored_lane_offsets(
         &self,
         caller: &impl Caller,
@@ -32,7 +33,7 @@ impl StreamView {
         Ok(positions.map(|(origin, position)| (Lane { origin, ..lane }, position)).collect())
     }
 
-    /// Returns the stored lanes behind a topic's lane.
+    /// Returns the stored lanes that make up a topic's lane. A home stream or an ordered stream can have several.
     pub(crate) fn stored_lanes(&self, lane: Lane) -> impl Iterator<Item = Lane> + use<> {
         let mut origins =
             self.home.as_ref().map_or_else(|| BTreeSet::from([lane.origin]), |home| home.origins());
@@ -70,8 +71,8 @@ impl StreamView {
         }
     }
 
-    /// Limits an offset that a client read in an earlier leader epoch to that epoch's end. Later offsets now belong to
-    /// other events, which the client has not read.
+    /// Limits an offset that a client read in an earlier leader epoch (an earlier term of the stream's home) to that
+    /// epoch's end. Offsets past that end now hold different events, which the client has not read.
     pub(crate) fn clamp_offset_to_epoch_end(&self, lane: Lane, offset: Offset, epoch: i32) -> Offset {
         let home_and_term = self.home.as_ref().zip(u16::try_from(epoch).ok());
         home_and_term

@@ -144,7 +144,7 @@ async fn create_acl<C: Caller>(
     tenant: &Result<String, TopicError>,
 ) -> Result<(), TopicError> {
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
-    // An ACL on the name of an alias is for a topic that may be created under that name later.
+    // Ignore aliases, because an ACL on an alias's name applies to a topic that may be created under that name later.
     let topic = names::resolve_topic_name(&acl.resource_name, |stream| caller.cached_stream(stream))
         .filter(|topic| !topic.is_alias());
     if let Some(topic) =

@@ -95,7 +95,8 @@ async fn create_topic<C: Caller>(
     let (cluster, name) = (caller.cluster_info(), requested_topic.name.as_str());
     StreamName::new(name)
         .map_err(|error| TopicError::new(ResponseError::InvalidTopicException, error.to_string()))?;
-    // An alias gives way to a new topic, such as the `us.orders` that MirrorMaker 2 creates for a source named `us`.
+    // Ignore aliases, so that a new topic can take an alias's name. For example, MirrorMaker 2 creates `us.orders` for
+    // a source cluster named `us`.
     match names::resolve_topic_name(name, |stream| caller.cached_stream(stream))
         .filter(|topic| !topic.is_alias())
     {
@@ -111,7 +112,8 @@ async fn create_topic<C: Caller>(
     if let Some(timeout_ms) = timeout_ms {
         let v1::KafkaDefaults { home_topics, ordered_topics, automatic_failover, .. } =
             caller.tenant_defaults();
-        // Kafka Streams and Kafka Connect need the offsets of what they produce to their own topics.
+        // Do not make compacted or repartition topics ordered. Kafka Streams and Kafka Connect need the offsets of the
+        // events that they produce to such topics, and a publish to an ordered stream returns no offset.
         let needs_offsets =
             settings::topic_rules(&settings.labels).is_compacted || name.ends_with("-repartition");
         let global_order = ordered_topics && !needs_offsets;

@@ -312,7 +312,7 @@ fn partition_description(
         .with_leader_epoch(topic.leader_epoch())
         .with_isr_nodes(nodes.clone())
         .with_replica_nodes(nodes)
-        // These lists default to null, which makes the Java client fail.
+        // Set the eligible leader replica lists to empty, because their default, null, makes the Java client fail.
         .with_eligible_leader_replicas(Some(Vec::new()))
         .with_last_known_elr(Some(Vec::new()))
 }

@@ -130,7 +130,7 @@ async fn look_up_partition_offsets<C: Caller>(
     Ok(result.collect())
 }
 
-/// Looks up a topic and the extents of its stream's lanes.
+/// Looks up a topic and the offset ranges of its stream's lanes.
 async fn topic_and_lane_offsets<C: Caller>(
     caller: &C,
     name: &str,
@@ -196,7 +196,7 @@ async fn find_offset<C: Caller>(
     }))
 }
 
-/// Returns a lane's extent, or a retriable error if no reachable node has the lane.
+/// Returns a lane's offset range, or a retriable error if no reachable node has the lane.
 pub(super) fn offsets_for_lane(lane: Lane, extents: &OffsetsByLane) -> Result<LaneOffsets, ResponseError> {
     extents.get(&lane).copied().ok_or(ResponseError::NotLeaderOrFollower)
 }
@@ -255,7 +255,8 @@ fn leader_epoch_end_offset(
         // Clients without epoch support commit leader epoch 0, which no region ever has. Treat 0 as the current epoch,
         // because resuming from such a client's offsets skips no events.
         0 => Some((0, extent.end_offset)),
-        // The client last read before the home moved. If it read past a forced cut, it sees that the log was truncated.
+        // The client last read before the stream's home moved. Return the end of that epoch, so that a client that read
+        // past a forced cut detects the truncation.
         earlier_epoch @ 1.. if earlier_epoch < epoch && topic.stream().home.is_some() => Some((
             earlier_epoch,
             topic.stream().clamp_offset_to_epoch_end(lane, Offset(i64::MAX.cast_unsigned()), earlier_epoch),

@@ -68,8 +68,8 @@ impl<'a, C: Caller> AuthorizedOperations<'a, C> {
         }
     }
 
-    /// Returns a bit mask of the operations that the client may perform on the topic for this region's events of stream
-    /// `name`. The topic need not exist.
+    /// Returns a bit mask of the operations that the client may perform on topic `name`, which holds this region's
+    /// events of stream `name`. The topic need not exist.
     pub(super) async fn allowed_stream_operations(&self, name: &str) -> i32 {
         if self.tenant.is_empty() {
             UNKNOWN_OPERATIONS_MASK

@@ -92,7 +92,7 @@ impl TimestampSearch {
     /// Advances the search with the batches returned by the requested read.
     pub fn process_batches(&mut self, batches: &[Bytes]) {
         let from = self.next_offset();
-        // Stored batches were validated when they were written.
+        // Parsing should not fail, because stored batches were validated when they were written.
         let batch_views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
         self.stage = match std::mem::replace(&mut self.stage, SearchStage::Done(None)) {
             SearchStage::Scan { reads_left, .. } => {

@@ -1,5 +1,5 @@
 //! Handles requests from transactional producers: InitProducerId with a transactional id, AddPartitionsToTxn,
-//! AddOffsetsToTxn and EndTxn. Any node can pass them to the backend, which decides.
+//! AddOffsetsToTxn and EndTxn. Any node can accept them and pass them to the backend's transaction coordinator.
 //!
 //! Only the versions before the second part of KIP-890 are supported: a producer adds its partitions explicitly, and
 //! keeps its epoch between transactions.
@@ -168,7 +168,7 @@ async fn resolve_requested_lanes<C: Caller>(
         Ok(topic) if topic.stream().home.as_ref().is_some_and(|home| home.pending_move.is_some()) => {
             Err(ResponseError::CoordinatorLoadInProgress)
         }
-        // This response cannot carry a message.
+        // Log the reason for the rejection, because an AddPartitionsToTxn response cannot carry an error message.
         Ok(topic) if !topic.has_authoritative_end_offset() && !topic.stream().is_ordered() => {
             tracing::warn!(stream = %topic.stream().name, "rejected a Kafka transaction: it can write to a home stream only in the \
              stream's home region; connect the producer to that region, or use `meridian stream move`");
@@ -221,8 +221,8 @@ pub(crate) async fn end_txn<C: Caller>(
         supports_fenced_error,
     };
     let result = match producer.send_operation(session.caller(), Ask::Commit(request.committed)).await {
-        // After a failover, Flink commits its checkpoint's transaction again, although another region began it. Flink
-        // continues only if it is told that a newer producer has replaced that one.
+        // After a failover, Flink retries the commit of its checkpoint's transaction, which began in another region.
+        // Report the producer as fenced, because Flink continues only after that error.
         Err(ResponseError::InvalidProducerIdMapping)
             if session.caller().streams().iter().any(|stream| stream.home.is_some()) =>
         {

@@ -76,7 +76,7 @@ labels! {
         source: String,
     }
 
-    /// A stream, or an aggregate of streams.
+    /// Identifies a stream, or a set of streams that share one metric series.
     StreamLabel {
         /// The stream's name, prefixed with `TENANT/` outside the default tenant.
         stream: String,

@@ -75,8 +75,8 @@ impl BillingManager {
         })
     }
 
-    /// Commits a deletion, and returns `false` if the object did not exist. The cluster's feature level is not raised,
-    /// because no billing object can exist below the billing level.
+    /// Commits a deletion, and returns `false` if the object did not exist. Below `FeatureLevel::Billing` no billing
+    /// object can exist, so this never raises the cluster's feature level.
     pub(super) async fn commit_billing_delete(&self, change: BillingChange) -> Result<bool, ApiError> {
         self.check_serves_reads()?;
         if !self.catalog().state().has_feature_level(FeatureLevel::Billing) {

@@ -35,7 +35,8 @@ fn check_sealed_prices_unchanged(existing_row: &RateCardRow, new_card: &RateCard
 }
 
 /// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
-/// Removed regions are known, and so are those of the card's current version, which may come from a backup.
+/// Removed regions count as known. So do the regions in the card's current version, because that version may have been
+/// restored from a backup.
 fn reject_unknown_regions(name: &str, prices: &RateCard, catalog: &Catalog) -> Result<(), ApiError> {
     let regions: Vec<String> = catalog.regions().map(|row| row.name.to_string()).collect();
     let current_card = catalog.billing().rate_card(name).and_then(|row| RateCard::parse(&row.card.text).ok());

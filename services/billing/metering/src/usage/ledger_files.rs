@@ -44,7 +44,8 @@ impl LedgerFiles {
             .map_err(io::Error::other)
     }
 
-    /// Deletes the files and returns an empty ledger. An earlier ledger can still read its deleted archive.
+    /// Deletes the snapshot and archive files, and returns an empty ledger. A ledger that has the old archive open can
+    /// still read it.
     pub fn delete_and_create_empty(&self) -> Ledger {
         for path in [&self.snapshot_path, &self.archive_path] {
             let _ = fs::remove_file(path);
@@ -84,7 +85,7 @@ pub(super) struct ArchivingSchedule {
 }
 
 impl ArchivingSchedule {
-    /// The bytes of frames to apply between attempts, each of which visits all streams.
+    /// The bytes of usage frames to apply between attempts to archive old data. Each attempt visits all streams.
     const APPLIED_BYTES_BETWEEN_ARCHIVING: usize = 16 << 20;
 
     /// Records that `bytes` of frames are about to be applied. Returns whether to archive afterwards.

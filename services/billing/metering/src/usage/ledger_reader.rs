@@ -1,6 +1,7 @@
 //! The task that keeps the node's ledger up to date: it loads the snapshot, reads `system/usage` and saves snapshots.
 //!
-//! A lane of a loaded snapshot is not reported as read until the snapshot's last frame has been found in that lane.
+//! After loading a snapshot, the task checks that each lane contains the last frame that the snapshot applied from it.
+//! Until then, the lane does not count as read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,17 +21,21 @@ use crate::usage::meter::UsageMeteringService;
 use crate::usage::replay::frames_out_of_order_error;
 use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext};
 
-/// When a node loads its ledger without a caller, so that it has a recent snapshot if it becomes the usage writer.
+/// A node loads its ledger after this delay even if no caller needs it, so that it has a recent snapshot if it becomes
+/// the usage writer.
 const LEDGER_PRELOAD_DELAY: Duration = Duration::from_secs(600);
 /// How often the ledger is refreshed without callers, so that the next caller has little to wait for.
 const BACKGROUND_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a replica that has just started may lack a snapshot's last frame before the snapshot counts as stale.
+/// How long to wait for a ledger snapshot's last usage frame to appear in its lane, because a replica may still be
+/// catching up. After this time, the snapshot counts as stale.
 const REPLICA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3600);
-/// A snapshot is taken early after this many bytes of frames, or after its own size if that is more.
+/// A ledger snapshot is taken early after this many bytes of usage frames, or after the last snapshot's size if that is
+/// larger.
 const SNAPSHOT_INTERVAL_BYTES: usize = 16 << 20;
 const MEMORY_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
-/// The ledgers that the memory bound counts: the node's ledger, a replacement or snapshot of it, and a replay.
+/// The number of ledgers counted in the `memory_bound_bytes` metric: the node's ledger, its replacement or snapshot,
+/// and one for an invoice replay.
 const MAX_LEDGER_COPIES_IN_MEMORY: i64 = 3;
 
 type ReadErrorsByRegion = BTreeMap<RegionId, ApiError>;
@@ -42,7 +47,8 @@ pub(super) struct LedgerReader<'a> {
     /// The lanes of the loaded snapshot that have not been compared with the usage stream yet.
     unverified_snapshot_origins: BTreeSet<Origin>,
     must_rebuild_ledger: bool,
-    /// Whether a pass has succeeded for this region, so that callers may be using the ledger.
+    /// Whether this region's usage lanes have been read to the end at least once. Callers may be using the ledger from
+    /// then on.
     is_ledger_in_use: bool,
     archiving_schedule: ArchivingSchedule,
     /// Bytes of frames applied since the last snapshot.
@@ -283,7 +289,7 @@ impl<'a> LedgerReader<'a> {
             (Instant::now() + SNAPSHOT_INTERVAL, Instant::now());
     }
 
-    /// Updates the metric of the ledger's size, and the ledger's share of the memory bound.
+    /// Updates the `ledger_memory_bytes` metric, and the ledger's contribution to the `memory_bound_bytes` metric.
     async fn measure_memory_if_due(&mut self) {
         if Instant::now() < self.next_memory_measurement_at {
             return;

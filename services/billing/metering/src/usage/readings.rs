@@ -25,7 +25,7 @@ struct ShardMeteringState {
     /// The shard's applied seq, read before its lanes are scanned.
     applied_seq: Seq,
     usage_scanner: ShardUsageScanner,
-    /// Whether the region is about to give up the shard, so that it must be scanned at every poll.
+    /// Whether this region is being removed or must erase the shard. The shard is then scanned at every poll.
     is_shard_being_removed: bool,
     /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
     last_scan_fact_number: Option<u64>,

@@ -40,7 +40,7 @@ pub(super) async fn send_records(
         .into_result()
 }
 
-/// Lists OpenMeter's meters. Each result uses the event type that the meter counts as its name.
+/// Lists OpenMeter's meters. Each is named after the event type that it counts.
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<BillingProviderMeter>, String> {
     let required_settings = [("aggregation", "SUM"), ("valueProperty", "$.value")];
     Ok(BillingProviderMeter::parse_list(

@@ -1,20 +1,21 @@
-//! Handles a replica that is *in doubt*: the end of its log may be lost, through damage above the applied mark or
-//! unreadable rounds.
+//! Handles a replica that is *in doubt*: the end of its log may be lost, because unapplied frames are damaged or rounds
+//! are unreadable.
 //!
-//! Such a replica may have lost frames that it reported as flushed, and that were acknowledged as a result. So it does
-//! not lead, and reports its doubt at every fence, which keeps elections from counting it.
+//! Such a replica may have lost frames that it reported as flushed, and that were acknowledged as a result. It
+//! therefore does not lead. It reports its doubt in every fence response, so that elections do not count it.
 //!
-//! Its promises may be lost too, so it follows only after placement has reported the latest epoch in this boot. It then
-//! truncates everything after its last good frame and persists the doubt, which survives crashes. The doubt ends when
-//! it has flushed everything that the leader had when their logs first matched. That covers all it may have lost,
-//! because a leader elected without this replica has every committed frame and never truncates. The end of the doubt
-//! takes effect only after it is synced.
+//! The replica's epoch promises may be lost too, so after each start it follows a leader only once placement has
+//! reported the latest epoch. It then truncates everything after its last good frame, and records the doubt in the
+//! volume. The doubt ends when the replica has flushed everything that the leader had when their logs first matched,
+//! and has synced a record of that. This restores all lost frames, because a leader elected without this replica has
+//! every committed frame and never truncates.
 //!
 //! A shard that never had a leader cannot lack frames, so its doubt ends as soon as placement reports that. Otherwise a
 //! region that is bootstrapped again on once-damaged disks could never elect a leader.
 //!
-//! If the log is intact and only a promise may be lost, the replica is not in doubt. It acts in no epoch and answers no
-//! fence until placement reports the latest epoch, which it then promises and writes again.
+//! If the log is intact and only a promise may be lost, the replica is not in doubt. It neither leads, follows nor
+//! answers fence requests until placement reports the latest epoch. It then promises that epoch and writes the promise
+//! to the volume.
 
 use meridian_types::{LeaderEpoch, Seq};
 

@@ -327,7 +327,7 @@ impl Replica {
         }
     }
 
-    /// Reports the flushed mark to the leader if it has advanced, or always if `force` is set.
+    /// Reports the last flushed seq to the leader if the seq has advanced, or always if `force` is set.
     pub(super) fn report_flushed_seq(&mut self, force: bool, out: &mut Vec<ReplicaEffect>) {
         let flushed_seq = self.log_positions.flushed_seq;
         let ReplicaRole::Follower(follower) = &mut self.role else { return };

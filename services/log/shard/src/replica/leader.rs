@@ -309,7 +309,8 @@ impl Replica {
             return self.reject_after_confirming_leadership(request_id, PublishRejection::RegionLeaving, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
-        // An order record depends on the one before it, so it names its offset. Its writer may be out of date.
+        // An order record depends on the previous record, so its batch states the offset that it must get. Reject the
+        // record if the offset differs, because its writer is then out of date.
         if partition == ORDER_PARTITION
             && !BatchView::new(&batch).is_ok_and(|view| view.base_offset() == base_offset)
         {
@@ -408,8 +409,8 @@ impl Replica {
         self.prompt_learners_to_probe_again(out);
     }
 
-    /// Prompts learners (non-voting replicas) to probe this leader again. Applies to each learner whose log was longer
-    /// than the leader's, once the leader's log has reached the same length.
+    /// Asks each learner (non-voting replica) that was ahead of this leader to probe again, once the leader's log has
+    /// caught up with the learner's.
     pub(super) fn prompt_learners_to_probe_again(&mut self, out: &mut Vec<ReplicaEffect>) {
         let log_end_seq = self.log_end().seq;
         if let ReplicaRole::Leader(leader) = &mut self.role {
@@ -511,9 +512,9 @@ impl Replica {
             && self.kind == ShardKind::Mirror
             && leader.quorum.flushed_seq_of(node).is_none()
         {
-            // A node whose log has not been matched with the leader's reports a flush only if it had applied more
-            // frames than this leader. If that node is still ahead, it may have the only copy of those frames, so step
-            // down to let it lead. A learner cannot lead, so for a learner only record its seq.
+            // A node whose log is not yet matched with the leader's sends a flush report only if it has applied more
+            // frames than the leader. If the node is still ahead, it may have the only copy of those frames, so step
+            // down to let it lead. If the node is a learner, which cannot lead, only record its seq.
             if seq <= log_end_seq {
                 return out
                     .push(ReplicaEffect::Send { to: node, message: ReplicaMessage::NewLeader { epoch } });

@@ -121,7 +121,8 @@ impl LogMetadata {
         Ok(())
     }
 
-    /// Returns how many of `frames` continue the log, up to and including the last checkpoint that does.
+    /// Counts the leading `frames` that continue the log without a gap, up to and including the last checkpoint among
+    /// them.
     pub fn count_frames_through_last_checkpoint<'a>(&self, frames: impl Iterator<Item = &'a Frame>) -> usize {
         let mut log = Self::new(self.shard, self.tip(), self.next_offsets.clone());
         let mut count = 0;
@@ -161,7 +162,7 @@ impl LogMetadata {
         });
     }
 
-    /// Removes every frame after `seq`, which must not be below the applied mark.
+    /// Removes every frame after `seq`, which must not be below the last applied seq.
     pub fn truncate(&mut self, seq: Seq) {
         assert!(
             seq >= self.applied_tip.point.seq,
@@ -201,7 +202,7 @@ impl LogMetadata {
     }
 }
 
-/// The tip of an empty log.
+/// The position before the first frame, which is the end of an empty log.
 impl Default for TimestampedLogPoint {
     fn default() -> Self {
         Self { point: LogPoint::START, hlc: Hlc::ZERO }

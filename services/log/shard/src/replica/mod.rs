@@ -1,7 +1,7 @@
 //! The sans-IO replica of one shard.
 //!
-//! `step` consumes an [`ReplicaInput`] and produces an ordered list of [`ReplicaEffect`]s. The replica buffers no frames. It alone
-//! decides what is appended, truncated, committed, applied and acknowledged.
+//! `step` consumes a [`ReplicaInput`] and produces an ordered list of [`ReplicaEffect`]s. The replica buffers no
+//! frames. It alone decides what is appended, truncated, committed, applied and acknowledged.
 //!
 //! These invariants hold even if inputs are reordered, duplicated or lost:
 //! - After promising an epoch in response to a fence, the replica appends, reports, counts, confirms and acknowledges
@@ -50,7 +50,7 @@ pub enum ShardKind {
 pub struct RecoveredReplicaState {
     /// The last applied frame. `None` if nothing is applied.
     pub last_applied_frame: Option<LastAppliedFrame>,
-    /// The next offset of each lane, as of the applied mark.
+    /// The next offset of each lane, as of the last applied frame.
     pub next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     /// The highest promised epoch in the volume. The replica ignores leaders of earlier epochs.
     pub promised_epoch: LeaderEpoch,
@@ -545,7 +545,8 @@ impl Replica {
         }
     }
 
-    /// Returns how many of `frames` continue the log, up to and including the last checkpoint that does.
+    /// Counts the leading `frames` that continue the log without a gap, up to and including the last checkpoint among
+    /// them.
     pub(crate) fn count_frames_through_last_checkpoint<'a>(
         &self,
         frames: impl Iterator<Item = &'a Frame>,

@@ -18,8 +18,8 @@ pub(super) enum IoMode {
 const MAX_SMALL_WRITE_BYTES: usize = 64 * 1024;
 /// The fixed cost of an fsync, expressed as the number of bytes that take as long to write.
 const FSYNC_COST_AS_BYTES: f64 = 64.0 * 1024.0;
-/// The factor by which the time of a large buffered write is weighted. Such a write spends its time on the CPU, which
-/// other work then lacks, and cannot run at the same time as another write.
+/// Multiplies the measured time of a large buffered write when I/O modes are compared. Such a write costs more than its
+/// duration, because it takes CPU time from other work and cannot overlap with another write.
 const LARGE_BUFFERED_WRITE_COST_FACTOR: f64 = 1.5;
 /// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
 const SAMPLES_PER_MODE: usize = 8;

@@ -34,8 +34,9 @@ pub struct RealDisk {
 #[derive(Debug, Default)]
 struct SharedIoModeState {
     selector: Mutex<IoModeSelector>,
-    /// Shared by direct writes, and exclusive for a buffered write. One cached folio can span two adjacent rounds. If a
-    /// buffered write dirties the folio during a direct write to it, Linux fails the next fsync.
+    /// Direct writes take this lock in shared mode, and buffered writes take it exclusively. One folio (a group of
+    /// pages in the page cache) can span two adjacent rounds. If a buffered write dirties the folio during a direct
+    /// write to it, Linux fails the next fsync.
     write_lock: RwLock<()>,
 }
 
@@ -109,7 +110,8 @@ impl RealDisk {
 
 impl Drop for RealDisk {
     fn drop(&mut self) {
-        // Closing the file is not enough, because a forked child shares it until it calls `exec`.
+        // Unlock explicitly. Closing the file is not enough, because a forked child shares the lock until the child
+        // calls `exec`.
         let _ = self.lock_file.unlock();
     }
 }
@@ -299,7 +301,7 @@ fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], byte_offset: u64
 fn is_direct_io_safe(fs_type: FsType) -> bool {
     const ZFS_SUPER_MAGIC: FsType = FsType(0x2fc1_2fc1);
     [
-        // Also matches ext2 and ext3.
+        // This magic number also identifies ext2 and ext3.
         statfs::EXT4_SUPER_MAGIC,
         statfs::XFS_SUPER_MAGIC,
         statfs::BTRFS_SUPER_MAGIC,

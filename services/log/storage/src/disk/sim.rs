@@ -141,8 +141,8 @@ impl SimDisk {
         self.state.lock().op_count
     }
 
-    /// Crashes during operation `op`, as counted by [`SimDisk::ops`]. That operation is partly done, and all later ones
-    /// fail until [`SimDisk::lose_power`] or [`SimDisk::kill`].
+    /// Crashes during operation `op`, as counted by [`SimDisk::op_count`]. That operation is partly done, and all later
+    /// ones fail until [`SimDisk::lose_power`] or [`SimDisk::kill`].
     pub fn crash_at_operation(&self, op: u64) {
         self.state.lock().crash_at_op = Some(op);
     }
@@ -432,7 +432,8 @@ struct SimFile {
     state: Arc<Mutex<SimDiskState>>,
     process_generation: u64,
     file_id: u64,
-    /// Number of the file's failed syncs that this descriptor has reported, or that preceded it.
+    /// Number of the file's failed syncs that this descriptor need not report: those that it has already reported, and
+    /// those from before it was opened.
     reported_sync_failure_count: AtomicU64,
 }
 

@@ -16,8 +16,8 @@ const ROWS_DELETED_PER_WRITE: usize = 4096;
 
 impl Index {
     /// Deletes all rows of a shard and of its `lanes`, and schedules the compaction of the files that hold its frames.
-    /// Nothing may be applied to the shard any more. The applied mark is deleted last, so an interrupted call is
-    /// noticed after a restart.
+    /// The caller must not apply any more frames to the shard. The shard's last applied seq is deleted last, so an
+    /// interrupted call is noticed after a restart.
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
@@ -62,7 +62,8 @@ impl Index {
         self.delete_prefix(Family::Marks, &keys::shard_key(shard))
     }
 
-    /// Rewrites the index's files that hold a shard's deleted state rows, which are its only user data in the index.
+    /// Rewrites the index files that hold a shard's deleted state rows, so that the rows leave the disk. State rows are
+    /// the only user data in the index.
     ///
     /// # Errors
     /// Fails if the index cannot be written.

@@ -120,7 +120,8 @@ families! {
     Lanes = "lanes",
     /// The last batches of each producer.
     Producers = "producers",
-    /// Stored positions of mirrors and consumer groups.
+    /// Metadata rows of several kinds: state rows, transactions, dead-byte counts, the replay point and the retention
+    /// clock.
     Cursors = "cursors",
     /// Stored events and bytes per tenant and stream.
     Usage = "usage",
@@ -202,7 +203,7 @@ pub fn usage_key(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + S
     key
 }
 
-/// Encodes a `cursors` key: `kind ‖ name`.
+/// Encodes the key of a metadata row in the `cursors` column family: `kind ‖ name`.
 pub fn metadata_row_key(kind: u8, name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len());
     key.push(kind);
@@ -221,8 +222,8 @@ pub fn aborted_transaction_prefix(lane_id: Lane) -> Vec<u8> {
     metadata_row_key(ABORTED_TRANSACTION_KEY_TAG, &lane_key(lane_id))
 }
 
-/// Encodes an aborted transaction's key in the `cursors` column family: `ABORTED_TRANSACTION_KIND ‖ lane ‖ end offset ‖
-/// producer id`.
+/// Encodes an aborted transaction's key in the `cursors` column family: `ABORTED_TRANSACTION_KEY_TAG ‖ lane ‖ end
+/// offset ‖ producer id`.
 pub fn aborted_transaction_key(lane_id: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
     [&aborted_transaction_prefix(lane_id)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
 }

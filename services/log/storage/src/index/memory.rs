@@ -1,4 +1,4 @@
-//! An in-memory [`KeyValueStore`] store for simulations and tests.
+//! An in-memory [`KeyValueStore`] for simulations and tests.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::keys::Family;
 use super::{KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError, ScanDirection};
 
-/// An in-memory [`KeyValueStore`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
+/// An in-memory [`KeyValueStore`] whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]
 pub struct MemoryKeyValueStore(Mutex<MemoryStoreState>);
 

@@ -2,7 +2,7 @@
 //!
 //! The write-ahead log is disabled, because the volume is the log. Atomic flush is enabled, so the disk always holds a
 //! prefix of the batches across all column families, and a shard's applied position always matches its indexed data.
-//! Closing does not flush: without [`flush`](KeyValue::flush), a clean shutdown is the same as a crash.
+//! Closing does not flush: without [`flush`](KeyValueStore::flush), a clean shutdown is the same as a crash.
 
 use std::path::Path;
 
@@ -45,7 +45,7 @@ impl Default for RocksConfig {
     }
 }
 
-/// A [`KeyValueStore`] store backed by a RocksDB directory.
+/// A [`KeyValueStore`] backed by a RocksDB directory.
 pub struct RocksKeyValueStore {
     db: DB,
     compaction_enabled: Mutex<bool>,

@@ -81,7 +81,7 @@ pub(super) struct LaneFramesRow {
     pub frames: Vec<LaneFrameEntry>,
 }
 
-/// One frame in an [`LaneFramesRow`].
+/// One frame in a [`LaneFramesRow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LaneFrameEntry {
     pub event_count: u32,

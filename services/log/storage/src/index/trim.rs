@@ -295,8 +295,9 @@ impl Index {
         if run.first_seq() != expected_seq {
             return Err(IndexError::OutOfOrder { shard, expected_seq, actual_seq: run.first_seq() });
         }
-        // Files are compacted in any order, so a rebuild can apply deleted frames before this checkpoint. Trim them,
-        // or they would count as retained, and a size limit would delete newer events in their place.
+        // Files are compacted in any order, so an index rebuild can apply deleted frames before it reaches this
+        // checkpoint. Trim those frames. Otherwise they would count as retained, and a size limit would delete newer
+        // events instead.
         for (stream, partition, dropped) in run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
             while self.trim(lane, dropped.start_offset, run.end().hlc.time())?.has_more_to_trim {}

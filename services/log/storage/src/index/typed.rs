@@ -32,7 +32,8 @@ const LOCK_STRIPE_COUNT: usize = 32;
 /// Maximum number of frame rows read per scan.
 const ROWS_PER_SCAN: usize = 16;
 
-/// Stores frame locations, lanes, producers, cursors, usage and marks in a [`KeyValueStore`] store.
+/// Stores frame locations, lanes, producers, metadata rows, usage and each shard's last applied frame in a
+/// [`KeyValueStore`].
 ///
 /// All methods are synchronous and may block on disk I/O.
 pub struct Index {
@@ -421,7 +422,7 @@ impl Index {
         Ok(self.kv.write(batch)?)
     }
 
-    /// Returns a stored cursor position.
+    /// Returns the value that `put_metadata_row` stored under `kind` and `name`.
     pub fn metadata_row(&self, kind: MetadataRowKind, name: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
         Ok(self.kv.get(Family::Cursors, &keys::metadata_row_key(kind as u8, name))?)
     }

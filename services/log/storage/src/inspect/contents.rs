@@ -252,7 +252,8 @@ impl VolumeContents {
             }
         }
         shard.last_seq = shard.last_seq.min(from_seq.prev());
-        // Compare with `first_seq`, because `last_seq` ignores rewritten frames.
+        // If the truncation removes every frame, clear `first_seq`. `last_seq` cannot show this, because it ignores
+        // rewritten frames.
         if from_seq <= shard.first_seq {
             shard.first_seq = Seq::ZERO;
         }

@@ -100,7 +100,7 @@ impl FileHeader {
         header_copies.find(is_match_or_newer).unwrap_or(Err(FileHeaderError::Damaged))
     }
 
-    /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
+    /// Like [`FileHeader::decode_first_valid_copy`], but reads from disk. `None` if no copy is readable.
     pub(super) fn read(file: &dyn DiskFile, secret: &VolumeCrcSecret, number: u64) -> Option<Self> {
         let mut blocks = AlignedBuf::zeroed(MAX_HEADER_COPIES * BLOCK_BYTES);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;

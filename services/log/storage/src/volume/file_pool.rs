@@ -65,7 +65,7 @@ pub struct SpareFilePool {
     max_recycled_files: AtomicUsize,
     reused_file_count: AtomicU64,
     file_taken_signal: Condvar,
-    /// The number of spare files that have been prepared since startup.
+    /// The number of volume files that have become full since startup.
     filled_file_count: AtomicU64,
     files_filled_before_last_release: AtomicU64,
     /// Serialises file creation, because creating two files at once would need twice the space on a nearly full disk.
@@ -399,7 +399,7 @@ impl SpareFilePool {
         let _guard =
             if duty_percent == 100 { self.hurry_zeroing_and_lock() } else { self.file_creation_lock.lock() };
         if self.ready_files.lock().len() >= self.target_spare_files.max(1) {
-            return Ok(()); // another thread created it in the meantime
+            return Ok(()); // Another thread has created a spare file in the meantime.
         }
         let name = self.create_file(AllocationMethod::WriteZeros(duty_percent))?;
         self.ready_files.lock().push_back(name);

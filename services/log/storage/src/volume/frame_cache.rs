@@ -34,9 +34,10 @@ pub enum ReadPurpose {
 
 pub(super) struct FrameCache {
     buffers: Arc<BufferPool>,
-    /// Oldest first.
+    /// The cached frames, oldest first.
     entries: Mutex<VecDeque<FrameCacheEntry>>,
-    /// Hashes of the locations that were read from the disk for delivery. A hash replaces an older one in its slot.
+    /// A hash table of the frame locations that were recently read from the disk for consumers. A new hash overwrites
+    /// the one in its slot.
     disk_read_history: Mutex<Vec<u64>>,
 }
 
@@ -134,7 +135,7 @@ impl FrameCache {
         Frame::parse(blocks.ok()?.slice(start_in_block as usize..start_in_block as usize + len)).ok()
     }
 
-    /// Returns whether the frame was recently read from the disk before.
+    /// Records a disk read of the frame, and returns whether the frame was also read recently.
     fn record_disk_read(&self, location: FrameLocation) -> bool {
         let mut hasher = DefaultHasher::new();
         location.hash(&mut hasher);

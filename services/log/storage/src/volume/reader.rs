@@ -155,7 +155,7 @@ impl VolumeReader {
         {
             return check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame);
         }
-        // If a large frame could not be read, this read reports why.
+        // The frame is small, or the cache failed to load it. A normal read returns the frame or reports the error.
         self.read_expected_frame(location, shard, seq)
     }
 

@@ -1,8 +1,9 @@
 //! Recovers a volume: finds each shard's frames, the next write position and any damage. Recovery never writes.
 //!
-//! Round n+1 is written only after round n is synced, unless it is marked as overlapping; round n+2 always is. Such a
-//! later header, or a later file, proves that all rounds up to n were once intact. A bad round among those is corrupt:
-//! its readable entries are kept and the rest are reported as damage.
+//! Round n+1 is written only after round n is synced, unless n+1 is marked as overlapping. Round n+2 is always written
+//! after round n is synced. The header of such a later round, or a later file, therefore proves that all rounds up to n
+//! were once intact. A bad round among those is corrupt: its readable entries are kept and the rest are reported as
+//! damage.
 //!
 //! A bad round without such proof is a torn write. It was never acknowledged, and is discarded whole, together with an
 //! overlapping round that follows it.
@@ -117,9 +118,9 @@ impl fmt::Display for VolumeDamage {
 pub(super) struct WritePosition {
     pub file_number: u64,
     pub file_generation: u64,
-    /// The descriptor of the newest round.
+    /// The file descriptor through which the newest round is written.
     pub file: Arc<dyn DiskFile>,
-    /// A second descriptor of the file, opened when rounds first overlap in it.
+    /// A second descriptor of the file, opened when two rounds are first in flight in this file at once.
     pub second_descriptor: Option<Arc<dyn DiskFile>>,
     pub byte_offset: u64,
     pub file_len: u64,
@@ -405,7 +406,8 @@ impl<'a> VolumeRecovery<'a> {
         Ok(None)
     }
 
-    /// Returns whether only the round before `header` is bad, and nothing in the file proves that it was synced.
+    /// Returns whether `header` belongs to an overlapping round whose predecessor is a torn write: the predecessor
+    /// alone is bad, and nothing in the file proves that it was synced.
     fn follows_torn_round(&self, header: &RoundHeader, bytes: &[u8]) -> bool {
         let is_later_round = |byte_offset: usize| match RoundHeader::decode(
             &bytes[byte_offset..],
@@ -575,7 +577,8 @@ impl<'a> VolumeRecovery<'a> {
                 byte_offset += frame_len;
             } else {
                 match VolumeRecord::decode(remaining_bytes) {
-                    // An applied mark precedes its shard's frames. Ignore one that may be stale, and keep the frames.
+                    // If an `AppliedSeq` record may be stale, skip it but continue the replay, because its shard's
+                    // frames follow it in the round.
                     Ok(VolumeRecord::AppliedSeq { .. })
                         if may_have_stale_entries && pending_moved_frame.is_none() => {}
                     Ok(_) if may_have_stale_entries => return Ok((damaged_frames, true)),

@@ -16,7 +16,7 @@ const RELEASED_RANGES_HEADROOM: usize = 26;
 pub struct ReleasedFileRange {
     /// Numbers of the first and last released file.
     pub first_and_last_file: (u64, u64),
-    /// Numbers of the first and last write round in those files.
+    /// Numbers of the first and last write round in the released files.
     pub first_and_last_round: (u64, u64),
 }
 

@@ -78,9 +78,9 @@ struct ShardReplay {
     first_in_doubt_seq: Option<Seq>,
     recorded_doubt_start_seq: Option<Seq>,
     recorded_applied_seq: Seq,
-    /// Frames whose chain hash does not follow from the frame that was read before them. Such a mismatch does not
-    /// always mean damage: compaction may have copied the real predecessor to a later file, and deleted the file that
-    /// recorded the truncation of the frame read in its place.
+    /// Frames whose chain hash does not follow from the previously read frame. A mismatch does not always mean damage.
+    /// The previously read frame may have been truncated by a record in a file that compaction has since deleted, and
+    /// the real predecessor may have been copied to a later file.
     chain_mismatched_frames: Vec<FrameHeader>,
     /// The value of `unidentified_damage_count` when this shard's last frame was read. If the count has grown since, the new
     /// damage may hide later frames of the shard.
@@ -325,8 +325,8 @@ impl ShardReplay {
         self.first_in_doubt_seq = self.first_in_doubt_seq.filter(|unsure_seq| *unsure_seq < from);
     }
 
-    /// Applies a `InDoubtStateChange` record, which says that frames starting at seq `from` may be lost. If `from` is `None`, the
-    /// doubt has ended.
+    /// Applies an `InDoubtStateChange` record, which says that frames starting at seq `from` may be lost. If `from` is
+    /// `None`, the doubt has ended.
     ///
     /// A record with a seq also clears `first_in_doubt_seq`, because the process that wrote the record had seen all earlier
     /// damage. Data that is damaged later is still reported as missing.
@@ -352,7 +352,7 @@ impl ShardReplay {
         self.missing_seqs.insert(range);
     }
 
-    /// Marks all frames after the applied seq as unsure: damage may have hidden their truncation, so another replica
+    /// Marks all frames after the applied seq as in doubt: damage may have hidden their truncation, so another replica
     /// must confirm them. Applied frames are exempt, because they are committed and never truncated.
     fn mark_unapplied_frames_in_doubt(&mut self) {
         let from = self.applied_seq.next();
@@ -366,8 +366,8 @@ impl ShardReplay {
             let previous_header =
                 moved_frames.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
             previous_header.is_some_and(|previous_header| {
-                // Also accept a frame that a checkpoint frame covers. Its chain hash cannot be verified, but without
-                // hidden damage the missing truncation record must have been in a compacted file.
+                // Also accept a frame that a checkpoint covers, although its chain hash cannot be verified. If there is
+                // no unidentified damage, the missing truncation record must have been in a compacted file.
                 (hidden_damage_count == 0 && previous_header.last_seq() >= header.seq)
                     || (previous_header.last_seq() == header.seq.prev()
                         && header.follows_chain_hash(previous_header.chain_hash))

@@ -1,8 +1,8 @@
 //! Reserves disk space so that index flushes and Raft logs can continue when the disk is full.
 //!
-//! Any process can take free space, so most of the reserve is held in placeholder files ("pieces"). The pieces are
-//! deleted one at a time when the disk is full, and recreated when space returns. A piece is deleted only after the
-//! process that is filling the disk has run out of space; otherwise that process would take the freed space too.
+//! Any process can take free space, so most of the reserve is held in placeholder files (reserve files). They are
+//! deleted one at a time when the disk is full, and recreated when space returns. A reserve file is deleted only after
+//! the process that is filling the disk has run out of space; otherwise that process would take the freed space too.
 
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub struct SpaceReserve {
     disk: Arc<dyn Disk>,
     total_bytes: u64,
     reserve_file_bytes: u64,
-    /// Number of existing reserve files ("pieces"), which are numbered from zero.
+    /// Number of existing reserve files, which are numbered from zero.
     reserve_file_count: AtomicU64,
     /// Held while creating or deleting reserve files, and while writing into the space freed by deleting a reserve
     /// file.

@@ -17,7 +17,7 @@ pub struct RoundTiming {
     pub sync_time: Duration,
 }
 
-/// An assembled round with its place in the volume. Run it, then pass it to
+/// An assembled round and its position in the volume. Run it, then pass it to
 /// [`Volume::end_round`](super::Volume::end_round).
 #[must_use = "the volume waits for this round"]
 pub struct RoundWrite {
@@ -67,8 +67,8 @@ pub(super) fn zero_durably(file: &dyn DiskFile, byte_offset: u64, len: u64) -> R
     file.zero_range(byte_offset, len).and_then(|()| file.sync_data()).map_err(classify_write_error)
 }
 
-/// A copy-on-write file system can run out of space on an overwrite. That is not fatal, because the blocks have no
-/// acknowledged data.
+/// Treats a full disk as non-fatal, because the blocks being written have no acknowledged data. On a copy-on-write file
+/// system, even an overwrite can run out of space.
 fn classify_write_error(error: std::io::Error) -> WriteError {
     if is_disk_full_error(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) }
 }

@@ -21,7 +21,8 @@ use crate::location::FrameLocation;
 use crate::record::{EpochPromise, VolumeEntry};
 use crate::round::RoundBuilder;
 
-/// A round that has begun, and its effects on the volume. Locations are relative to the start of the round.
+/// A round that has begun but is not yet reported as synced, and the changes it will make to the volume's state.
+/// Locations are relative to the start of the round.
 #[derive(Default)]
 pub(super) struct RoundInFlight {
     state: RoundWriteState,
@@ -43,7 +44,8 @@ enum RoundWriteState {
     NoSpace,
 }
 
-/// Returns the number and size of the leading entries that fit in `limit_bytes`. The first entry always fits.
+/// Returns the number and size of the leading entries that fit in `limit_bytes`. The first entry is included even if it
+/// exceeds the limit.
 pub(crate) fn entry_count_and_bytes_that_fit<'a>(
     entries: impl IntoIterator<Item = &'a VolumeEntry>,
     limit_bytes: usize,
@@ -118,8 +120,9 @@ impl Volume {
             && self.open_second_descriptor()
     }
 
-    /// Each round in flight needs its own descriptor. Linux reports a failed writeback once per descriptor, so on a
-    /// shared one, a round could consume the other round's error.
+    /// Opens a second descriptor for the current file, and returns whether one is open. Each round in flight needs its
+    /// own, because Linux reports a failed writeback only once per descriptor. With a shared one, a round could consume
+    /// the other round's error.
     fn open_second_descriptor(&mut self) -> bool {
         let Some(position) = &mut self.write_position else { return false };
         if position.second_descriptor.is_none() {
@@ -196,7 +199,8 @@ impl Volume {
                 }
                 location =
                     Some(FrameLocation { file_number: 0, byte_offset, len: frame.encoded_len() as u32 });
-                // Replay points refer to the location of each shard's last frame, so follow that frame if it moves.
+                // If compaction moves a shard's last frame, record its new location too, because replay points (where
+                // recovery resumes) refer to that location.
                 if is_new || last_seq == Some(frame.header.last_seq()) {
                     round.log_ends.insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
                 }

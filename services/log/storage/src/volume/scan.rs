@@ -73,8 +73,8 @@ impl ScannedFile {
         Self { header, rounds }
     }
 
-    /// Returns the number of the round that follows the scanned ones. `None` if the file is damaged outside its
-    /// payloads, so that the scan may have missed entries.
+    /// Returns the number of the round that follows the scanned ones. Returns `None` if anything but frame payloads is
+    /// damaged, because the scan may then have missed entries.
     pub fn next_round_number(&self) -> Option<u64> {
         let first_round = self.header.as_ref().ok()?.first_round_number;
         self.rounds.iter().try_fold(first_round, |number, round| {

@@ -25,7 +25,7 @@ pub(super) struct VolumeDirListing {
 }
 
 impl VolumeDirListing {
-    /// Lists the directory. Fails if it has lost all its volume files.
+    /// Lists the volume's directory. Fails if the directory once had volume files but now has none.
     pub fn read(disk: &dyn Disk) -> Result<Self, VolumeError> {
         let identity = DiskIdentity::read(disk)?;
         let file_names = disk.list().map_err(|source| VolumeError::Io {

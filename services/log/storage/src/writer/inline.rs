@@ -16,10 +16,10 @@ const SLOW_INLINE_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 const INITIAL_BACKOFF_AFTER_SLOW_WRITE: Duration = Duration::from_millis(125);
 const MAX_BACKOFF_EXPONENT: u32 = 6;
 
-/// Callback that asks the inline writer to write the queue.
+/// Callback that asks a submitting thread to write the queued submissions itself (inline).
 pub(super) type InlineWriterWaker = Arc<dyn Fn() + Send + Sync>;
 
-/// The inline writer's callback and backoff state.
+/// Decides whether a submitting thread writes a small round itself (inline), instead of the writer thread.
 #[derive(Default)]
 pub(super) struct InlineWritePolicy {
     waker: Option<InlineWriterWaker>,
@@ -35,7 +35,7 @@ impl InlineWritePolicy {
         self.waker = Some(notify);
     }
 
-    /// Disables inline writing, and returns the callback for inline write rounds if one was set.
+    /// Disables inline writing (by submitting threads), and returns the callback that triggered it, if one was set.
     pub fn disable(&mut self) -> Option<InlineWriterWaker> {
         self.waker.take()
     }

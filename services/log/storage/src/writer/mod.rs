@@ -34,7 +34,8 @@ use round_writer::RoundWriter;
 /// How long the writer waits after a volume file last became full before it erases the old data in recycled files.
 const STALE_DATA_ERASE_DELAY: Duration = Duration::from_secs(5);
 
-/// Size from which a round may overlap the round in flight. Smaller entries wait, so that they share a sync.
+/// Minimum size of a round that may start while another is in flight. Smaller rounds wait, so that more entries share a
+/// sync.
 const MIN_OVERLAPPING_ROUND_BYTES: u64 = 128 * 1024;
 
 /// Timing settings of the writer.
@@ -103,15 +104,16 @@ impl std::fmt::Debug for WriterHandle {
 }
 
 struct SharedWriterState {
-    /// Shared by the threads that have a round in flight, so exclusive access means that no round is. Lock this first.
+    /// A thread holds the read lock while its round is in flight, so the write lock guarantees that no round is in
+    /// flight. Take this lock before the others.
     rounds_in_flight_lock: RwLock<()>,
-    /// The writer of rounds, unlocked during a round's I/O. Lock this mutex before `queue`. `None` once the writer has
-    /// stopped and closed the volume.
+    /// Writes the rounds. The mutex is released during a round's I/O, and must be locked before `queue`. `None` once
+    /// the writer has stopped and closed the volume.
     round_writer: Mutex<Option<RoundWriter>>,
     queue: Mutex<SubmissionQueue>,
     /// Wakes the writer thread.
     writer_wakeup: Condvar,
-    /// Wakes the overlap thread.
+    /// Wakes the overlap thread, which writes large rounds while the writer thread is busy.
     overlapping_writer_wakeup: Condvar,
     may_overlap_rounds: AtomicBool,
     queued_bytes: AtomicU64,
@@ -212,7 +214,8 @@ impl VolumeWriter {
 }
 
 impl WriterHandle {
-    /// Returns the replay points that the index has not saved yet.
+    /// Returns the replay points that the index has not saved yet. A replay point summarises earlier volume files, so
+    /// that recovery can skip them.
     pub fn replay_points(&self) -> &PendingReplayPoints {
         &self.shared.replay_points
     }
@@ -279,7 +282,7 @@ impl WriterHandle {
         self.shared.is_out_of_space.load(Ordering::Acquire) || self.shared.file_pool.is_exhausted()
     }
 
-    /// Returns how many bytes must be freed before `bytes` more can be written without touching the reserve.
+    /// Returns how many bytes must be freed before `bytes` more can be written without using the reserved disk space.
     ///
     /// # Errors
     /// Fails if the disk's free space cannot be read.
@@ -287,7 +290,7 @@ impl WriterHandle {
         self.shared.file_pool.space_shortfall_bytes(bytes)
     }
 
-    /// Runs `write`, such as an index flush, with space from the reserve if the disk is full.
+    /// Runs `write`, such as an index flush, and lets it use the reserved disk space if the disk is full.
     pub fn with_reserve_if_full<T>(&self, write: impl FnOnce() -> T) -> T {
         self.shared.file_pool.space_reserve().with_reserve_if_full(write)
     }
@@ -388,7 +391,8 @@ impl WriterHandle {
     /// Whether the writer thread is waiting for work without a timeout. Remains true after a wake-up until the thread
     /// runs.
     ///
-    /// A running thread takes everything that is queued, including submissions that were offered to the inline writer.
+    /// Once awake, the writer thread writes everything that is queued, including submissions that were offered for
+    /// inline writing (by the submitting thread).
     pub fn is_writer_thread_parked(&self) -> bool {
         self.shared.queue.lock().is_writer_thread_parked
     }

@@ -1,4 +1,5 @@
-//! Limits the rate of small rounds on a disk that throttles them. A pure core: the caller passes in all times.
+//! Limits the rate of small write rounds on a disk that throttles them. It does no I/O and reads no clock: the caller
+//! passes in all times.
 //!
 //! A disk with an IOPS limit serves rounds at full speed until its budget is spent, and then stalls. The pacer detects
 //! repeated stalls at a high rate of rounds, and lowers the rate to below what the disk achieved. Each round then holds
@@ -9,27 +10,29 @@
 
 use std::time::{Duration, Instant};
 
-/// Minimum time over which rounds are counted for one decision.
+/// Minimum length of a measurement window. The pacer adjusts its rate limit after each window.
 const MIN_MEASUREMENT_DURATION: Duration = Duration::from_secs(1);
-/// Duration from which a small round counts as a stall.
+/// A small write round that takes at least this long counts as a disk stall.
 const MIN_STALL_DURATION: Duration = Duration::from_millis(3);
-/// Number of stalls in a window that suggests throttling.
+/// Number of stalls in one measurement window at which the disk counts as throttled.
 const MIN_STALLS_TO_DETECT_DISK_THROTTLING: u32 = 3;
-/// While a limit is set, fewer stalls also suggest throttling if they take this fraction of the window.
+/// While rounds are rate-limited, the disk also counts as throttled if stalls take up this fraction of a measurement
+/// window, however few they are.
 const MIN_STALLED_TIME_FRACTION: f64 = 0.05;
-/// After a throttled window, the limit is this fraction of the window's rate of rounds.
+/// When the disk throttles writes, the round rate is limited to this fraction of the measured rate.
 const ROUND_RATE_REDUCTION_FACTOR: f64 = 0.75;
-/// A new limit is dropped if fewer than this fraction of the previous frames per second are written.
+/// A new rate limit is removed if throughput, in frames per second, falls below this fraction of its earlier value.
 const MIN_THROUGHPUT_FRACTION_WHEN_PACED: f64 = 0.8;
 /// Longest interval between rounds, and so the most latency that pacing adds.
 const MAX_ROUND_INTERVAL: Duration = Duration::from_millis(3);
-/// A limit ends once its interval is shorter than this.
+/// The rate limit is removed once its interval between rounds is shorter than this.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_micros(50);
 /// Number of rounds that may start ahead of the limit, so that a light load is never delayed.
 const MAX_BURST_ROUNDS: u32 = 8;
-/// The interval shrinks by 1 % in each of this many windows without throttling, and then by 10 % per window.
+/// The enforced interval between rounds shrinks by 1 % in each of this many unthrottled measurement windows, and then
+/// by 10 % per window.
 const MEASUREMENTS_BEFORE_FAST_RAMP_UP: u32 = 30;
-/// Time without pacing after a limit did not help. Doubles each time, up to `MAX_BACKOFF_EXPONENT` times.
+/// How long pacing is disabled after a rate limit did not help. Doubles each time, up to `MAX_BACKOFF_EXPONENT` times.
 const INITIAL_PACING_BACKOFF: Duration = Duration::from_secs(15);
 const MAX_BACKOFF_EXPONENT: u32 = 5;
 
@@ -38,7 +41,7 @@ pub(super) struct SyncedRound {
     pub started_at: Instant,
     pub ended_at: Instant,
     pub frame_count: u64,
-    /// Whether the round is too small for its size to explain a stall.
+    /// Whether the round is so small that a long duration indicates a disk stall.
     pub is_small: bool,
 }
 
@@ -56,7 +59,7 @@ struct RoundRateLimit {
     round_interval: Duration,
     bucket_full_at: Instant,
     measurements_without_throttling: u32,
-    /// Frames per second in the window before this limit was set.
+    /// Frames written per second in the measurement window before this limit was set.
     frames_per_sec_before_limit: f64,
 }
 
@@ -79,7 +82,8 @@ impl RoundPacer {
     pub fn record(&mut self, round: SyncedRound) {
         let SyncedRound { started_at, ended_at, frame_count, is_small } = round;
         if let Some(limit) = &mut self.limit {
-            // Large rounds are not delayed. The upper bound keeps them from building up a debt.
+            // Large rounds are not delayed, so they can overdraw the token bucket. Cap the overdraft, so that later
+            // small rounds do not wait too long.
             let empty_bucket_full_at = started_at + limit.round_interval * MAX_BURST_ROUNDS;
             limit.bucket_full_at =
                 limit.bucket_full_at.clamp(started_at, empty_bucket_full_at) + limit.round_interval;

@@ -10,8 +10,9 @@ use crate::location::FrameLocation;
 use crate::record::VolumeEntry;
 use crate::volume::{RoundWrite, Volume, WriteError, entry_count_and_bytes_that_fit};
 
-/// A round takes at most half of the unacknowledged bytes, but may always take this many. If a round took them all,
-/// clients with a limited window would wait for the disk, and the disk would then wait for the clients.
+/// A round contains at most half of the unacknowledged bytes, or this many bytes if that is more. If one round
+/// contained them all, clients with a limited in-flight window would idle during its sync, and the disk would then idle
+/// until they sent more.
 const ROUND_SPLIT_THRESHOLD_BYTES: usize = 1024 * 1024;
 
 /// A submission that is not yet completely written.
@@ -90,7 +91,8 @@ impl RoundWriter {
         shared: &SharedWriterState,
         only_if_large: bool,
     ) -> Result<Option<PreparedRound>, WriteError> {
-        // A round that failed on another thread leaves no entry to write, so nothing below would report the failure.
+        // Check explicitly for a round that failed on another thread. It leaves no entries to write, so the code below
+        // would not report the failure.
         self.volume.check_no_fatal_error()?;
         let half_of_backlog = (shared.queued_bytes.load(Ordering::Relaxed) / 2) as usize;
         let limit_bytes =
@@ -163,8 +165,8 @@ impl RoundWriter {
         }
     }
 
-    /// Gives the pending submissions the locations of a synced round's entries, and runs the callbacks of finished
-    /// submissions.
+    /// Assigns the entry locations of a synced round to the pending submissions, and runs the callbacks of the
+    /// completed submissions.
     fn complete_submissions(&mut self, locations: Vec<Option<FrameLocation>>, shared: &SharedWriterState) {
         shared.is_out_of_space.store(false, Ordering::Release);
         let mut locations = locations.into_iter();
@@ -184,8 +186,8 @@ impl PendingSubmission {
         indexes.filter(|index| !self.is_skipped(*index)).map(|index| &self.submission.entries[index])
     }
 
-    /// Takes the locations of this submission's entries from those of a synced round. Returns whether the submission is
-    /// now complete.
+    /// Takes this submission's entry locations from `locations`, the result of a synced round. Returns whether the
+    /// submission is now complete.
     fn take_locations(&mut self, locations: &mut impl Iterator<Item = Option<FrameLocation>>) -> bool {
         while self.written_entry_count < self.next_entry_index {
             if !self.is_skipped(self.written_entry_count) {

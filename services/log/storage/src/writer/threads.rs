@@ -1,4 +1,5 @@
-//! The three ways in which rounds are written: by the writer thread, by the overlap thread, and inline.
+//! Writes the volume's rounds on one of three threads: the writer thread, the overlap thread (large rounds, while the
+//! writer thread is busy), or the submitting thread (small rounds).
 //!
 //! The writer thread can do everything: it also retries, reports failures and appends empty rounds. The other two only
 //! write rounds, and wake the writer thread for anything else.
@@ -63,7 +64,8 @@ pub(super) fn run_writer(shared: &SharedWriterState, config: WriterConfig) -> io
                 // Do not hold the queue lock during disk I/O.
                 drop(queue);
                 match writer_state.volume.write_empty_round_if_needed() {
-                    // Skip the empty round on a full disk. Any later round is the same proof of a sync.
+                    // Skip the empty round on a full disk. Any later round also proves to recovery that the previous
+                    // round was synced.
                     Ok(_) | Err(WriteError::NoSpace) => {}
                     Err(error) => return Err(into_io_error(error)),
                 }
@@ -97,7 +99,7 @@ pub(super) fn run_writer(shared: &SharedWriterState, config: WriterConfig) -> io
                     round_writer.as_ref().is_some_and(|state| state.volume.has_round_in_flight());
                 let mut queue = shared.queue.lock();
                 drop((round_writer, gate));
-                // The overlap thread has the round in flight, and wakes this thread when it stops writing.
+                // A round in flight here belongs to the overlap thread, which wakes this thread when it stops writing.
                 if is_blocked && queue.submissions.is_empty() && !queue.is_stopped {
                     shared.writer_wakeup.wait(&mut queue);
                 }
@@ -125,7 +127,8 @@ pub(super) fn run_overlapping_round_writer(shared: &SharedWriterState) {
     }
 }
 
-/// Returns whether a round was written. After an error, the writer thread meets the same error when it retries.
+/// Writes a large round if one is ready, and returns whether it did. Errors are ignored, because the writer thread gets
+/// the same error when it retries.
 fn write_large_round(shared: &SharedWriterState) -> bool {
     let _gate = shared.rounds_in_flight_lock.read();
     let mut round_writer = shared.round_writer.lock();

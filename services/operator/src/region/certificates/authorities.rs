@@ -10,13 +10,14 @@ use serde::{Deserialize, Serialize};
 
 pub const SECONDS_PER_DAY: i64 = 24 * 3600;
 pub const CA_LIFETIME_SECONDS: i64 = 3650 * SECONDS_PER_DAY;
-/// A CA that nobody rotates gets a successor when it has twice this time left, and stops signing with this time left.
+/// A CA stops signing when it has this much validity left. Unless it is rotated earlier, a successor is created when
+/// twice as much is left.
 const MIN_SIGNING_CA_VALIDITY_SECONDS: i64 = 365 * SECONDS_PER_DAY;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TrustedAuthority {
-    /// In PEM format.
+    /// The CA's certificate, in PEM format.
     pub certificate: String,
     /// `None` for the CA of a cert-manager issuer.
     #[serde(rename = "key")]
@@ -46,16 +47,16 @@ pub struct TrustedAuthorities {
 /// The certificate that a node has.
 #[derive(Clone)]
 pub struct LeafCertificate {
-    /// Certificate of the CA that signed it.
+    /// Certificate of the CA that signed this certificate.
     pub issuer_certificate: String,
-    /// Whether it has the node's identity and exactly the node's host names.
+    /// Whether the certificate has the node's identity and exactly the node's host names.
     pub has_expected_names: bool,
     pub issued_at: i64,
     pub expires_at: i64,
 }
 
 impl TrustedAuthorities {
-    /// Key of the list in the CA Secret and in the join Secret.
+    /// The key under which the CA list is stored in the CA Secret and in the join Secret.
     pub const SECRET_ENTRY: &'static str = "authorities.json";
 
     pub fn trust_bundle(&self) -> String {
@@ -66,7 +67,8 @@ impl TrustedAuthorities {
         self.authorities.iter().find(|authority| authority.certificate == certificate)
     }
 
-    /// Adds the CAs that another region has added since this list was last extended. A stale copy adds nothing.
+    /// Adds the CAs from another region's list that are at least as new as this list's newest CA. An outdated list
+    /// therefore adds nothing.
     pub fn add_newer_from(&mut self, other: &Self) {
         let newest = self.authorities.last().map_or(i64::MIN, |authority| authority.added_at);
         for authority in &other.authorities {
@@ -76,7 +78,7 @@ impl TrustedAuthorities {
         }
     }
 
-    /// When a CA that is added now may start to sign: at once if no valid CA has to be replaced.
+    /// Returns when a CA that is added now may start to sign. That is immediately if no existing CA is valid.
     pub fn earliest_signing_time(&self, overlap: i64, now: i64) -> i64 {
         let valid_until = self.authorities.iter().map(|authority| authority.expires_at).max().unwrap_or(now);
         now + overlap.min((valid_until - now) / 2).max(0)
@@ -99,7 +101,8 @@ impl TrustedAuthorities {
             .then(|| earliest.max(newest.expires_at - MIN_SIGNING_CA_VALIDITY_SECONDS))
     }
 
-    /// Returns the CA with which the operator signs. It is one that does not sign yet only if there is no other.
+    /// Returns the CA with which the operator signs: the newest usable one whose signing period has started, or else
+    /// the newest usable one.
     pub fn signing_authority(&self, now: i64) -> Option<&TrustedAuthority> {
         let usable = self
             .authorities
@@ -112,7 +115,8 @@ impl TrustedAuthorities {
             .or_else(|| newest_first.next())
     }
 
-    /// Removes each CA that has expired, or that has had a successor and no certificate in `leaves` for `delay`.
+    /// Removes each superseded CA once it has expired, or once it has been the issuer of no certificate in `leaves` for
+    /// `delay`.
     pub fn retire_superseded(&mut self, leaves: &[LeafCertificate], delay: i64, now: i64) {
         let Some(current) = self.authorities.iter().rposition(|authority| authority.signing_starts_at <= now)
         else {

@@ -47,7 +47,7 @@ pub async fn reconcile(
     let existing = Box::pin(api.list(&params)).await?.items;
     let find = |name: String| existing.iter().find(|secret| secret.name_any() == name);
 
-    // The region's own join Secret has a copy of the list, which replaces a deleted CA Secret.
+    // If the CA Secret was deleted, use the copy of the CA list in the region's own join Secret.
     let stored = ca_secret.as_ref().or_else(|| find(render::join_secret_name(&region.name_any())));
     let mut authorities = load_authorities(region, &ca_name, stored, cluster_uuid, joined)?;
     let mut nodes: Vec<NodeCertificateState> = Vec::new();
@@ -64,7 +64,8 @@ pub async fn reconcile(
                 .and_then(cert_manager::read_issued_certificates),
         });
     }
-    // During a deletion, a request would remove the Certificate's owner reference and leave the Certificate behind.
+    // Request no certificates while the region is being deleted. A request would remove the Certificate's owner
+    // reference, so Kubernetes would not delete the Certificate.
     if let Some(issuer) = &region.spec.certificates.issuer_ref
         && region.metadata.deletion_timestamp.is_none()
     {
@@ -74,7 +75,7 @@ pub async fn reconcile(
     }
     plan::update_certificates(&region.spec, &mut authorities, joined, &mut nodes, now.as_second())?;
 
-    // A CA is stored before any certificate that it has signed.
+    // Store the CAs before the certificates that they have signed.
     let list = json!(authorities).to_string();
     let metadata = render::retained_object_metadata(region, &ca_name, None);
     secrets::write(&api, ca_secret.as_ref(), metadata, &[(TrustedAuthorities::SECRET_ENTRY, list.as_str())])
@@ -112,7 +113,7 @@ fn load_authorities(
         Some(secret) => {
             let stored: TrustedAuthorities =
                 secrets::required_entry_json(secret, TrustedAuthorities::SECRET_ENTRY)?;
-            // An earlier region of the same name may have left the Secret behind.
+            // Ignore a Secret with another cluster's UUID. An earlier region of the same name may have left it behind.
             Ok(if stored.cluster_uuid == cluster_uuid { stored } else { empty })
         }
         None if joined.is_none() && (region.spec.join.is_some() || secrets::has_formatted_disk(region)) => {

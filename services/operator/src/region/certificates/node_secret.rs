@@ -23,9 +23,9 @@ pub struct NodeCertificateNames {
 #[derive(Clone)]
 pub struct NodeCertificates {
     pub peer_certificate: IssuedCertificate,
-    /// For the client, Kafka, schema registry and admin listeners.
+    /// The certificate for the client, Kafka, schema registry and admin listeners.
     pub server_certificate: IssuedCertificate,
-    /// Certificate of the CA that signed both.
+    /// Certificate of the CA that signed the peer and server certificates.
     pub issuer_certificate: String,
 }
 
@@ -73,7 +73,8 @@ impl NodeCertificates {
             parse_certificate_names(&self.peer_certificate.certificate_pem)?,
             parse_certificate_names(&self.server_certificate.certificate_pem)?,
         );
-        // A certificate from cert-manager serves both purposes, so it also has the node's DNS name.
+        // Ignore the node's peer DNS name. A certificate from cert-manager has that name too, because it is both the
+        // peer and the server certificate.
         let dns_names = server.dns_names.iter().filter(|name| **name != node.node_name.dns_name()).cloned();
         let actual: BTreeSet<String> = dns_names.chain(server.ips.iter().map(IpAddr::to_string)).collect();
         let canonical =

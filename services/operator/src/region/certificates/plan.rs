@@ -26,7 +26,8 @@ impl NodeCertificateState {
     }
 }
 
-/// Updates `authorities`, and the certificates to install in `nodes`. `joined` is the list in the region's join Secret.
+/// Updates `authorities`, and the certificates to install in `nodes`. `joined` is the CA list in the Secret through
+/// which this region joined the cluster.
 pub fn update_certificates(
     spec: &RegionSpec,
     authorities: &mut TrustedAuthorities,
@@ -44,7 +45,8 @@ pub fn update_certificates(
         for node in nodes.iter_mut() {
             install_issued_certificates(authorities, node, overlap, now);
         }
-        // Other regions keep their certificates from the old CA until cert-manager renews them.
+        // Trust the old CA for at least a certificate's lifetime, because other regions keep their certificates from it
+        // until cert-manager renews them.
         overlap.max(lifetime)
     } else {
         // Only one region may create CAs, because no region learns of a CA from the regions that joined through it.

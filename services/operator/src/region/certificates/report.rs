@@ -6,7 +6,7 @@ use super::authorities::{SECONDS_PER_DAY, TrustedAuthorities};
 use super::plan::NodeCertificateState;
 use crate::region::crd::RegionSpec;
 
-/// The condition turns false when the newest CA has less than this time left.
+/// The `CertificatesReady` condition turns false when the newest CA has less than this time left.
 const CA_EXPIRY_WARNING_SECONDS: i64 = 30 * SECONDS_PER_DAY;
 
 pub struct CertificateReport {

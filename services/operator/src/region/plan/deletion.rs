@@ -19,7 +19,8 @@ pub fn plan_region_deletion(input: PlannerInput<'_>) -> Option<RegionPlan> {
             format!("stopping the nodes of region {name}"),
         ));
     }
-    // Stopping the nodes makes the cluster unreachable, so the decision is saved first.
+    // Save the decision to finish the deletion before stopping the nodes, because the cluster cannot be queried
+    // afterwards.
     let finish = || {
         Some(RegionPlan::save_state_without_message(
             state.with_change(|state| state.is_finishing_deletion = true),

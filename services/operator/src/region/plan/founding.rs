@@ -8,9 +8,10 @@ use crate::region::crd::{NodeRecord, NodeState};
 use crate::region::observation::{PodView, RegionLifecycle};
 use crate::region::state::{RegionPhase, RegionState};
 
-/// Founders stay Raft voters until they are removed, so a larger region adds its other nodes afterwards.
+/// Maximum number of founders. Founders stay Raft voters until they are removed, so a larger region adds its other
+/// nodes after bootstrap.
 const MAX_FOUNDERS: u32 = 3;
-/// A joining region starts in a block of node IDs of its own, so that regions rarely compete for an ID.
+/// A joining region takes its node IDs from its own block of this size, so that regions rarely compete for an ID.
 const NODE_ID_BLOCK_SIZE: u32 = 100;
 
 pub fn bootstrap_region(input: PlannerInput<'_>) -> Option<RegionPlan> {
@@ -41,8 +42,8 @@ pub fn bootstrap_region(input: PlannerInput<'_>) -> Option<RegionPlan> {
     }
 }
 
-/// Gives the waiting founders the list of disks. This repeats, because the kubelet may refresh a pod's files before it
-/// has seen the new ConfigMap.
+/// Refreshes the `node.toml` of waiting founders, so that they get the list of disks that may bootstrap the cluster.
+/// The step repeats, because the kubelet may refresh a pod's files before it has seen the new ConfigMap.
 pub fn send_disk_list_to_founders(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let PlannerInput { state, observation, .. } = input;
     if state.founding_disks.is_empty() {

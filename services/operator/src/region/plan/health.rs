@@ -1,4 +1,4 @@
-//! Reports the first thing that keeps a region from being healthy.
+//! Reports the first problem that keeps a region from being healthy.
 
 use super::input::PlannerInput;
 use super::step::RegionPlan;

@@ -1,4 +1,5 @@
-//! The planner's input, and the questions that several stages ask of it.
+//! Defines the region planner's input (spec, saved state and observation), and the queries on it that several planner
+//! stages share.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +38,7 @@ impl<'a> PlannerInput<'a> {
         has_other_disk || (is_claim_gone && !pod.is_some_and(|pod| pod.is_ready))
     }
 
-    /// Whether the node's claim would not survive a restart of its pod.
+    /// Whether the node's volume claim would not survive a restart of its pod.
     pub fn would_lose_disk_on_restart(self, node: u32) -> bool {
         self.observation.volume_claims.get(&node).is_none_or(|claim| claim.is_terminating || claim.is_lost)
     }

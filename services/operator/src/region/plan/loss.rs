@@ -1,7 +1,8 @@
-//! Gives up nodes whose disks are lost, but only if the other nodes have all their data or the user accepts the loss.
+//! Replaces nodes whose disks are lost, but only if the other nodes have all their data or the user accepts the data
+//! loss.
 //!
-//! Such a node is drained like any other. Only an accepted loss uses `AddNode.replaces`, because that can restore the
-//! region.
+//! A lost node is normally drained like any other. `AddNode.replaces` is used only after the user has accepted data
+//! loss, because it can trigger a restore of the region.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +67,7 @@ pub fn handle_lost_disks(input: PlannerInput<'_>) -> Option<RegionPlan> {
     ))
 }
 
-/// Replaces a node whose claim was deleted while its pod still holds the volume.
+/// Replaces a node whose volume claim was deleted while its pod still uses the volume.
 fn replace_node_with_deleted_volume(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let id = input
         .state

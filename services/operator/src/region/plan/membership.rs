@@ -9,7 +9,8 @@ use crate::region::crd::{NodeRecord, NodeState};
 use crate::region::observation::{CatalogView, PodView};
 use crate::region::state::{RegionPhase, RegionState};
 
-/// Returns the state with a new pending node. Its ID is also higher than that of any retained claim.
+/// Returns the state with a new pending node. The node's ID is unused, and higher than that of any retained volume
+/// claim.
 pub fn state_with_next_pending_node(input: PlannerInput<'_>) -> RegionState {
     let PlannerInput { state, observation, .. } = input;
     let used_ids = observation.catalog.as_ref().map(CatalogView::used_node_ids).unwrap_or_default();
@@ -76,7 +77,8 @@ pub fn admit_pending_node(input: PlannerInput<'_>) -> Option<RegionPlan> {
     if !may_admit || observation.catalog.is_none() {
         return None;
     }
-    // A node that cannot start would weaken the majorities that it joins.
+    // Admit a node only once its pod has started. A node that cannot start would count towards the size of its Raft
+    // groups without ever voting.
     let has_started = |pod: &PodView| {
         pod.has_current_spec && pod.is_running && !pod.is_terminating && pod.startup_problem.is_none()
     };
@@ -138,7 +140,7 @@ pub fn drain_and_remove_nodes(input: PlannerInput<'_>) -> Option<RegionPlan> {
             )
         });
     }
-    // A lost node goes first, because its removal only strengthens the majorities.
+    // Remove nodes that are down first, because removing them can only make majorities easier to reach.
     let node = retiring
         .into_iter()
         .min_by_key(|node| (input.is_registered(node), observation.is_node_up(node.id)))?;

@@ -1,7 +1,7 @@
 //! Decides the next step for a region from its spec, its saved state and one observation. Does no I/O.
 //!
-//! Each stage looks at one concern. The first stage that has a step wins, so a stage that only waits never holds
-//! back the others. Stages that must not overlap check that themselves.
+//! Each planner stage handles one concern. The first stage that has a step to execute wins, so a stage that only waits
+//! never holds back the others. Stages that must not overlap check that themselves.
 
 mod balance;
 mod deletion;
@@ -52,7 +52,8 @@ pub fn plan_next_step(input: PlannerInput<'_>) -> RegionPlan {
         match (&plan.action, report.as_ref().map(|report| &report.action)) {
             (PlannedAction::Execute(_), _) => return plan,
             (_, None) => report = Some(plan),
-            // A deletion reports its own progress.
+            // Report a blocked stage in preference to a waiting one, except during a deletion, whose progress must stay
+            // visible.
             (PlannedAction::Blocked, Some(PlannedAction::Wait)) if input.observation.deletion.is_none() => {
                 report = Some(plan)
             }

@@ -1,4 +1,4 @@
-//! Gives every node a claim and a pod, and deletes those that are of no use.
+//! Creates a volume claim and a pod for every node, and deletes claims and pods that are no longer usable or needed.
 
 use super::founding::zone_with_fewest_nodes;
 use super::input::PlannerInput;
@@ -24,7 +24,7 @@ fn remove_obsolete_node_objects(input: PlannerInput<'_>, node: &NodeRecord) -> O
     let is_pending = node.state == NodeState::Pending;
     let is_unformatted = is_pending && node.disk.is_none();
     if is_unformatted && !claim.is_some_and(|claim| claim.is_bound) {
-        // Nothing is stored yet, so a corrected zone or storage class still applies.
+        // The node has stored nothing yet, so it can still move to a corrected zone or storage class.
         if !node.zone.as_ref().map_or(spec.zones.is_empty(), |zone| spec.zones.contains(zone)) {
             return Some(RegionPlan::save_state_without_message(
                 state.with_node_change(id, |node| node.zone = zone_with_fewest_nodes(input)),
@@ -81,7 +81,8 @@ pub fn create_missing_objects(input: PlannerInput<'_>) -> Option<RegionPlan> {
         None => node.disk.is_none(),
         Some(_) => !input.would_lose_disk_on_restart(node.id),
     };
-    // Pods from an untried spec come last, because the API server may refuse them every time.
+    // Create pods that try a new spec last, because the API server may refuse them every time, which would block the
+    // others.
     let node = state.nodes.iter().filter(needs_objects).min_by_key(|node| is_canary(node))?;
     let id = node.id;
     let reason = match node.state {

@@ -1,4 +1,5 @@
-//! Keeps the saved state in line with what was observed.
+//! Updates the operator's saved state of a region when the Meridian cluster reports that the region has started or was
+//! removed, or that a node was admitted or removed.
 
 use super::input::PlannerInput;
 use super::step::RegionPlan;
@@ -75,7 +76,8 @@ fn update_pending_node(input: PlannerInput<'_>, node: &NodeRecord) -> Option<Reg
     if !input.has_lost_disk(node) {
         return None;
     }
-    // A founder keeps its ID for as long as no cluster can know its disk.
+    // A founder that has lost its disk keeps its ID and formats a new disk, provided that no cluster can have
+    // registered the old disk.
     let is_unregistered = input.is_registered(node) == Some(false);
     if state.phase == RegionPhase::Formatting
         || (is_founder && is_unregistered && state.seed_of_joined_cluster.is_some())
@@ -87,14 +89,16 @@ fn update_pending_node(input: PlannerInput<'_>, node: &NodeRecord) -> Option<Reg
     (!is_founder && is_unregistered).then(|| discard("its disk is lost"))
 }
 
-/// Notices that the cluster has removed a node. The node keeps running while a Raft group counts on its vote.
+/// Marks a node as removed once the cluster has removed it. The node keeps running while it is still a voter of a Raft
+/// group.
 fn record_node_removal(input: PlannerInput<'_>, node: &NodeRecord) -> Option<RegionPlan> {
     let PlannerInput { state, observation, .. } = input;
     let placement = observation.placement.as_ref()?;
     let id = node.id;
     let is_voter =
         placement.voter_sets.iter().chain([&placement.catalog_voters]).any(|set| set.contains(&id));
-    // A member is removed only by hand. The responding nodes may also not have heard of a new member yet.
+    // A node in state `Member` can only have been removed by hand. If it still serves requests, it may instead be so
+    // new that the responding nodes have not heard of it.
     let may_be_new = node.state == NodeState::Member && observation.is_node_serving(id);
     if input.is_registered(node)? || is_voter || may_be_new || placement.replica_count_on(id) > 0 {
         return None;
@@ -103,7 +107,8 @@ fn record_node_removal(input: PlannerInput<'_>, node: &NodeRecord) -> Option<Reg
     Some(RegionPlan::save_state(removed, "RemovingNode", format!("the cluster has removed node {id}")))
 }
 
-/// Takes back a node that was discarded although its admission had succeeded, so that it is removed properly.
+/// Finds a node that the catalog lists but the saved state lacks, and records it as leaving, so that it is drained and
+/// removed. This happens if the operator drops a pending node that the cluster had already admitted.
 fn adopt_unrecorded_node(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let PlannerInput { state, observation, .. } = input;
     observation.placement.as_ref()?;

@@ -1,7 +1,7 @@
 //! Restarts nodes with a changed spec, one at a time.
 //!
-//! The first node to get a new spec is the canary. Until it is healthy, no other running node is restarted, and
-//! deleted pods are recreated from the proven spec.
+//! The first node to get a new spec is the canary. Until it is healthy, no other running node is restarted, and deleted
+//! pods are recreated from the proven spec (the last one with which a node was healthy).
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::region::crd::NodeState;
 use crate::region::observation::{PlacementView, PodView};
 use crate::region::state::RegionPhase;
 
-/// Records the spec once a node is healthy with it.
+/// Saves the current spec as the proven (known-good) spec once a node is healthy with it.
 pub fn record_proven_spec(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let PlannerInput { spec, state, observation } = input;
     let is_current = |id: u32| observation.pods.get(&id).is_some_and(|pod| pod.has_current_spec);
@@ -21,7 +21,8 @@ pub fn record_proven_spec(input: PlannerInput<'_>) -> Option<RegionPlan> {
     if observation.spec_error.is_some() || !is_proven {
         return None;
     }
-    // A canary that is down with an earlier spec keeps its role until it is restarted.
+    // A canary (a node chosen to try a new spec first) that is down with an earlier spec stays a canary until it is
+    // restarted.
     let mut canaries = state.canary_nodes.clone();
     canaries.retain(|id| {
         observation.pods.contains_key(id) && !is_current(*id) && !observation.is_node_serving(*id)
@@ -50,7 +51,8 @@ fn outdated_nodes<'a>(input: PlannerInput<'a>) -> impl Iterator<Item = (u32, &'a
     })
 }
 
-/// Returns the canaries, except those that still serve with an older spec or no longer matter.
+/// Returns the nodes chosen to try a new spec first (canaries), except those that still serve with an older spec or are
+/// no longer in the cluster.
 fn active_canary_nodes(input: PlannerInput<'_>) -> Vec<u32> {
     let PlannerInput { state, observation, .. } = input;
     let is_active = |id: &u32| {
@@ -65,12 +67,14 @@ fn active_canary_nodes(input: PlannerInput<'_>) -> Vec<u32> {
     state.canary_nodes.iter().copied().filter(is_active).collect()
 }
 
-/// Gives the spec to a node that is down anyway. This is how a corrected spec resumes a stopped rollout.
+/// Restarts an outdated node that is down anyway, so that it gets the current spec. This is how a corrected spec
+/// resumes a stopped rollout.
 pub fn restart_stopped_node(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let PlannerInput { state, observation, .. } = input;
     let canaries = active_canary_nodes(input);
     let is_region_down = observation.placement.is_none();
-    // If most nodes are failing, the canary cannot become healthy alone. It is then enough that it runs.
+    // If most nodes are failing, the first node with the new spec (the canary) cannot become healthy alone. The rollout
+    // then only requires its pod to be running.
     let are_canaries_running = canaries.iter().all(|id| {
         observation
             .pods
@@ -79,7 +83,8 @@ pub fn restart_stopped_node(input: PlannerInput<'_>) -> Option<RegionPlan> {
     });
     let (id, _) = outdated_nodes(input).find(|(id, pod)| {
         let is_failing = pod.has_failed();
-        // A pod that is merely starting may be about to restore the region's redundancy.
+        // Restart a pod that is merely starting only if all other members are healthy, because it may be about to
+        // restore the region's redundancy.
         let is_dispensable = input.has_stable_membership() && input.unhealthy_member(Some(*id)).is_none();
         let may_try = state.canary_nodes.contains(id)
             || (canaries.is_empty() && (is_failing || is_dispensable || is_region_down))
@@ -124,7 +129,8 @@ pub fn restart_next_node(input: PlannerInput<'_>) -> Option<RegionPlan> {
 /// Names a shard or Raft group that would lose its majority without `node`.
 fn shard_or_raft_group_needing_node(placement: &PlacementView, node: u32) -> Option<String> {
     let needs_node = |members: &BTreeSet<u32>, available: &BTreeSet<u32>| {
-        // A group of one or two has no member to spare, and must accept the pause.
+        // A group of one or two members cannot keep a majority during any restart, so allow the restart if all its
+        // other members are available.
         let is_small_and_complete =
             members.len() <= 2 && members.iter().all(|id| *id == node || available.contains(id));
         members.contains(&node)

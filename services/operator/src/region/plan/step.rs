@@ -1,4 +1,5 @@
-//! The planner's output.
+//! Defines the region planner's output: the next step to execute, or a report that the region is waiting, blocked or
+//! done.
 
 use crate::region::observation::ShardKey;
 use crate::region::state::RegionState;
@@ -18,7 +19,7 @@ pub enum ReconcileStep {
     /// Rewrites the `node.toml` of a running pod.
     RefreshConfig(u32),
     DeletePod(u32),
-    /// Deletes a pod, provided that the API server would accept its successor.
+    /// Deletes a pod so that it is recreated, provided that the API server would accept the new pod.
     RestartPod(u32),
     /// Deletes the objects of a removed node, and then its record.
     ForgetNode(u32),
@@ -29,7 +30,7 @@ pub enum ReconcileStep {
     RemoveNode(u32),
     MoveReplicas(Vec<ReplicaMove>),
     RemoveRegion,
-    /// Deletes the region's objects and releases the resource.
+    /// Deletes the region's Kubernetes objects and removes the resource's finalizer.
     FinishDeletion,
 }
 
@@ -45,7 +46,7 @@ pub enum PlannedAction {
     Execute(ReconcileStep),
     /// The region is expected to make progress by itself.
     Wait,
-    /// The region probably needs a person.
+    /// The region probably needs manual intervention.
     Blocked,
     /// The region matches its spec.
     Done,

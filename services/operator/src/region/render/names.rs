@@ -71,8 +71,8 @@ pub fn client_url(region: &MeridianRegion, id: u32) -> String {
     format!("https://{}:{CLIENT_PORT}", internal_host(region, id))
 }
 
-/// The address at which the operator queries a node. If regions connect through their external names, it is that of the
-/// external listener, which reports addresses of the other regions that work from here.
+/// The address at which the operator queries a node. If regions connect through their external names, this uses the
+/// external listener, because it reports addresses for the other regions that the operator can reach.
 pub fn operator_query_url(region: &MeridianRegion, id: u32) -> String {
     let port = if external_listener_for_peers(region).is_some() { EXTERNAL_CLIENT_PORT } else { CLIENT_PORT };
     format!("https://{}:{port}", internal_host(region, id))
@@ -121,7 +121,8 @@ pub fn selector_labels(region: &MeridianRegion, id: Option<u32>) -> BTreeMap<Str
 
 /// Metadata of an object that outlives the `MeridianRegion`.
 ///
-/// It has neither the resource's labels nor `app.kubernetes.io/instance`, because Argo CD prunes objects by them.
+/// It has neither the resource's labels nor `app.kubernetes.io/instance`, because Argo CD would prune an object with
+/// those labels.
 pub fn retained_object_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
     let mut labels = selector_labels(region, id);
     labels.insert("app.kubernetes.io/managed-by".to_owned(), OPERATOR_NAME.to_owned());
@@ -135,7 +136,8 @@ pub fn retained_object_metadata(region: &MeridianRegion, name: &str, id: Option<
 
 /// Metadata of an object that Kubernetes deletes with the `MeridianRegion`.
 ///
-/// A region that is being deleted owns no new objects, because foreground deletion would remove them while it drains.
+/// While the region is being deleted, the metadata has no owner reference, because foreground deletion would remove the
+/// object while the region drains.
 pub fn owned_object_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
     let owner = region.controller_owner_ref(&()).filter(|_| region.metadata.deletion_timestamp.is_none());
     ObjectMeta {

@@ -14,7 +14,8 @@ use crate::region::quantity;
 /// A node does not start with a lower `limits.memory`.
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 
-/// Returns the user's settings, and those of the operator's that need a restart when they change.
+/// Returns a node's `node.toml` settings: all the user's settings, and the operator's settings that need a restart when
+/// they change.
 pub fn node_settings(region: &MeridianRegion, id: u32) -> Result<Table, RenderError> {
     let mut settings = parse_user_settings(region.spec.config.as_deref().unwrap_or_default())?;
     set_setting(&mut settings, "node", "id", id);
@@ -33,7 +34,7 @@ pub fn node_settings(region: &MeridianRegion, id: u32) -> Result<Table, RenderEr
         set_setting(&mut settings, "tls", key, format!("{TLS_DIR}/{file}"));
     }
     add_listener_settings(&mut settings, region, id);
-    // The node cannot read its limit from the cgroup under every container runtime.
+    // Pass the memory limit explicitly, because some container runtimes do not let the node read it from the cgroup.
     if let Some(bytes) = memory_limit(region)?
         && settings.get("limits").and_then(|limits| limits.get("memory")).is_none()
     {

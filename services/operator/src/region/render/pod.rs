@@ -50,9 +50,9 @@ pub fn pod_spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder
     json!({
         "hostname": node_name(region, id),
         "subdomain": nodes_service_name(region),
-        // A node needs it only to fetch the keys with which Kubernetes signs tokens.
+        // A node needs the service account token only to fetch the keys with which Kubernetes signs tokens.
         "automountServiceAccountToken": region.spec.config.as_ref().is_some_and(|config| config.contains(SERVICE_ACCOUNT_DIR)),
-        // Service links would define variables that start with MERIDIAN_.
+        // Service links would define environment variables that start with MERIDIAN_.
         "enableServiceLinks": false,
         "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
         "securityContext": security_context,

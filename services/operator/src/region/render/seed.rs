@@ -1,4 +1,4 @@
-//! The facts that a cluster was bootstrapped with.
+//! Defines the seed: the `[cluster]` section of `node.toml`, with which a cluster was bootstrapped.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub struct SeedNode {
 }
 
 impl ClusterSeedConfig {
-    /// The seed of a new cluster whose first region is `region`.
+    /// Builds the `[cluster]` section for a new cluster whose first region is `region`.
     pub fn for_new_cluster(region: &MeridianRegion, uuid: &str, founder_ids: &[u32]) -> Self {
         let founder = |&id: &u32| SeedNode {
             id,

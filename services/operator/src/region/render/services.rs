@@ -42,7 +42,8 @@ pub fn disruption_budget(region: &MeridianRegion, node_count: usize) -> PodDisru
     PodDisruptionBudget {
         metadata: owned_object_metadata(region, &region.name_any(), None),
         spec: Some(object_from_manifest(json!({
-            // `maxUnavailable` and percentages are reliable only for pods of the built-in controllers.
+            // Use an absolute `minAvailable`, because `maxUnavailable` and percentages are reliable only for pods of
+            // Kubernetes' built-in controllers.
             "minAvailable": node_count.saturating_sub(1),
             "selector": {"matchLabels": selector_labels(region, None)},
         }))),

@@ -103,7 +103,7 @@ impl AccessControlState {
         self.home_tenants.get(principal)
     }
 
-    /// Home tenants in the order of their principals, starting after `name` if it is given.
+    /// Iterates over the principals' home (default) tenants in principal order, starting after `name` if it is given.
     pub fn home_tenants_after(
         &self,
         name: Option<&PrincipalName>,
@@ -235,8 +235,8 @@ impl AccessControlState {
         was_deleted
     }
 
-    /// Removes the grants and home tenants that refer to a deleted tenant, so that a new tenant of that name inherits
-    /// nothing.
+    /// Removes the grants and the principals' home (default) tenants that refer to a deleted tenant, so that a new
+    /// tenant of that name inherits nothing.
     pub(super) fn remove_tenant(&mut self, tenant: &TenantName) {
         self.grants.remove_tenant(tenant);
         let remaining_homes = self.home_tenants.iter().filter(|(_, home)| home.tenant != *tenant);

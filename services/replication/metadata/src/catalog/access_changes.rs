@@ -49,7 +49,8 @@ pub(super) fn system_tenant_error() -> CatalogError {
 
 impl Catalog {
     /// Whether `principal` may publish to at least one stream of `tenant`. False if the principal or the tenant was
-    /// deleted. Only tokens say who is in a group, so the grants of all groups count.
+    /// deleted. The grants of every user group count, because the catalog does not know who is in a group; only access
+    /// tokens say that.
     pub fn can_publish_in_tenant(&self, principal: &str, tenant: TenantId) -> bool {
         let principal_and_tenant = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
         principal_and_tenant.is_some_and(|(principal, tenant)| {

@@ -41,8 +41,8 @@ use crate::catalog::FeatureLevel;
 const STREAM_ID_RANGE_COUNT: u64 = 1_000_000;
 const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
-/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. The limit is
-/// enough, because a retry arrives long before the partition count can increase this many times.
+/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. This is enough,
+/// because a retry arrives long before the partition count can increase this many times.
 const MAX_PAST_PARTITION_COUNTS: usize = 16;
 
 /// Returns the feature level that `change` needs. A new kind of change must require the next unreleased feature level.
@@ -214,7 +214,8 @@ impl Catalog {
         let home = create.settings.as_ref().and_then(|settings| settings.home.clone()).unwrap_or_default();
         let name = StreamName::new(create.name).map_err(|error| invalid_name_error(&error))?;
         let (tenant, settings) = (TenantId(create.tenant_id), settings_from_wire(create.settings)?);
-        // The stream's regions are known only once it exists, so create it in a copy that can be discarded.
+        // Create the stream in a copy of the catalog, so that it can be discarded if its home is invalid. The home can
+        // be checked only once the stream exists and its regions are known.
         let mut catalog = self.clone();
         let outcome = catalog.create_stream(CreateStream { tenant, name, settings }, at)?;
         add_stream_home(&mut catalog, &outcome, &home)?;

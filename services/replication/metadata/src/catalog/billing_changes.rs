@@ -166,7 +166,8 @@ impl BillingState {
             existing_card.map(|existing_card| existing_card.last_invoiced_month.clone()).unwrap_or_default();
         let card =
             v1::RateCard { version: self.next_rate_card_version(&card.name), changed_at_ms: now.0, ..card };
-        // If metering has not started, this call records no fact, because `start_metering` will record all rate cards.
+        // If metering has not started, this records no billing fact, because `start_metering` will record all rate
+        // cards.
         self.record_invoicing_terms_fact(Fact::RateCard(card.clone()), now);
         self.deleted_rate_card_versions.remove_mut(&card.name);
         self.rate_cards

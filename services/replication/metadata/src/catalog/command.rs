@@ -61,7 +61,7 @@ pub enum CatalogChange {
     DeleteStream(StreamId),
     /// Deletes a stream's events before the cursor, in all regions.
     TrimStream(Cursor),
-    /// Records when the newest events that a trim is about to delete were stored.
+    /// Records the timestamp of the newest event that a trim is about to delete from each lane.
     RecordTrimTimes(TrimTimes),
     /// Stores or deletes the settings of a Kafka share group.
     PutShareGroup(v1::CatalogShareGroup),
@@ -136,8 +136,8 @@ pub enum AccessChange {
     DeleteGrant(Grant),
     /// Updates the last-used time of these API keys.
     RecordKeyUse(Vec<KeyId>),
-    /// Sets or clears a principal's home tenant. A home tenant that is assigned automatically never replaces an
-    /// existing home tenant.
+    /// Sets or clears a principal's home (default) tenant. An automatically assigned one never replaces an existing
+    /// one.
     SetHomeTenant(PrincipalName, Option<HomeTenant>),
     /// Clears a service account's description.
     ClearAccountDescription(PrincipalName),

@@ -258,7 +258,8 @@ impl From<&StreamSettings> for v1::StreamSettings {
                 names: settings.regions.iter().map(ToString::to_string).collect(),
             }),
             priority: priority_to_wire(settings.priority),
-            // The remaining protobuf fields are only used in requests. Their values are stored as labels.
+            // The remaining protobuf fields are used only in requests. The catalog stores their values as stream
+            // labels.
             ..Self::default()
         }
     }

@@ -1,8 +1,8 @@
 //! Tracks stream deletions until every node has seen them.
 //!
-//! A partitioned node keeps accepting events for a deleted stream. These stray events are unreadable, and are retained
-//! until an operator discards or republishes them. A deletion is settled once every node has seen it and no stray
-//! events remain, which usually takes one poll of the nodes.
+//! A node cut off from the catalog keeps accepting events for a deleted stream. These stray events are unreadable, and
+//! are retained until an operator discards or republishes them. A deletion is settled once every node has seen it and
+//! no stray events remain, which usually takes one poll of the nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

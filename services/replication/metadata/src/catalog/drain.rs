@@ -1,4 +1,5 @@
-//! Decides from the nodes' reports whether a region that leaves the cluster or a shard set has handed over its frames.
+//! Checks from the nodes' reports whether other regions have copied all frames of a region that is leaving the cluster
+//! or a shard set.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +9,15 @@ use super::region_state::RegionState;
 use super::shard_set_rows::ShardSetMembership;
 use super::state::Catalog;
 
-/// A node's report on its logs.
+/// A node's report on how far its shard logs extend, used to check that a region has drained.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeLogReport {
-    /// The catalog revision that the node had applied before it looked at its logs.
+    /// The catalog revision that the node had applied before it inspected its shard logs for this report.
     pub catalog_revision: u64,
     pub shards: BTreeMap<ShardId, ReplicaLogReport>,
 }
 
-/// A node's report on one replica.
+/// A node's report on how far one shard replica's log extends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaLogReport {
     /// The last frame that is or may yet be committed: the last appended frame in the shard's origin, and the last
@@ -24,15 +25,16 @@ pub struct ReplicaLogReport {
     pub end_seq: Seq,
     /// On the leader, the last applied frame that a majority of the replicas has. Zero on other nodes.
     pub durable_seq: Seq,
-    /// Whether a lane has an open transaction. Reported only in the shard's origin.
+    /// Whether any lane of the shard has an open transaction. Reported only by nodes in the shard's origin region.
     pub has_open_transaction: bool,
 }
 
-/// Checks that every node of `region` has applied the catalog's `revision`, and that every other active region has
-/// the frames of those shards that `is_included` selects and that it stores.
+/// Checks that the other regions have copied the frames of `region`. Every node of `region` must have applied the
+/// catalog's `revision`. Every other active region must have the frames of each shard that it stores and that
+/// `is_included` selects.
 ///
-/// Besides the region's own shards, this covers the shards of origins that have ended or are leaving too, because the
-/// region may have the longest copy.
+/// The check also covers the shards of other origins that have ended or are leaving, because `region` may have the
+/// longest copy.
 ///
 /// # Errors
 /// The unmet condition, as a phrase that follows "waiting for".
@@ -92,7 +94,8 @@ pub fn check_region_drained(
     let is_member = |id: RegionId, shard: &ShardId| {
         catalog.shard_set_membership(id, shard.no) == Some(ShardSetMembership::Active)
     };
-    // A stream's regions can change after the removal has begun.
+    // Check again that another region stores each shard, because a stream's regions can change after the removal has
+    // begun.
     if ends.iter().any(|(shard, end)| *end > Seq::ZERO && !others().any(|row| is_member(row.id, shard))) {
         return Err(format!(
             "another active region to be added to the streams and tenants that only region {} stores",

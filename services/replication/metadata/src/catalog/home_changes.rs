@@ -18,7 +18,7 @@ use super::rows::{RegionRow, StreamRow};
 use super::shard_set_rows::ShardSetMembership;
 use super::state::Catalog;
 
-/// The fewest regions and witnesses of which a majority remains when one is lost.
+/// Minimum number of regions and witnesses for failover, so that a majority remains when one is lost.
 const MIN_FAILOVER_LOCATIONS: usize = 3;
 
 fn stream_home_error(message: String) -> CatalogError {
@@ -37,7 +37,7 @@ pub fn possible_homes<'a>(
     })
 }
 
-/// Iterates over the regions and witnesses that take part in the decision to fail over.
+/// Iterates over the regions and witnesses that take part in deciding a stream's automatic failover.
 pub fn failover_voters(catalog: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
     catalog.regions_and_witnesses().filter(|region| {
         matches!(region.state, RegionState::Active | RegionState::Witness)
@@ -79,7 +79,7 @@ pub fn survives_region_loss(catalog: &Catalog) -> bool {
     failover_voters(catalog).count() >= MIN_FAILOVER_LOCATIONS
 }
 
-/// Checks that the loss of one of `region_count` regions would not stop an ordered stream's readers in the others.
+/// Checks that an ordered stream in `region_count` regions stays readable if one region is lost.
 fn check_ordered_stream_regions(catalog: &Catalog, region_count: usize) -> Result<(), CatalogError> {
     if region_count > 1 && !survives_region_loss(catalog) {
         return Err(stream_home_error(
@@ -91,7 +91,7 @@ fn check_ordered_stream_regions(catalog: &Catalog, region_count: usize) -> Resul
     Ok(())
 }
 
-/// Checks that a stream's home, and the region to which it is moving, are among the `regions` that stay.
+/// Checks that the stream's new `regions` include its home, and any region to which the home is moving.
 pub(super) fn check_regions_include_home(
     catalog: &Catalog,
     stream: &StreamRow,
@@ -110,7 +110,8 @@ pub(super) fn check_regions_include_home(
     }
 }
 
-/// Gives a home to the stream that `outcome` has created, or checks that an existing stream is of the requested kind.
+/// If `outcome` created a stream, records the stream's home. If the stream already existed, checks that it is of the
+/// requested kind.
 pub(super) fn add_stream_home(
     catalog: &mut Catalog,
     outcome: &CommandOutcome,
@@ -162,7 +163,7 @@ pub fn require_stream_home(
     Ok((stream.clone(), StreamHome::clone(home)))
 }
 
-/// Applies any command except the creation of a stream.
+/// Applies any `HomeChange` except the creation of a stream.
 pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, now: Timestamp) -> Reply {
     let changed = match change {
         Some(HomeChange::BeginMove(begin)) => begin_home_move(catalog, begin)?,
@@ -200,7 +201,8 @@ fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result
     let name_of =
         |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
     check_home_region(catalog, &stream, &name_of(requested.to))?;
-    // A move to the current home only appends late events, which the requested move also does.
+    // Reject the request if another move is pending. A pending move to the current home may be replaced, because it
+    // only appends late events, which the requested move also does.
     if let Some(other) =
         home.pending_move.filter(|other| other.to != home.origin.region && !requested.is_forced)
     {

@@ -1,4 +1,4 @@
-//! Stores the homes of home streams and ordered streams, and tenants' defaults for Kafka clients.
+//! Stores the home region of each home stream and ordered stream, and each tenant's default settings for Kafka clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rpds::RedBlackTreeMapSync;
 use super::error::{CatalogError, malformed_error};
 use super::fields::field_to_u16;
 
-/// The state of all home streams and ordered streams, and the tenants' defaults.
+/// The state of all home streams and ordered streams, and the tenants' default settings for Kafka clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamHomes {
     home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
@@ -31,7 +31,7 @@ impl StreamHomes {
         self.ordered_streams.get(&stream)
     }
 
-    /// Returns the home of a stream of either kind.
+    /// Returns the home of a home stream or an ordered stream.
     pub fn home_of_any_stream(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
         self.get(stream).or_else(|| self.home_of_ordered_stream(stream))
     }
@@ -82,7 +82,7 @@ impl StreamHomes {
     }
 }
 
-/// Converts a segment's kind to its form in the API and in snapshots.
+/// Converts the kind of a home stream's segment to its protobuf form, as used in the API and in snapshots.
 pub const fn segment_kind_to_wire(kind: SegmentKind) -> WireKind {
     match kind {
         SegmentKind::Planned => WireKind::Planned,

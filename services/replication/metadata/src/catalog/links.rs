@@ -20,7 +20,7 @@ pub struct LinkPause {
 /// The settings of the link from one region to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkSettings {
-    /// Limit on the bytes on the wire, for all nodes of the destination together.
+    /// Bandwidth limit, measured on the wire, for all nodes of the destination region together.
     pub max_bytes_per_second: Option<u64>,
     pub is_compression_enabled: bool,
     /// The last pause, which may have ended: see [`Self::is_paused`].
@@ -115,7 +115,7 @@ impl LinkSettingsTable {
         Ok(after != before)
     }
 
-    /// Encodes each link as the update that produces its settings from the defaults.
+    /// Encodes each link's settings as the update that would produce them from the defaults.
     pub(super) fn to_wire(&self) -> Vec<v1::CatalogLink> {
         let to_wire = |(&(from_region, to_region), settings): (&(RegionId, RegionId), &LinkSettings)| {
             let update = v1::LinkUpdate {

@@ -71,7 +71,7 @@ fn region_fact(region: &RegionRow) -> Fact {
     Fact::Region(v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() })
 }
 
-/// Returns the ids of the regions that store a set, or none if all regions do.
+/// Returns the ids of the regions that store a shard set. Empty if all regions do.
 fn regions_storing_shard_set(set: &ShardSetRow) -> Vec<u32> {
     let members = set.regions.iter().flatten().filter(|(_, membership)| membership.may_store_events());
     members.map(|(region, _)| region.0.into()).collect()
@@ -99,7 +99,7 @@ pub(super) struct TopologySnapshot {
 }
 
 impl TopologySnapshot {
-    /// Returns `None` if metering has not started.
+    /// Captures the catalog's regions, nodes and shard sets. Returns `None` if metering has not started.
     pub(super) fn take(catalog: &Catalog) -> Option<Self> {
         catalog.billing.metering_start.is_some().then(|| Self {
             regions: catalog.regions.clone(),
@@ -115,7 +115,7 @@ impl TopologySnapshot {
             let is_member = |node: &Arc<NodeRow>| node.region == region.id;
             let previous_state = self.regions.get(&region.id).map(|row| row.state);
             match region.state {
-                // An added region is metered from its first node, because it cannot store streams before that.
+                // Meter an added region from when it has its first node, because it cannot store streams before that.
                 RegionState::Joining
                     if !self.nodes.values().any(is_member) && catalog.nodes().any(is_member) =>
                 {
@@ -145,7 +145,8 @@ impl TopologySnapshot {
     }
 }
 
-/// Returns the streams of a set whose regions can change.
+/// Returns the streams in a shard set. Empty for a shared or retired set, because only other sets can change their
+/// regions.
 fn streams_in_shard_set<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Vec<&'a Arc<StreamRow>> {
     match &set.owner {
         ShardSetOwner::Streams(ids) => ids.iter().filter_map(|id| catalog.stream(*id)).collect(),

@@ -45,7 +45,7 @@ impl Catalog {
         };
         let replaced_node_id = self.check_replaced_node(&node, existing_entry)?;
         if self.is_witness(node.region) && self.node(node.id).is_none() {
-            // A witness stores no events, so a replaced node has nothing to drain.
+            // Remove a replaced witness node at once, because it stores no events and so has nothing to drain.
             match replaced_node_id {
                 Some(replaced_node) => drop(self.remove_node(replaced_node)?),
                 None => check_node_may_join_witness(self, &node)?,
@@ -236,7 +236,7 @@ impl Catalog {
     }
 }
 
-/// Rejects any node for a witness other than the one that was named when the witness was added.
+/// Checks that `node` may join its witness. A witness has one node, whose id was given when the witness was added.
 fn check_node_may_join_witness(catalog: &Catalog, node: &NodeRow) -> Result<(), CatalogError> {
     let Some(witness) = catalog.region(node.region) else { return Ok(()) };
     let remedy = match catalog.witness_nodes().find(|other| other.region == witness.id) {

@@ -1,4 +1,4 @@
-//! Organisations and their tenants.
+//! Validates and applies changes to organisations and to the tenants that belong to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

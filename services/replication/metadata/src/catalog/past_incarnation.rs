@@ -16,11 +16,11 @@ pub type AppliedSeqByShard = BTreeMap<(Origin, u32), Seq>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PastIncarnation {
     pub origin: Origin,
-    /// Highest seq that any other region stores.
+    /// For each shard, the highest seq that any other region stores.
     pub highest_seqs_in_other_regions: Vec<Seq>,
     /// Highest seq stored by each node of the restored region. Nodes removed since the restore are left out.
     pub shard_seqs_by_node: BTreeMap<NodeId, Vec<Seq>>,
-    /// The shards of shard sets that have surviving frames, in ascending order.
+    /// The shards that belong to shard sets and have surviving frames, in ascending order.
     pub shards_from_shard_sets: Vec<ShardNo>,
 }
 
@@ -59,7 +59,7 @@ impl PastIncarnation {
         past_incarnation
     }
 
-    /// Number of the region's own shards, which precede those of sets.
+    /// Number of the region's own shards, which are listed before the shards of shard sets.
     pub(super) fn shard_count_excluding_sets(&self) -> usize {
         self.highest_seqs_in_other_regions.len().saturating_sub(self.shards_from_shard_sets.len())
     }
@@ -79,7 +79,7 @@ impl PastIncarnation {
         }
     }
 
-    /// Returns the record for exactly these shards. Those that it did not cover have no frames.
+    /// Returns a copy that covers exactly `shards`. Shards that this record does not cover get seq 0.
     pub(super) fn for_shards(&self, shards: &BTreeSet<ShardNo>) -> Self {
         let select = |seqs: &Vec<Seq>| -> Vec<Seq> {
             let seq_of = |no: &ShardNo| self.index_of_shard(*no).and_then(|index| seqs.get(index).copied());
@@ -97,7 +97,8 @@ impl PastIncarnation {
         }
     }
 
-    /// Extends this record to the shards of both records, and returns `other` extended likewise.
+    /// Extends this record to cover the shards of `other` too, and returns a copy of `other` that covers the same
+    /// shards.
     fn align_shards_with(&mut self, other: &Self) -> Self {
         let shards: BTreeSet<ShardNo> = self.shard_numbers().chain(other.shard_numbers()).collect();
         *self = self.for_shards(&shards);

@@ -4,7 +4,8 @@ use std::fmt;
 
 use meridian_wire::v1;
 
-/// A region's place in its lifecycle. Regions of the genesis start as `Active`, and added regions as `Joining`.
+/// A region's lifecycle state. Regions that the cluster was bootstrapped with start as `Active`, and added regions as
+/// `Joining`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RegionState {
     #[default]

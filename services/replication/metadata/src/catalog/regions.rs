@@ -33,8 +33,9 @@ impl AddRegion {
 }
 
 impl RegionRow {
-    /// Returns the time before which the region gets no events of other regions, except those of the system tenant. It
-    /// is never later than the region's addition, because the region counts as a copy of every later event.
+    /// Returns the time from which the region mirrors other regions' events, or `None` if it mirrors all. System tenant
+    /// events are always mirrored. The time is never after the region was added, because others count on the region to
+    /// store every later event.
     pub fn history_start(&self) -> Option<Timestamp> {
         self.copy_history_from.zip(self.added_at).map(|(from, added_at)| from.min(added_at))
     }

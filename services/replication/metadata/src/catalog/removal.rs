@@ -1,7 +1,7 @@
 //! Removes a region, and decides which writes a region accepts while it leaves the cluster or a shard set.
 //!
-//! A planned removal first rejects clients' events, but lets transactions end and groups commit. It then closes the
-//! region to all writes, and ends once the other regions have every frame. The region's row stays, so its lanes remain
+//! A planned removal first rejects clients' events, but lets transactions end and groups commit. It then stops all
+//! writes in the region, and ends once the other regions have every frame. The region's row stays, so its lanes remain
 //! readable.
 
 use std::collections::BTreeMap;
@@ -116,7 +116,8 @@ fn cancel_region_removal(catalog: &mut Catalog, region: &RegionRow) -> Result<()
     Ok(())
 }
 
-/// Removes the region's nodes. A witness keeps its state, because it has no lanes.
+/// Removes the region's nodes and marks the region as removed. A witness stays in the state `Witness`, because it has
+/// no lanes.
 fn finish_region_removal(
     catalog: &mut Catalog,
     id: RegionId,
@@ -135,7 +136,8 @@ fn finish_region_removal(
     Ok(())
 }
 
-/// Lets restored regions accept publishes without the frames that only a forcibly removed region had.
+/// Lowers the seqs that restored regions must recover before they accept publishes, so that they do not wait for frames
+/// that only a forcibly removed region had.
 fn lower_recovery_targets(catalog: &mut Catalog, surviving_seqs: &BTreeMap<ShardId, Seq>) {
     for (shard, seq) in surviving_seqs {
         update_region_row(catalog, shard.origin.region, |row| {
@@ -145,7 +147,8 @@ fn lower_recovery_targets(catalog: &mut Catalog, surviving_seqs: &BTreeMap<Shard
     }
 }
 
-/// Checks that a region can stop accepting events. After a forced removal, other regions take over its homes instead.
+/// Checks that the region is not the home of any stream, so that it can stop accepting events. A forced removal skips
+/// this check, and other regions take over the homes.
 fn check_region_has_no_home_streams(catalog: &Catalog, region: &RegionRow) -> Result<(), CatalogError> {
     let homes = catalog.homes().iter().filter(|(_, home)| home.origin.region == region.id).count();
     if homes == 0 {
@@ -160,7 +163,7 @@ fn check_region_has_no_home_streams(catalog: &Catalog, region: &RegionRow) -> Re
     Err(catalog_error(Code::RegionNotRemovable, message))
 }
 
-/// An added region starts only once all its founders are registered.
+/// Whether an added region has never started, because some of its founders were never registered.
 fn has_region_never_started(catalog: &Catalog, region: &RegionRow) -> bool {
     region.state == RegionState::Joining
         && region.founders.iter().any(|node| catalog.node(*node).is_none() && !catalog.is_node_removed(*node))

@@ -12,9 +12,9 @@ use super::fields::field_to_u16;
 /// The progress of a region's removal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionRemoval {
-    /// Whether the region writes nothing any more. The removal can then no longer be cancelled.
+    /// Whether the region has stopped all writes. The removal can then no longer be cancelled.
     pub has_stopped_writes: bool,
-    /// The catalog revision of the latest step. A node that has applied it obeys that step.
+    /// The catalog revision of the removal's latest step. A node that has applied this revision enforces that step.
     pub last_step_revision: u64,
     /// Whether a cancellation returns the region to the state `Joining`, instead of `Active`.
     pub was_joining: bool,
@@ -24,8 +24,8 @@ pub struct RegionRemoval {
     pub discards_history: bool,
 }
 
-/// A step of a region's removal. `StopWrites` and `Finish` have no effect unless `revision` is that of the region's
-/// [`RegionRemoval`], so several nodes can propose them.
+/// A step of a region's removal. `StopWrites` and `Finish` have no effect unless `expected_revision` matches the last
+/// step of the region's [`RegionRemoval`], so several nodes can safely propose them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegionRemovalStep {
     /// Starts draining the region. A witness, or a region that never started, is removed at once.
@@ -38,13 +38,13 @@ pub enum RegionRemovalStep {
     StopWrites {
         expected_revision: u64,
     },
-    /// Removes a closed region whose frames the other regions have.
+    /// Removes a region that has stopped all writes, once the other regions have its frames.
     Finish {
         expected_revision: u64,
     },
     /// Removes the region at once.
     Force {
-        /// The last seq that survives of each shard that a restored region is waiting to recover.
+        /// For each shard that a restored region is waiting to recover, the last seq that survives this removal.
         surviving_seqs: BTreeMap<ShardId, Seq>,
     },
 }

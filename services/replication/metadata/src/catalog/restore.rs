@@ -27,9 +27,9 @@ pub fn has_applied_recovery_targets(
 }
 
 impl Catalog {
-    /// Returns the shards that a node stores if it writes as `home_origin`. These are the shards of every incarnation
-    /// of every region that the node's region may store, except those of later incarnations of the node's own region.
-    /// The node must restart to serve a later incarnation.
+    /// Returns the shards that a node stores if it writes as `home_origin`: all shards that its region may store, of
+    /// every region and incarnation. Later incarnations of the node's own region are excluded, because the node must
+    /// restart to serve them.
     pub fn servable_shards(&self, home_origin: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins());
         let shards =
@@ -39,7 +39,7 @@ impl Catalog {
 
     /// Returns the shards that can be mirrored from region `source`, each paired with whether its log has ended. The
     /// list has the current shards of `source` and the ended shards of all regions, because any region may hold the
-    /// longest copy of such a shard. The destination must skip the shards that it may not store.
+    /// longest copy of an ended shard. The destination must skip the shards that it may not store.
     pub fn shards_mirrorable_from(&self, source: RegionId) -> Vec<(ShardId, bool)> {
         let shards =
             self.regions().flat_map(|region| region.origins()).flat_map(|origin| self.shards_of(origin));
@@ -132,15 +132,16 @@ impl Catalog {
         Ok(incarnations_by_origin.into_values().collect())
     }
 
-    /// Whether any of the origin's shards will have ended once `region` is restored. The origin cannot supply such a
-    /// shard again, so the restored region must know which of its nodes have it.
+    /// Whether any of the origin's shards will no longer be written once `region` is restored. The origin cannot supply
+    /// such a shard again, so the restored region must know which of its nodes have it.
     fn has_ended_shards_after_restore(&self, origin: Origin, region: RegionId) -> bool {
         self.origin_has_ended(origin)
             || self.region(region).is_some_and(|row| row.origin() == origin)
             || self.shards_of(origin).any(|shard| self.shard_has_ended(shard))
     }
 
-    /// Returns every incarnation that will have ended shards once `region` is restored, with its own shard count.
+    /// Returns every origin that will have ended shards (shards that are no longer written) once `region` is restored.
+    /// Each comes with its region's shard count, excluding shard sets.
     pub fn origins_with_ended_shards_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
         let origins =
             self.regions().flat_map(|row| row.origins().map(move |origin| (origin, row.shard_count)));
@@ -175,8 +176,8 @@ impl Catalog {
         self.nodes().filter(may_store_data).cloned().collect()
     }
 
-    /// Checks that a majority of the region's placement voters is no longer available without the lost nodes. Returns
-    /// the founders of the new placement.
+    /// Checks that the restore is needed: without the lost nodes, the given voters must lack a majority. Returns the
+    /// founders of the new placement.
     fn check_lost_nodes(
         &self,
         region: &RegionRow,

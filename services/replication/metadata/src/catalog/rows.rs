@@ -28,7 +28,7 @@ pub struct RegionRow {
     /// Surviving data of past incarnations, as of this region's last restore.
     pub past_incarnations: Vec<PastIncarnation>,
     pub state: RegionState,
-    /// When the region was added, by the proposer's clock. `None` for a region of the genesis.
+    /// When the region was added, by the proposer's clock. `None` for a region that the cluster was bootstrapped with.
     pub added_at: Option<Timestamp>,
     /// When an added region became active, having copied the other regions' events.
     pub activated_at: Option<Timestamp>,
@@ -101,7 +101,7 @@ impl RegionRow {
         node_seqs_by_shard
     }
 
-    /// Iterates over an origin's own shards. `Catalog::shards_of` adds those of shard sets.
+    /// Iterates over an origin's shards, excluding those of shard sets. `Catalog::shards_of` includes them.
     pub fn shards_of(&self, origin: Origin) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shard_count).map(move |no| ShardId { origin, no: ShardNo(no) })
     }
@@ -287,7 +287,8 @@ pub struct StreamRow {
     /// The stream's last few partition counts before the current one, ascending. Used to find the partition to which a
     /// retried event was first published.
     pub past_partition_counts: Vec<u32>,
-    /// The stream's shard set, which never changes. `None` if the stream is on the regions' own shards.
+    /// The stream's shard set, which never changes. `None` if the stream uses each region's own shards, which are in no
+    /// set.
     pub shard_set_shards: Option<ShardRange>,
 }
 

@@ -18,10 +18,10 @@ use super::rows::{RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
 
-/// Number of shards in a tenant's set, and the maximum in a stream's set.
+/// Number of shards in a tenant's shard set, and the maximum in a stream's shard set.
 const SHARDS_PER_SET: u16 = 4;
 
-/// The regions that should store a set. `None` means all.
+/// The regions that should store a shard set. `None` means all.
 type RegionRestriction = Option<BTreeSet<RegionId>>;
 
 fn shard_set_error(message: String) -> CatalogError {
@@ -109,7 +109,8 @@ fn check_min_regions(
     }
 }
 
-/// Checks that a stream with the regions `regions` keeps its home, and a region that retains as much of its history as any that leaves.
+/// Checks that a stream can be restricted to `regions`. They must include its home. For each region that leaves, one of
+/// them must retain at least as much of the stream's history.
 fn check_stream_keeps_history(
     catalog: &Catalog,
     stream: &StreamRow,
@@ -137,7 +138,8 @@ fn check_stream_keeps_history(
     }
 }
 
-/// Checks that the set's draining regions may still erase it. A forced removal can have taken the other full copy.
+/// Checks that the regions leaving a shard set can still erase it without losing events. The region with the other full
+/// copy may have been removed by force since draining began.
 ///
 /// # Errors
 /// A draining region has older events of a stream than the active regions.
@@ -204,7 +206,7 @@ fn membership_by_region(catalog: &Catalog, set: &ShardSetRow) -> BTreeMap<Region
     catalog.regions().filter_map(|row| Some((row.id, set.membership(row.id)?))).collect()
 }
 
-/// Returns `set` with `wanted` as its active regions. `subject` names the set's user in errors.
+/// Returns `set` with `wanted` as its active regions. `subject` names the set's stream or tenant in errors.
 fn shard_set_with_active_regions(
     catalog: &Catalog,
     set: &ShardSetRow,
@@ -233,8 +235,8 @@ fn shard_set_with_active_regions(
     Ok(ShardSetRow { version: set.version + u64::from(regions != set.regions), regions, ..set.clone() })
 }
 
-/// Chooses the shards of the stream that is being created, and creates or joins a set if necessary. Nothing may fail
-/// after this call. A dead-letter stream passes its `source`.
+/// Chooses the shards of a new stream, and creates or joins a shard set if necessary. This changes the catalog, so the
+/// caller must not fail afterwards. For a dead-letter stream, `source` is its work queue's stream.
 pub(super) fn assign_shards_to_stream(
     catalog: &mut Catalog,
     stream: &StreamRow,
@@ -270,8 +272,8 @@ pub(super) fn assign_shards_to_stream(
     Ok(tenant_set.map(|set| set.shards).or(default_shards))
 }
 
-/// Applies a stream's new regions and priority to its set and to its dead-letter streams. Nothing may fail after this
-/// call.
+/// Applies a stream's new regions and priority to its shard set and to its dead-letter streams. This changes the
+/// catalog, so the caller must not fail afterwards.
 pub(super) fn update_stream_shard_set(
     catalog: &mut Catalog,
     stream: &StreamRow,
@@ -325,7 +327,8 @@ pub(super) fn update_stream_shard_set(
     Ok(())
 }
 
-/// Sets the regions of a tenant, and of its streams that list none themselves. Returns whether anything changed.
+/// Restricts a tenant to the given regions. This also applies to its streams that have no region list of their own.
+/// Returns whether anything changed.
 pub(super) fn restrict_tenant(
     catalog: &mut Catalog,
     tenant: TenantId,
@@ -383,7 +386,8 @@ pub(super) fn restrict_tenant(
     Ok(true)
 }
 
-/// Gives new streams `count` shards of their own. Returns whether anything changed.
+/// Creates a shared shard set of `count` shards, over which future streams are spread. Returns whether anything
+/// changed.
 pub(super) fn set_default_shard_count(catalog: &mut Catalog, count: u16) -> Result<bool, CatalogError> {
     let own_shards = catalog.event_storing_regions().map(|row| row.shard_count).min().unwrap_or_default();
     let current = catalog.default_shards().map_or(own_shards, |shards| shards.count);
@@ -402,8 +406,8 @@ pub(super) fn set_default_shard_count(catalog: &mut Catalog, count: u16) -> Resu
     Ok(true)
 }
 
-/// Lets a draining region erase the set, unless the set's regions have changed since `version`, or no active region
-/// remains to store the events.
+/// Lets a draining region erase the shard set, unless the set's regions have changed since `version`, or no active
+/// region remains to store the events.
 pub(super) fn finish_shard_set_draining(
     catalog: &mut Catalog,
     set: ShardNo,
@@ -424,7 +428,8 @@ pub(super) fn finish_shard_set_draining(
     true
 }
 
-/// Records that a node has erased `sets`, or else that it cannot. Returns whether anything changed.
+/// Records that a node has erased the shard sets `sets` or, if `is_erased` is false, that it cannot. Returns whether
+/// anything changed.
 pub(super) fn record_shard_set_erasure_result(
     catalog: &mut Catalog,
     node: NodeId,
@@ -449,8 +454,8 @@ pub(super) fn record_shard_set_erasure_result(
     changed
 }
 
-/// Whether a stream or tenant still needs the set. A deleted stream does until its deletion is settled, because it may
-/// have stray events.
+/// Whether a stream or tenant still needs the shard set. A deleted stream needs it until every node has seen the
+/// deletion and no stray events remain.
 fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
     let shards = Some(set.shards);
     match &set.owner {
@@ -467,8 +472,9 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
     }
 }
 
-/// Retires unused sets, marks regions as erased once all of their nodes are, and forgets the retired sets that no
-/// region stores. Runs after every command, because the removal of a stream, tenant, node or region can cause each.
+/// Retires unused shard sets, marks a region as having erased a set once all its nodes have, and deletes retired sets
+/// that no region stores. Runs after every command, because removing a stream, tenant, node or region can make any of
+/// these due.
 pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
     for set in catalog.shard_sets.rows.clone().values() {
         let is_retired = !is_shard_set_in_use(catalog, set);
@@ -506,7 +512,8 @@ pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
     forget_erased_past_shards(catalog);
 }
 
-/// Removes erased shards from the records of restores, so that no node is retained for them.
+/// Removes erased shards from the regions' records of past incarnations, so that no node is kept from removal for
+/// storing them.
 fn forget_erased_past_shards(catalog: &mut Catalog) {
     for region in catalog.regions.clone().values() {
         let is_erased = |no: &ShardNo| catalog.must_erase_shard(region.id, *no);

@@ -23,14 +23,17 @@ impl ShardSetMembership {
     }
 }
 
-/// The users of a shard set.
+/// The streams or tenant that use a shard set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardSetOwner {
-    /// A stream with its own regions or priority, followed by its dead-letter streams.
+    /// The set belongs to one stream with its own regions or priority. The list has that stream first, and then its
+    /// dead-letter streams.
     Streams(Vec<StreamId>),
-    /// A restricted tenant's group state, and those of its streams that have no set of their own.
+    /// The set belongs to a restricted tenant. It stores the tenant's group state, and the tenant's streams that have
+    /// no set of their own.
     Tenant(TenantId),
-    /// The streams that were created while the set was the default. None has a lower ID than `min_stream_id`.
+    /// The set is shared by the streams that were created while it was the default. None has a lower ID than
+    /// `min_stream_id`.
     Shared { min_stream_id: StreamId },
     /// The set is unused. Its row is removed once every region has erased it.
     Retired,
@@ -40,13 +43,14 @@ pub enum ShardSetOwner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardSetRow {
     pub shards: ShardRange,
-    /// `None` if all regions store the set. Entries of regions that were removed from the cluster no longer change.
+    /// Each region's membership in the set, or `None` if all regions store the set. Entries of regions that were
+    /// removed from the cluster no longer change.
     pub regions: Option<BTreeMap<RegionId, ShardSetMembership>>,
     pub priority: Priority,
     pub owner: ShardSetOwner,
     /// Increases when a region joins the set or starts to leave it.
     pub version: u64,
-    /// The nodes of erasing regions that have finished.
+    /// The nodes that have finished erasing this set, in the regions that are still erasing it.
     pub nodes_done_erasing: BTreeSet<NodeId>,
     /// The nodes that could not erase the set, because a volume file is corrupt. Some may have been removed since.
     pub nodes_with_corrupt_volume: BTreeSet<NodeId>,
@@ -75,7 +79,7 @@ impl ShardSetRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardSets {
     pub rows: RedBlackTreeMapSync<ShardNo, Arc<ShardSetRow>>,
-    /// Number of shard numbers that have been given to sets. They are never reused.
+    /// How many shard numbers have been allocated to shard sets. Shard numbers are never reused.
     pub allocated_shard_count: u16,
     /// The shards for new streams. `None` if these are the regions' own shards.
     pub default_shards: Option<ShardRange>,

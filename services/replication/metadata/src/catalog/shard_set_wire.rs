@@ -15,7 +15,7 @@ use super::fields::{field_to_u16, invalid_name_error};
 use super::rows::StreamSettings;
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, ShardSets};
 
-/// A change to shard sets. A stream's own regions and priority change with its other settings.
+/// A change to shard sets. A stream's own regions and priority are not changed here, but by a stream update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardSetChange {
     /// Sets the regions that may store a tenant's data. No regions means all.
@@ -211,7 +211,7 @@ fn shard_set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, Catalog
     })
 }
 
-/// Returns `None` if the cluster has never had a set.
+/// Encodes the shard sets for a snapshot. Returns `None` if the cluster has never had one.
 pub(super) fn shard_sets_to_wire(sets: &ShardSets) -> Option<v1::CatalogShardSets> {
     (sets.allocated_shard_count > 0).then(|| v1::CatalogShardSets {
         sets: sets.rows.values().map(|set| shard_set_to_wire(set)).collect(),

@@ -37,8 +37,8 @@ impl Catalog {
         self.shard_sets.default_shards
     }
 
-    /// Returns the shard numbers that `origin` uses for a stream or tenant whose `shards` field is given. `None` if
-    /// the origin is unknown or has no lanes there.
+    /// Returns the shard numbers that `origin` uses for a stream or tenant. `shards` is the `shard_set_shards` field of
+    /// that stream or tenant. Returns `None` if the origin is unknown or has no lanes in those shards.
     pub fn shard_range(&self, origin: Origin, shards: Option<ShardRange>) -> Option<ShardRange> {
         let region = self.region(origin.region)?;
         if !(1..=region.incarnation.0).contains(&origin.incarnation.0) || region.shard_count == 0 {
@@ -89,8 +89,8 @@ impl Catalog {
         ranges.flat_map(ShardRange::iter).map(move |no| ShardId { origin, no })
     }
 
-    /// Returns the state of `region` for a shard number. `None` if the region never stored the shard, if the set is
-    /// unknown, or if the shard is in a set and the region has no nodes that store events.
+    /// Returns the membership of `region` in the shard set that contains shard `no`. A shard outside any set is always
+    /// `Active`. Returns `None` if the set is unknown, or the region never stored it or has no nodes that store events.
     pub fn shard_set_membership(&self, region: RegionId, no: ShardNo) -> Option<ShardSetMembership> {
         if !no.is_in_set() {
             return Some(ShardSetMembership::Active);
@@ -105,8 +105,8 @@ impl Catalog {
         self.shard_set_membership(region, no).is_some_and(ShardSetMembership::may_store_events)
     }
 
-    /// Whether `region` must never hold data of the shards with this number again. Unlike the opposite of
-    /// [`Catalog::may_store_shard`], this is final, so it is also correct on a lagging replica of the catalog.
+    /// Whether `region` must never again store the shards with this number. A true result is final, unlike a false
+    /// result of [`Catalog::may_store_shard`], so it is reliable even on a lagging replica of the catalog.
     pub fn must_erase_shard(&self, region: RegionId, no: ShardNo) -> bool {
         match self.shard_set(no) {
             Some(set) => set.membership(region).is_some_and(|membership| !membership.may_store_events()),

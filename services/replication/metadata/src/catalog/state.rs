@@ -149,7 +149,8 @@ impl Catalog {
         self.regions_and_witnesses().filter(|region| region.state.stores_events())
     }
 
-    /// Iterates over the regions that publishes and groups may depend on.
+    /// Iterates over the regions in the state `Active`, which are the only ones that publishes and groups may depend
+    /// on.
     pub fn active_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
         self.regions_and_witnesses().filter(|region| region.state == RegionState::Active)
     }

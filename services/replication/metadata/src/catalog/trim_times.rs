@@ -8,7 +8,8 @@ use meridian_wire::v1;
 
 use super::error::{CatalogError, malformed_error};
 
-/// The HLC of each lane's newest trimmed event, for the lanes of a stream whose trim left older events in another lane.
+/// The HLC of the newest trimmed event in each lane of a stream. Recorded only if the trim left older events in another
+/// lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrimTimes {
     pub stream: StreamId,

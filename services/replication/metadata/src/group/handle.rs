@@ -237,7 +237,7 @@ impl RaftGroupHandle<Catalog> {
         if !genesis.founders.iter().any(|node| node.id == config.node && node.disk == config.disk) {
             return Err(BootstrapError::NotAFounder { node: config.node });
         }
-        // Apply the genesis command to an empty catalog first, so that the Raft group is not initialised if the
+        // Apply the bootstrap command to an empty catalog first, so that the Raft group is not initialised if the
         // command is invalid.
         let dry_run_command =
             Command::new(meridian_types::Timestamp(0), CatalogChange::BootstrapCluster(genesis.clone()));

@@ -1,4 +1,5 @@
-//! A read lease, which lets a node answer "not found" from its own state without asking the leader.
+//! Implements a read lease: a period in which a node may trust its local Raft state, and so answer "not found" without
+//! asking the leader.
 //!
 //! The node runs a linearizable read barrier in the background. A successful barrier proves that the node's state has
 //! everything committed before the barrier began, and the lease lasts a fixed time from that beginning. A writer waits

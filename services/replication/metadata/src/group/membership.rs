@@ -24,7 +24,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that lags by at most this many entries counts as caught up.
 const CAUGHT_UP_THRESHOLD_ENTRIES: u64 = 64;
 
-/// Returns the nodes that a group should currently have.
+/// A callback that returns the nodes that a Raft group should currently have.
 pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Send + Sync>;
 
 impl<M: StateMachine> RaftGroupHandle<M> {
@@ -56,8 +56,8 @@ impl<M: StateMachine> RaftGroupHandle<M> {
             };
             let desired_members = desired_members();
             let Some(step) = next_step(&desired_members, &view) else { continue };
-            // Demoted voters stay as learners, unless the leader is one of them, because a leader steps down only if it
-            // leaves the group. The next leader then adds them again.
+            // Keep demoted voters as learners, unless the leader is one of them. A leader steps down only if it leaves
+            // the group, so in that case all demoted voters leave, and the next leader adds them again.
             let retain_demoted = matches!(&step, MembershipStep::SetVoters(voters)
                 if voters.contains(&local_node)
                     && view.voters.difference(voters).any(|node| desired_members.contains_key(node)));

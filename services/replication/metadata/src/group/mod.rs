@@ -135,7 +135,8 @@ impl<M: StateMachine> Drop for RaftGroup<M> {
     }
 }
 
-/// Shuts the runtime down in the background, because dropping a runtime in async context panics.
+/// Shuts the runtime down in the background when dropped, because dropping a runtime directly in an async context
+/// panics.
 struct RuntimeGuard(Option<Runtime>);
 
 impl Drop for RuntimeGuard {

@@ -100,7 +100,7 @@ impl<M: StateMachine> RaftPeers<M> {
             from_disk: self.local_identity.disk.to_string(),
             to_node: to.0,
             to_disk: target_disk.map_or_else(String::new, |disk| disk.to_string()),
-            // Send generation 1 as 0, which is the value that older builds without this field imply.
+            // Send generation 1 as 0, because older builds lack this field and so send 0.
             generation: if self.group_generation == 1 { 0 } else { u32::from(self.group_generation) },
             founded_at_ms: machine.bootstrapped_at().map_or(0, |bootstrapped_at| bootstrapped_at.0),
         }

@@ -266,7 +266,7 @@ impl<M: StateMachine> SharedGroupState<M> {
             Ok(client) => client,
             Err(error) => return LeaderRequestOutcome::Failed(error.to_string()),
         };
-        // A leader that does not respond within an election timeout has been replaced.
+        // Wait at most one election timeout, because a leader that is silent for that long has been replaced.
         let deadline = deadline.min(Instant::now() + self.config.max_election_timeout);
         let time_left = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX);

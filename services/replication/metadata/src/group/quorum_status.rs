@@ -87,8 +87,8 @@ impl<M: StateMachine> RaftGroupHandle<M> {
         self.recently_seen_leader(MAX_LEADER_CONTACT_AGE)
     }
 
-    /// Returns the leader if, within the last `max_contact_age`, the leader contacted this node or, if this node leads,
-    /// a quorum acknowledged this node.
+    /// Returns the leader if it was in contact within the last `max_contact_age`. On a follower, that means the leader
+    /// contacted this node. On the leader, it means a quorum acknowledged this node.
     pub(super) fn recently_seen_leader(&self, max_contact_age: Duration) -> Option<NodeId> {
         let recent_leader = self
             .0
@@ -150,15 +150,17 @@ impl<M: StateMachine> RaftGroupHandle<M> {
         matches!(probe.await, Ok(Some(status)) if status.accepts_leadership)
     }
 
-    /// Asks `target` to start an election. If this node leads, it accepts no more proposals, even if that fails.
+    /// Asks `target` to start an election. If this node is the leader, it stops accepting proposals, even if the
+    /// transfer fails.
     pub async fn transfer_leadership(&self, target: NodeId) {
         if let Some(raft) = self.0.running_raft() {
             let _ = raft.trigger().transfer_leader(target.0.into()).await;
         }
     }
 
-    /// Probes the nodes in `suspects` from this node and from each node in `witnesses`. Returns a map from each
-    /// reachable suspect to a node that reached it. A suspect counts as dead only if no node reaches it.
+    /// Probes the nodes in `suspects` from this node and from each node in `witnesses` (any nodes that act as
+    /// observers). Returns a map from each reachable suspect to a node that reached it. A suspect counts as dead only
+    /// if no node reaches it.
     pub async fn find_reachable_suspected_nodes(
         &self,
         suspects: BTreeSet<NodeId>,

@@ -1,4 +1,5 @@
-//! Starts and stops Raft sessions on one store. The state stays readable while Raft is stopped.
+//! Starts and stops a group's Raft instance, which can be restarted on the same store. The applied state stays readable
+//! while Raft is stopped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -117,7 +118,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         }
     }
 
-    /// Marks the session as stopping, so that the imminent runtime shutdown is not reported as a failure.
+    /// Marks Raft as stopping, so that the imminent runtime shutdown is not reported as a failure.
     pub(super) fn mark_stopping(&self) {
         if let Some(session) = self.running_raft.swap(None) {
             session.is_stopping.store(true, Ordering::SeqCst);
@@ -125,7 +126,7 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 }
 
-/// Logs each new leader, and turns a failure of Raft into a failure of the process.
+/// Logs each new leader, and calls `on_fatal` to end the process if Raft fails.
 async fn monitor_raft<M: StateMachine>(
     raft: GroupRaft<M>,
     stopping: Arc<AtomicBool>,

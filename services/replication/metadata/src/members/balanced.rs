@@ -9,8 +9,8 @@ use meridian_types::{NodeId, RegionId};
 
 use super::{DesiredMember, LeaderMembershipView, MemberState, VoterPolicy};
 
-/// Returns the largest odd set of voters from `voting_regions` in which, if there are three or more regions, no region
-/// has half of the votes. Only current voters and caught-up learners qualify. If there are none, the voters stay.
+/// Chooses the largest odd set of voters from `voting_regions`. With three or more regions, no region may have half of
+/// the votes. Only current voters and caught-up learners qualify. If there are none, the current voters are kept.
 pub fn region_balanced_voters(
     voting_regions: &BTreeSet<RegionId>,
     desired_members: &BTreeMap<NodeId, DesiredMember>,

@@ -22,7 +22,8 @@ impl Placement {
         self.skipped_transactions.range((lane, Offset::ZERO)..=(lane, Offset(u64::MAX))).map(|(_, skip)| skip)
     }
 
-    /// The offset of a lane before which readers do not wait for open transactions.
+    /// Returns the offset in `lane` before which readers do not wait for open transactions, because this region has
+    /// skipped them.
     pub fn skipped_transactions_end_offset(&self, lane: Lane) -> Offset {
         self.skipped_transactions_in_lane(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
     }

@@ -22,8 +22,8 @@ pub struct RequiredNodeChanges {
     pub nodes_removed_from_placement: Vec<NodeId>,
 }
 
-/// Computes the node changes that bring the placement in line with the catalog. A node joins the placement only once
-/// the Raft leader's `view` shows that the node has caught up, so nothing relies on a node that was added but never
+/// Computes the node changes that make the placement agree with the catalog. A node joins the placement only once the
+/// Raft leader's `view` shows that the node has caught up, so nothing relies on a node that was added but never
 /// started.
 pub fn required_node_changes(
     catalog: &Catalog,
@@ -54,8 +54,8 @@ pub fn required_node_changes(
     }
     changes.removal_steps =
         replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
-    // Removing a replaced node abandons the data of any shard that the node stores but that has no replica set yet.
-    // Such a node is therefore removed only while it is unreachable.
+    // Removing a replaced node abandons the data of any shard that the node stores but that has no replica set yet. A
+    // node with such data is therefore removed only while it is unreachable.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
     let past_shard_holders =
         || catalog.region(info.region).map(|region| region.past_shard_seqs_by_node()).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! The anchor file, which stores the vote and the last, committed and snapshot log ids in two alternately written
-//! slots.
+//! Implements the anchor file, with which a node detects that its Raft log has lost entries. The file stores the vote
+//! and the last, committed and snapshot log ids in two alternately written slots.
 //!
 //! ```text
 //! slot 0 at 0, slot 1 at 4096, each 4096 bytes:

@@ -74,7 +74,7 @@ pub fn plan_restore_for_lost_replicas(
     unreachable_nodes: &BTreeSet<NodeId>,
 ) -> Option<RestoreRegion> {
     let row = catalog.region_by_name(region)?;
-    // A node counts as lost only after its replacement has joined.
+    // A replaced node counts as lost only after its replacement has joined.
     let joined_nodes = catalog.nodes().filter(|node| placement.node(node.id).is_some());
     let replaced_ids: BTreeSet<NodeId> = joined_nodes.filter_map(|node| node.replaced_node).collect();
     let lost_nodes: BTreeSet<NodeId> = catalog

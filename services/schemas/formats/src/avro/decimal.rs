@@ -1,6 +1,6 @@
 //! Converts Avro decimals, which are big-endian integers in two's complement, to and from text.
 
-/// Maximum precision that is converted. Conversion takes quadratic time.
+/// Maximum precision of a decimal that is converted to or from text. Conversion takes quadratic time.
 const MAX_PRECISION: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ impl DecimalType {
     pub fn fits_precision(self, bytes: &[u8]) -> bool {
         let bytes = without_sign_extension(bytes);
         if bytes.len() > 16 {
-            // A byte holds more than two digits.
+            // Each byte adds more than two decimal digits, so check the length before the slow conversion.
             return bytes.len() <= self.precision / 2 + 1
                 && absolute_value_digits(bytes).len() <= self.precision;
         }

@@ -15,9 +15,9 @@ const BASE_ENCODING_STEP_LIMIT: usize = 1_000_000;
 const ENCODING_STEPS_PER_INPUT_BYTE: usize = 8;
 /// Number of bytes of a string that count as one step.
 const STRING_BYTES_PER_ENCODING_STEP: usize = 4;
-/// Number of digits that a JSON number with a fraction keeps when it is parsed.
+/// Number of significant digits that survive when a fractional JSON number is parsed as an `f64`.
 const MAX_EXACT_FLOAT_DIGITS: usize = 15;
-/// Maximum number of symbols or branches that a message lists.
+/// Maximum number of enum symbols or union branches that an error message lists.
 const MAX_NAMES_LISTED_IN_ERROR: usize = 10;
 
 pub(super) fn encode_json(types: &TypeTable, root: TypeId, json: &str) -> Result<Vec<u8>, Violation> {
@@ -51,7 +51,7 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// Checks that `default` is a valid default for the type `expected`. All calls share the limit of steps.
+    /// Checks that `default` is a valid default for the type `expected`. All calls share one limit on encoding steps.
     pub fn check_default(&mut self, expected: &Type, default: &Value) -> Result<(), Violation> {
         self.encoded_body.clear();
         self.encode_value(expected, default, EncodeContext { depth: 0, is_in_field_default: true })
@@ -185,8 +185,9 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Encodes a value as the first branch that accepts it: the one that its tag names, then those of its JSON type, and
-    /// then the others, because a decimal also accepts a number, and a float accepts `"NaN"`.
+    /// Encodes a value as the first union branch that accepts it. Tries the branch that the value's tag names, then the
+    /// branches of the value's JSON type, and then the others. The others can match because a decimal also accepts a
+    /// number, and a float accepts `"NaN"`.
     fn encode_union(
         &mut self,
         expected: &Type,
@@ -202,7 +203,7 @@ impl<'a> Encoder<'a> {
             .and_then(|entries| entries.iter().next())
             .and_then(|(tag, value)| Some((types.find_branch(union, tag)?, value)));
         let has_json_type = |index: &usize| types[union.branches[*index]].kind.json_type() == json_type;
-        // A double keeps digits that a float would lose.
+        // Skip a float branch if the union also has a double, which keeps digits that a float would lose.
         let is_lossy = |index: &usize| {
             matches!(types[union.branches[*index]].kind, TypeKind::Float)
                 && !position.is_in_field_default
@@ -252,7 +253,7 @@ fn json_type_of(value: &Value) -> JsonType {
     }
 }
 
-/// A default may be any number in quotes, as in Avro's Java library.
+/// Converts JSON to a float. In a field's default, any number may be quoted, as in Avro's Java library.
 fn json_to_float(value: &Value, position: EncodeContext) -> Option<f64> {
     match value.as_str() {
         Some(text) if position.is_in_field_default || matches!(text, "NaN" | "Infinity" | "-Infinity") => {

@@ -21,7 +21,7 @@ use crate::source::Dependency;
 pub(crate) struct AvroSchema {
     types: TypeTable,
     root: TypeId,
-    /// The types before this one are defined by dependencies.
+    /// The first type that this schema defines itself. Earlier types come from its dependencies.
     first_own_type_id: TypeId,
     text: String,
 }

@@ -53,11 +53,11 @@ pub(super) struct Type {
     pub kind: TypeKind,
     /// Set for records, enums and fixed types.
     pub name_info: Option<Box<TypeNameInfo>>,
-    /// `None` also if the logical type is unknown or invalid, because readers must then ignore it.
+    /// `None` if the logical type is absent, unknown or invalid. Readers must ignore an unknown or invalid one.
     pub logical_type: Option<LogicalType>,
-    /// Whether a value is encoded as no bytes. Every value of any other type takes at least one byte.
+    /// Whether this type's values are encoded as zero bytes, as null is. Otherwise every value takes at least one byte.
     pub is_zero_width: bool,
-    /// The attributes that have no field here, including those of the logical type.
+    /// The schema attributes that this struct has no field for, including those of the logical type.
     pub properties: Map<String, Value>,
 }
 
@@ -102,7 +102,7 @@ pub(super) enum TypeKind {
     Double,
     Bytes,
     String,
-    /// Has the size in bytes.
+    /// A fixed type, with its size in bytes.
     Fixed(usize),
     Enum(Box<Enum>),
     Array(TypeId),
@@ -256,7 +256,8 @@ pub(super) struct Field {
     pub name: String,
     pub type_id: TypeId,
     pub doc: Option<String>,
-    /// May be invalid for the type. Other registries accept such schemas, so a default is checked only when it is used.
+    /// The field's default, which may be invalid for its type. Other registries accept such schemas, so a default is
+    /// checked only when it is used.
     pub default: Option<Value>,
     /// `None` means ascending.
     pub sort_order: Option<String>,
@@ -264,7 +265,7 @@ pub(super) struct Field {
     pub properties: Map<String, Value>,
 }
 
-/// The positions of a list's items, sorted by the items' names.
+/// An index for lookups by name: the positions of a list's items, sorted by the items' names.
 #[derive(Debug, Default)]
 pub(super) struct NameIndex(Vec<usize>);
 

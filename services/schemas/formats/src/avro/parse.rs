@@ -11,7 +11,7 @@ use super::render::render_definition;
 
 /// Maximum length of a name, including its namespace.
 const MAX_NAME_BYTES: usize = 512;
-/// Maximum number of characters of the schema that a message quotes.
+/// Maximum number of characters of the schema that an error message quotes.
 const MAX_CHARS_QUOTED_IN_ERROR: usize = 80;
 
 /// The logical types without parameters, each with its underlying type.
@@ -51,7 +51,7 @@ pub(super) fn parse_document(types: &mut TypeTable, text: &str) -> Result<TypeId
     })
 }
 
-/// Quotes text for a message, truncated and with control characters escaped.
+/// Quotes text for an error message, truncated and with control characters escaped.
 pub(super) fn quote_for_error(text: &str) -> String {
     match text.char_indices().nth(MAX_CHARS_QUOTED_IN_ERROR) {
         Some((end, _)) => format!("\"{}…\"", text[..end].escape_debug()),
@@ -88,7 +88,7 @@ impl Parser<'_> {
     ) -> Result<TypeId, String> {
         let kind = match (TypeKind::primitive(type_name), type_name) {
             (Some(kind), _) => kind,
-            // Without attributes, a keyword can be the name of a type.
+            // A keyword such as `array` without attributes refers to a named type, if one has that name.
             (None, _) if attributes.is_empty() && self.find_named_type(type_name, namespace).is_some() => {
                 return self.resolve(type_name, namespace);
             }

@@ -31,7 +31,7 @@ pub(super) fn render_schema(
     json.to_text(style)
 }
 
-/// Writes the identity of one named type, with all other named types as references.
+/// Renders one named type in the `Identity` style, with all other named types as references.
 pub(super) fn render_definition(types: &TypeTable, id: TypeId) -> String {
     let (first_own_type_id, style) = (types.next_id(), RenderStyle::Identity);
     Renderer { types, first_own_type_id, style, rendered_definitions: HashSet::new() }
@@ -138,7 +138,7 @@ impl<'a> Renderer<'a> {
             _ => {}
         }
         let is_insignificant = |key: &str, value: &Value| match key {
-            // Avro's Java library drops these from types that have no name.
+            // Avro's Java library drops these attributes from unnamed types.
             "name" | "namespace" | "doc" | "aliases" => true,
             "avro.java.string" => true,
             "scale" => defined.decimal().is_some() && value.as_u64() == Some(0),

@@ -13,7 +13,8 @@ use super::model::{
 use crate::error::{Incompatibility, Violation};
 use crate::source::MAX_NESTING_DEPTH;
 
-/// Maximum number of types, fields, symbols and aliases to visit. The number of pairs can be quadratic.
+/// Maximum number of types, fields, symbols and aliases that a compatibility check visits. The number of reader/writer
+/// type pairs can grow quadratically.
 const MAX_COMPARISON_STEPS: usize = 2_000_000;
 const MAX_REPORTED_INCOMPATIBILITIES: usize = 100;
 
@@ -56,7 +57,7 @@ pub(super) fn find_incompatibilities(
 struct TypePair<'a> {
     reader: TypeId,
     writer: TypeId,
-    /// The index of the pair that led to this one.
+    /// The index of the reader/writer type pair that contains this pair.
     parent_index: Option<usize>,
     path_segment: PathSegment<'a>,
 }
@@ -77,7 +78,7 @@ struct AvroCompatibilityChecker<'a> {
     field_default_encoder: Encoder<'a>,
     pairs: Vec<TypePair<'a>>,
     seen_pairs: HashSet<(TypeId, TypeId)>,
-    /// The index of the pair that is being compared.
+    /// The index of the reader/writer type pair that is being compared.
     current_pair_index: usize,
     steps_used: usize,
     incompatibilities: Vec<Incompatibility>,
@@ -96,7 +97,7 @@ impl<'a> AvroCompatibilityChecker<'a> {
         }
     }
 
-    /// Records an incompatibility of the current pair, or of one of its fields.
+    /// Records an incompatibility of the current reader/writer type pair, or of one of its fields.
     fn report_incompatibility(&mut self, field: Option<&str>, rule_name: &'static str, reason: String) {
         if self.incompatibilities.len() >= MAX_REPORTED_INCOMPATIBILITIES {
             return;

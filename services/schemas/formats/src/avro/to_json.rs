@@ -33,7 +33,7 @@ pub(super) fn payload_to_json(types: &TypeTable, root: TypeId, body: &[u8]) -> R
     }
 }
 
-/// Its methods return `None` if the JSON exceeds a limit.
+/// Converts an Avro payload to JSON. Its methods return `None` if the JSON exceeds a limit.
 struct AvroToJsonConverter<'a> {
     types: &'a TypeTable,
     reader: Reader<'a>,

@@ -8,7 +8,8 @@ use super::reader::Reader;
 use crate::error::Violation;
 use crate::source::MAX_NESTING_DEPTH;
 
-/// Maximum number of array items in a payload that take no bytes. A consumer has to allocate each of them.
+/// Maximum number of zero-width array items (such as nulls) in a payload. They take no bytes, but a consumer has to
+/// allocate each of them.
 const MAX_ZERO_WIDTH_ITEMS: u64 = 100_000;
 
 /// The violation is boxed so that the result fits in a register.

@@ -1,11 +1,12 @@
-//! Bounds the time and the stack that an analysis may use.
+//! FILE Bounds the time and the stack that comparing or evaluating JSON Schemas may use.
 
 use std::cell::Cell;
 
 /// Maximum depth of [`AnalysisStepBudget::recurse`] calls.
 const MAX_RECURSION_DEPTH: usize = 200;
 
-/// A number of steps. Once it is exhausted, results are meaningless and the caller must discard them.
+/// Limits the steps that a schema analysis may take. Once the budget is exhausted, results are meaningless and the
+/// caller must discard them.
 pub(super) struct AnalysisStepBudget {
     remaining_steps: Cell<usize>,
     recursion_depth: Cell<usize>,

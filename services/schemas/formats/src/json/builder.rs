@@ -18,7 +18,7 @@ use crate::error::SchemaError;
 
 /// Maximum number of subschemas that a schema uses, including those of its dependencies.
 const MAX_SUBSCHEMAS: usize = 50_000;
-/// Maximum nesting of subschemas without a `$ref`. The validator compiles several such nests on one stack.
+/// Maximum nesting depth of subschemas between two `$ref`s. The validator compiles several such chains on one stack.
 pub(super) const MAX_NESTING_DEPTH_WITHOUT_REF: usize = 32;
 
 pub(super) fn build_graph<'r>(registry: &'r Registry<'r>) -> Result<SchemaGraph, SchemaError> {
@@ -205,7 +205,7 @@ impl<'r> GraphBuilder<'r> {
         let mut node = SchemaNode::default();
         if let Some(reference) = source.get("$ref").and_then(Value::as_str) {
             node.all_of.push(self.resolve(reference, &source.base_uri)?);
-            // These drafts ignore the other keywords of a schema that has `$ref`.
+            // Draft 7 and earlier ignore the other keywords of a schema that has `$ref`.
             if source.draft <= Draft::Draft7 {
                 return Ok(node);
             }

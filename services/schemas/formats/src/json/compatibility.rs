@@ -19,7 +19,7 @@ use crate::source::JsonCompatibilityPolicy;
 const MAX_COMPARISON_STEPS: usize = 3_000_000;
 const MAX_REPORTED_INCOMPATIBILITIES: usize = 20;
 
-/// The failures of a proof, with paths relative to the compared location.
+/// The incompatibilities found, with paths relative to the compared location.
 type Incompatibilities = Vec<Incompatibility>;
 
 pub(super) fn find_incompatibilities(
@@ -68,10 +68,12 @@ fn prepend_path_segment(mut issues: Incompatibilities, segment: &str) -> Incompa
 struct JsonCompatibilityChecker<'a> {
     budget: &'a AnalysisStepBudget,
     equivalence_cache: EquivalenceCache,
-    /// Results by reader and writer. A comparison that is in progress counts as successful, which ends recursion. That
-    /// is sound because every cycle of subschemas descends into the value.
+    /// Comparison results, keyed by writer value set and reader subschema. A comparison in progress counts as
+    /// successful, which ends recursion. That is sound because every cycle of subschemas descends into an item or
+    /// property of the value.
     cached_results: HashMap<Vec<usize>, Incompatibilities>,
-    /// The keys of the successes in `cached_results`, oldest first. Each may rely on earlier ones.
+    /// The keys of the successful comparisons in `cached_results`, oldest first. Each may assume the success of an
+    /// earlier one that is still in progress.
     provisionally_compatible_pairs: Vec<Vec<usize>>,
 }
 
@@ -127,7 +129,8 @@ impl<'a> JsonCompatibilityChecker<'a> {
                 .any(|excluded| self.is_subset(reader, excluded, writer.possible_types))
     }
 
-    /// Checks the writer's values one by one, as a whole, or by the alternatives of a union.
+    /// Checks the writer's values one by one if they can be listed, and otherwise as a whole. If the whole fails,
+    /// checks each alternative of a writer's union separately.
     fn check_writer_alternatives(
         &mut self,
         reader: Subschema<'a>,
@@ -218,7 +221,8 @@ impl<'a> JsonCompatibilityChecker<'a> {
         issues
     }
 
-    /// Returns the issues of the alternative that has the fewest, or `None` if there is no alternative.
+    /// Checks the writer against each of the reader's union alternatives. Returns the issues of the alternative that
+    /// has the fewest, or `None` if there is no alternative.
     fn check_candidate_branches(
         &mut self,
         candidates: &[Subschema<'a>],
@@ -275,7 +279,8 @@ impl<'a> JsonCompatibilityChecker<'a> {
 
     fn check_items(&mut self, reader: Subschema<'a>, writer: &WriterValueSet<'a>) -> Incompatibilities {
         let node = reader.node;
-        // Treating every later item as unevaluated is stricter than the reader is, so avoid it if nothing changed.
+        // The check below applies `unevaluatedItems` to every item after the prefix, which can be stricter than the
+        // reader. Skip the check if the writer has the same subschemas.
         if node.unevaluated_items.is_some()
             && writer
                 .matched_schemas()
@@ -576,8 +581,8 @@ fn property_names_and_patterns<'a>(
     (names, patterns)
 }
 
-/// Returns the reader's subschemas that may apply to a property. A pattern that the writer also has is checked only with
-/// the names that match it.
+/// Returns the reader's subschemas that may apply to a property. If the writer also has one of the reader's patterns,
+/// that pattern's subschema applies only when `name` selects the same pattern.
 fn reader_property_schemas(
     reader: Subschema<'_>,
     name: PropertySelector<'_>,
@@ -605,7 +610,8 @@ fn reader_property_schemas(
     schemas
 }
 
-/// Adds a property to the paths of its issues, or replaces them if the whole property was added or removed.
+/// Prefixes the paths of the issues in `found` with the property's name. If the whole property was added or removed,
+/// returns one issue that says so instead.
 fn add_property_to_issues(
     found: Incompatibilities,
     schema: Subschema<'_>,

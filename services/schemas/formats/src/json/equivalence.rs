@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use super::budget::AnalysisStepBudget;
 use super::graph::Subschema;
 
-/// Caches the results by the addresses of the two subschemas.
+/// Caches whether two subschemas are equivalent, keyed by their node addresses.
 #[derive(Default)]
 pub(super) struct EquivalenceCache(HashMap<(usize, usize), bool>);
 
@@ -45,7 +45,7 @@ impl EquivalenceCache {
         true
     }
 
-    /// Whether both apply the same subschemas, whatever their own assertions are.
+    /// Whether `left` and `right` apply equivalent subschemas. Their own assertions may differ.
     pub(super) fn has_same_subschemas(
         &mut self,
         left: Subschema<'_>,

@@ -1,4 +1,5 @@
-//! Evaluates a subschema within a budget, to describe why a payload is invalid or to test a value of an `enum`.
+//! FILE Evaluates a JSON value against a subschema within a step budget, to describe why a payload is invalid or to
+//! test a value of an `enum`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -37,7 +38,8 @@ pub(super) fn schema_accepts_json(schema: Subschema<'_>, json: &str, budget: &An
 
 struct EvaluationFailure {
     violation: Violation,
-    /// Whether the value is of another kind altogether, so that this failure does not explain why a union rejects it.
+    /// Whether the value has the wrong type or discriminator, so that it was probably meant for another alternative of
+    /// a union.
     is_kind_mismatch: bool,
 }
 
@@ -62,7 +64,8 @@ fn check_count_in_range(allowed: CountRange, actual: usize, unit: [&str; 2]) -> 
 
 type ObjectMembers<'v> = BTreeMap<Cow<'v, str>, JsonTextNode<'v>>;
 
-/// In its methods, `evaluated` collects the positions of the items or members that a subschema was applied to.
+/// Evaluates JSON values against subschemas, within a step budget. In its methods, `evaluated` collects the positions
+/// of the items or members that a subschema was applied to.
 #[derive(Clone, Copy)]
 struct Evaluator<'b>(&'b AnalysisStepBudget);
 
@@ -75,7 +78,7 @@ impl Evaluator<'_> {
         self.check(schema, value, &mut Vec::new())
     }
 
-    /// Extends `evaluated` only if the value is valid.
+    /// Checks `value` against `schema`. Extends `evaluated` only if the value is valid.
     fn check(
         self,
         schema: Subschema<'_>,
@@ -269,7 +272,8 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Checks which properties an object has, after the constants that select an alternative of a union.
+    /// Checks which properties an object has. Checks properties with a constant value first, because they act as
+    /// discriminators that select a union's alternative.
     fn check_property_names(self, schema: Subschema<'_>, members: &ObjectMembers<'_>) -> EvaluationResult {
         let (node, assertions) = (schema.node, &schema.node.assertions);
         self.spend_steps(
@@ -339,7 +343,7 @@ fn merge_union_failures(mut failures: Vec<EvaluationFailure>) -> EvaluationFailu
     let count = failures.len();
     let is_kind_mismatch = failures.iter().all(|failure| failure.is_kind_mismatch);
     failures.retain(|failure| failure.is_kind_mismatch == is_kind_mismatch);
-    // A wrong discriminator is more telling than an alternative of another type.
+    // Prefer failures of a discriminator property, which explain more than a mismatch of the whole value's type.
     if is_kind_mismatch && failures.iter().any(|failure| failure.violation.path != "$") {
         failures.retain(|failure| failure.violation.path != "$");
     }

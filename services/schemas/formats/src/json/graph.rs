@@ -35,7 +35,7 @@ pub(super) struct Assertions {
     pub(super) multiple_of: Option<Box<Divisor>>,
     pub(super) string_length: CountRange,
     pub(super) pattern: Option<Pattern>,
-    /// Compared between versions, but not validated.
+    /// The `format` keyword. It is compared between schema versions, but payloads are not validated against it.
     pub(super) format: Option<String>,
     pub(super) item_count: CountRange,
     pub(super) unique_items: bool,
@@ -63,7 +63,7 @@ pub(super) struct SchemaNode {
     pub(super) unevaluated_properties: Option<NodeId>,
     pub(super) property_names: Option<NodeId>,
     pub(super) dependent_schemas: Vec<(String, NodeId)>,
-    /// Includes the target of `$ref`.
+    /// The `allOf` subschemas, including the target of `$ref`.
     pub(super) all_of: Vec<NodeId>,
     pub(super) any_of: Vec<NodeId>,
     pub(super) one_of: Vec<NodeId>,
@@ -72,7 +72,7 @@ pub(super) struct SchemaNode {
     pub(super) if_then_else: Option<[NodeId; 3]>,
 }
 
-/// A keyword's use of a subschema.
+/// An edge of the schema graph: a keyword that applies a subschema.
 #[derive(Clone, Copy)]
 pub(super) struct Edge<'a> {
     pub(super) keyword: &'static str,
@@ -85,7 +85,7 @@ fn edges_for_keyword<'a>(keyword: &'static str, targets: &'a [NodeId]) -> impl I
     targets.iter().map(move |&target| Edge { keyword, property_or_pattern: "", target })
 }
 
-/// One property name, or a class of the names that no schema in a comparison lists.
+/// Selects properties in a comparison: one property by name, or a class of the names that neither schema lists.
 #[derive(Clone, Copy)]
 pub(super) enum PropertySelector<'a> {
     Exact(&'a str),
@@ -165,7 +165,7 @@ impl SchemaNode {
         schemas
     }
 
-    /// Whether `name` is a pattern, and some of its names may match one of `patternProperties`.
+    /// Whether `name` selects properties by a pattern that may overlap a pattern in `patternProperties`.
     pub(super) fn has_overlapping_pattern(&self, name: PropertySelector<'_>) -> bool {
         let PropertySelector::MatchingPattern(other) = name else { return false };
         self.pattern_properties.iter().any(|(pattern, _)| pattern.may_overlap(other))

@@ -124,7 +124,7 @@ impl NumericBound {
                 || self.is_exclusive && compare_numbers(&self.limit, &other.limit).is_eq())
     }
 
-    /// Returns the bound that allows exactly the other numbers.
+    /// Returns the bound that allows exactly the numbers that this bound excludes.
     pub(super) fn negated(&self) -> Self {
         Self {
             limit: self.limit.clone(),
@@ -170,7 +170,7 @@ fn compare_numbers(left: &Number, right: &Number) -> Ordering {
 #[derive(Debug)]
 pub(super) struct Divisor {
     pub(super) number: Number,
-    /// Decides as the schema's validator does, for which 0.3 is a multiple of 0.1.
+    /// Tests divisibility with the same library as payload validation, for which 0.3 is a multiple of 0.1.
     validator: OnceLock<Option<Validator>>,
 }
 
@@ -215,7 +215,8 @@ impl CountRange {
         Self { min: self.min.max(other.min), max: self.max.min(other.max) }
     }
 
-    /// Describes the limit that `actual` can exceed, if there is one. `unit` has the singular and the plural.
+    /// Describes the bound of this range that `actual` can violate, such as "at most 3 items". `unit` has the singular
+    /// and the plural noun.
     pub(super) fn describe_exceeded_limit(self, actual: Self, unit: [&str; 2]) -> Option<String> {
         let describe =
             |relation: &str, limit: u64| format!("{relation} {limit} {}", unit[usize::from(limit != 1)]);

@@ -5,9 +5,9 @@ use crate::error::SchemaError;
 
 /// Maximum number of subschemas that one subschema applies to the same value, counting repetitions.
 const MAX_SUBSCHEMAS_PER_VALUE: usize = 10_000;
-/// Maximum number of subschemas that are in progress at once, for the most deeply nested payload.
+/// Maximum number of nested subschemas that validating a payload may pass through.
 pub(super) const MAX_EVALUATION_DEPTH: usize = 1_200;
-/// The JSON parser rejects payloads that are nested more deeply.
+/// Maximum nesting depth of a payload. The JSON parser rejects deeper payloads.
 pub(super) const MAX_PAYLOAD_DEPTH: usize = 127;
 
 pub(super) fn check_graph_limits(graph: &SchemaGraph) -> Result<(), SchemaError> {
@@ -35,7 +35,7 @@ pub(super) fn check_graph_limits(graph: &SchemaGraph) -> Result<(), SchemaError>
         }
     }
 
-    // Each round allows the payload one more level of nesting.
+    // Compute the deepest possible evaluation. Each iteration accounts for one more level of nesting in the payload.
     let children: Vec<Vec<NodeId>> =
         graph.nodes.iter().map(|node| node.child_edges().map(|edge| edge.target).collect()).collect();
     let mut depths = vec![0; in_place.len()];

@@ -81,7 +81,8 @@ impl JsonSchema {
         if self.validator.is_valid(document.root()) {
             return Ok(());
         }
-        // The validator's own errors list every failure of every alternative, which can take exponential time and memory.
+        // Find the violation separately, because the validator's own errors list every failure of every alternative,
+        // which can take exponential time and memory.
         Err(evaluate::find_violation(self.graph.root(), document.root(), body.len())
             .unwrap_or_else(|| Violation::new("expected a value that matches the schema")))
     }
@@ -113,7 +114,7 @@ fn compile_validator(
         let error = innermost_cause(&error);
         let value = text::excerpt_for_error(&error.instance().to_string());
         let reason = match error.kind() {
-            // The library's message lists only the first two options.
+            // List all allowed values, because the `jsonschema` crate's message lists only the first two.
             ValidationErrorKind::Enum { options } => format!("{value} is not one of {options}"),
             _ => text::excerpt_for_error(&error.masked_with(value).to_string()),
         };

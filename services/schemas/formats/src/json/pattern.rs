@@ -12,7 +12,7 @@ use crate::error::SchemaError;
 /// Maximum number of different patterns in a schema and its dependencies.
 const MAX_PATTERNS: usize = 500;
 const MAX_PATTERN_SOURCE_BYTES: usize = 8 * 1024;
-/// Maximum compiled size of a pattern, except for [`MAX_LARGE_PATTERNS`] of them.
+/// Maximum compiled size of a pattern. Up to [`MAX_LARGE_PATTERNS`] patterns may exceed it.
 const MAX_SMALL_PATTERN_COMPILED_BYTES: usize = 64 * 1024;
 pub(super) const MAX_LARGE_PATTERN_COMPILED_BYTES: usize = 2 * 1024 * 1024;
 const MAX_LARGE_PATTERNS: usize = 8;

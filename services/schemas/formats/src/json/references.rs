@@ -15,8 +15,8 @@ pub(super) const ROOT_URI: &str = "schema:///";
 /// The draft of a document without `$schema`, as in Confluent's registry.
 const DEFAULT_DRAFT: Draft = Draft::Draft7;
 const DEFAULT_DRAFT_URI: &str = "http://json-schema.org/draft-07/schema#";
-/// Maximum number of URLs that resolve to one dependency. Without it, a dependency `a/b` that refers to `a/b` would be
-/// loaded as `a/a/b`, and so on.
+/// Maximum number of URLs that resolve to one dependency. Without this limit, a dependency `a/b` that refers to `a/b`
+/// would be loaded as `a/a/b`, and so on.
 const MAX_URLS_PER_DEPENDENCY: usize = 8;
 
 pub(super) fn parse_document(text: &str) -> Result<(Value, Draft), SchemaError> {
@@ -99,7 +99,8 @@ impl DependencyDocument {
         Ok(Self { name: normalize_url(dependency.name), id, contents, load_count: AtomicUsize::new(0) })
     }
 
-    /// Ranks how well `url` names this document: by its whole name, by its `$id`, or by ending with its name.
+    /// Ranks how well `url` matches this document. From best to worst, the URL equals the document's name, equals its
+    /// `$id`, or ends with its name.
     fn url_match_rank(&self, url: &str) -> Option<usize> {
         if url == self.name {
             Some(usize::MAX)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-/// Maximum number of characters that a message quotes.
+/// Maximum number of characters that an error message quotes.
 const MAX_ERROR_EXCERPT_CHARS: usize = 200;
 
 /// Returns each character of JSON text, and whether it belongs to a string.

@@ -1,6 +1,6 @@
-//! The values that a writer may send at one location.
+//! Models the set of JSON values that a writer's schema allows at one location in a payload, for compatibility checks.
 //!
-//! A set is described by subschemas that its values match and subschemas that they do not. Every operation may
+//! A set is described by the subschemas that its values match, and those that they do not match. Every operation may
 //! overestimate the set, which can make a compatible change look incompatible, but never the reverse.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,8 @@ pub(super) struct WriterValueSet<'a> {
     matched_subschemas: BTreeMap<usize, Subschema<'a>>,
     /// The subschemas that no value matches, by address.
     excluded_subschemas: BTreeMap<usize, Subschema<'a>>,
-    /// The unions of which one alternative was chosen, by address and keyword.
+    /// The `anyOf` and `oneOf` unions that this set has been narrowed to one alternative of, by node address and
+    /// keyword.
     unions_with_chosen_branch: BTreeSet<(usize, &'static str)>,
     /// Whether objects are assumed to have only declared properties.
     assumes_only_declared_properties: bool,
@@ -90,7 +91,7 @@ impl<'a> WriterValueSet<'a> {
         self.matched_schemas().map(|schema| &schema.node.assertions)
     }
 
-    /// Returns a key that is equal for two sets only if they have the same description.
+    /// Returns a key that is equal for two sets only if the same types and subschemas define them.
     pub(super) fn cache_key(&self) -> Vec<usize> {
         // A `$ref` and its target get the same key, so that a change in a recursive schema is reported once.
         let matched = self.matched_subschemas.iter().filter(|(_, schema)| !schema.node.is_plain_reference());
@@ -220,7 +221,7 @@ impl<'a> WriterValueSet<'a> {
         }
         if self.assumes_only_declared_properties {
             let possible = self.possible_schemas();
-            // An object without any declared properties is free-form, so it must have others.
+            // An object that declares no properties is free-form, so undeclared properties must be assumed to occur.
             let is_free_form = !matches!(name, PropertySelector::Exact(_))
                 && possible.iter().all(|schema| schema.node.properties.is_empty());
             if !is_free_form && !possible.iter().any(|schema| declares_property(schema.node, name)) {
@@ -234,8 +235,8 @@ impl<'a> WriterValueSet<'a> {
         values
     }
 
-    /// Whether the subschemas that describe an item or a property are among those that always apply. If not, they may
-    /// declare nested properties that [`Self::item_values`] and [`Self::property_values`] do not see.
+    /// Whether every subschema in `possible` that `describes` selects is matched by all values of the set. Any other
+    /// subschema may declare nested properties that [`Self::item_values`] and [`Self::property_values`] do not see.
     fn all_relevant_schemas_are_matched(
         &self,
         possible: &[Subschema<'a>],

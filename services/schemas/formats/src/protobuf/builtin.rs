@@ -1,4 +1,5 @@
-//! The files that Confluent's serializers import without registering them, other than `google/protobuf/*`.
+//! Built-in definitions of the Protobuf files that Confluent's serializers import without registering them, other than
+//! `google/protobuf/*`.
 //!
 //! The definitions have only what the wire format and JSON need: names, numbers and types.
 

@@ -28,7 +28,7 @@ pub(super) fn find_incompatibilities(
         comparison.report("package", "PACKAGE_CHANGED", reason);
         return comparison.incompatibilities;
     }
-    // Any message can be the type of an event, except those that a map or a group declares.
+    // Any message can be the type of an event, except map entries and groups.
     let messages = all_messages(writer);
     let groups: HashSet<String> = (messages.iter().flat_map(|message| message.fields()))
         .filter(FieldDescriptor::is_group)
@@ -54,8 +54,9 @@ pub(super) fn find_incompatibilities(
     comparison.incompatibilities
 }
 
-/// Returns the fields and enum values of `new` whose numbers `previous` reserves. This is not part of [`find_incompatibilities`], where a
-/// writer that reserves a reader's field may be the version that removed it.
+/// Returns the fields and enum values of `new` whose numbers `previous` reserves. [`find_incompatibilities`] cannot
+/// check this, because it does not know which version is newer, and a newer writer may validly reserve a field that it
+/// removed.
 pub(super) fn find_reused_reserved_numbers(
     new: &FileDescriptor,
     previous: &FileDescriptor,

@@ -19,7 +19,7 @@ use crate::source::{Dependency, MAX_SCHEMA_BYTES};
 /// The file name of the schema itself, which Confluent's clients also use.
 const ROOT_SCHEMA_FILE_NAME: &str = "default";
 const DESCRIPTOR_FILE: &str = "google/protobuf/descriptor.proto";
-/// The parser's messages quote the input, which can be long.
+/// Maximum length of an error message. The parser's messages quote the input, which can be long.
 const MAX_ERROR_CHARS: usize = 600;
 
 #[derive(Debug)]
@@ -27,7 +27,8 @@ pub(super) struct CompiledFile {
     /// The source, or the printed form of a descriptor.
     pub text: String,
     pub file: FileDescriptor,
-    /// Number of the file's imports that are in its source. The linker adds the files that these import publicly.
+    /// Number of imports that the file itself declares. The linker appends the files that those imports import
+    /// publicly.
     declared_import_count: usize,
 }
 
@@ -110,7 +111,8 @@ impl Linker {
         }
         let mut printed = print_proto_source(&descriptor, DeclarationOrder::Original);
         if printed.omitted_option_number.is_some() && printed.text.len() <= MAX_SCHEMA_BYTES {
-            // The file or its imports define the custom options, so link it without them to get their definitions.
+            // Custom options were omitted because they are defined in this file or its imports. Link the file without
+            // them to load their definitions, and then print it again.
             let mut trial = self.clone();
             trial.add_text(name, &printed.text)?;
             printed = print_proto_source(&decode(&trial.pool)?, DeclarationOrder::Original);
@@ -131,7 +133,7 @@ impl Linker {
     fn add_text(&mut self, name: &str, text: &str) -> Result<usize, String> {
         let mut file = parse_proto_source(text)?;
         if is_descriptor_proto(&file) {
-            // Some serializers register this file like any other import. The built-in version replaces it.
+            // Some serializers register `descriptor.proto` like any other import. Replace it with the built-in version.
             self.ensure_import_linked(DESCRIPTOR_FILE)?;
             file = FileDescriptorProto {
                 package: file.package,
@@ -141,7 +143,8 @@ impl Linker {
             };
         }
         limits::check_declarations(&file, &mut self.extension_numbers)?;
-        // Confluent's registry accepts its own options without an import.
+        // Add the import of Confluent's options if it is missing, because Confluent's registry accepts them without
+        // one.
         let lacks_options = !file.dependency.iter().any(|import| import == builtin::CONFLUENT_OPTIONS_FILE);
         if lacks_options && name != builtin::CONFLUENT_OPTIONS_FILE && uses_confluent_options(text) {
             file.dependency.push(builtin::CONFLUENT_OPTIONS_FILE.to_owned());
@@ -173,12 +176,13 @@ impl Linker {
         self.public_imports.insert(name.to_owned(), exported);
 
         file.name = Some(name.to_owned());
-        // prost-reflect searches the locations for each option and each error, which takes quadratic time.
+        // Remove the source locations before linking, because prost-reflect searches them for each option and each
+        // error, which takes quadratic time.
         let locations = file.source_code_info.take().unwrap_or_default();
         self.pool.add_file_descriptor_proto(file).map_err(|error| describe_link_error(&error, &locations))
     }
 
-    /// Makes sure that the file `name` is linked. Dependencies already are, so this adds only built-in files.
+    /// Makes sure that the file `name` is linked. Dependencies are already linked, so this adds only built-in files.
     fn ensure_import_linked(&mut self, name: &str) -> Result<(), String> {
         if self.contains(name) {
             Ok(())

@@ -23,7 +23,7 @@ pub(super) fn encode_from_json(descriptor: &MessageDescriptor, json: &str) -> Re
     let message = DynamicMessage::deserialize(descriptor.clone(), &mut deserializer)
         .and_then(|message| deserializer.end().map(|()| message))
         .map_err(|error| {
-            // Callers name the line of their own input, so a value on one line needs only the column.
+            // Omit "line 1" from the error, because callers report the line number within their own input.
             let reason = error.to_string().replace(" at line 1 column ", " at column ");
             Violation::new(format!("expected JSON for message {}: {reason}", descriptor.full_name()))
         })?;

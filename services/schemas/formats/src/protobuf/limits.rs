@@ -8,11 +8,11 @@ use std::collections::HashSet;
 use prost_reflect::{Cardinality, FileDescriptor, Kind, MessageDescriptor};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto};
 
-/// Maximum depth of brackets, and maximum number of dots in a name. An option nests by both, and their sum must stay
-/// below prost's recursion limit of 100.
+/// Maximum depth of brackets, and maximum number of dots in a name. Both add nesting levels to an option's value, so
+/// their sum must stay below prost's recursion limit of 100.
 const MAX_NESTING_DEPTH: usize = 40;
 const MAX_NAME_BYTES: usize = 512;
-/// Maximum number of non-ASCII bytes in a string literal. The lexer recurses for each of them.
+/// Maximum number of non-ASCII bytes in a string literal. The lexer recurses for each such byte.
 const MAX_NON_ASCII_BYTES_PER_LITERAL: usize = 4096;
 /// Maximum number of fields, enum values and options in a file.
 const MAX_FIELDS_ENUM_VALUES_AND_OPTIONS: usize = 20_000;
@@ -156,7 +156,8 @@ fn check_scope_declarations(
                 message.name()
             ));
         }
-        // prost-reflect would read the options of all files with this definition.
+        // Reject a redefinition of an options message, because prost-reflect would use it to read the options of every
+        // file.
         if scope == "google.protobuf" && name.ends_with("Options") {
             return Err(format!("{name} is built in; import google/protobuf/descriptor.proto instead"));
         }

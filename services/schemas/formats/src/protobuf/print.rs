@@ -12,7 +12,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 
 const MAX_FIELD_NUMBER: i32 = 536_870_911;
 
-/// The order of the declarations whose order has no meaning.
+/// How to order the declarations that can be reordered without changing the schema's meaning.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeclarationOrder {
     Original,
@@ -47,7 +47,7 @@ impl<'a> DescriptorNode<'a> {
     fn get(self, name: &str) -> Option<&'a Value> {
         match self.0.get_field_by_name(name)? {
             Cow::Borrowed(value) => Some(value),
-            // The default of a field that is not set.
+            // An owned value is the default of a field that is not set.
             Cow::Owned(_) => None,
         }
     }
@@ -77,7 +77,7 @@ impl<'a> DescriptorNode<'a> {
         self.get("options").and_then(Value::as_message).map(DescriptorNode)
     }
 
-    /// Returns the index of a field's oneof, unless that only stands for proto3's `optional`.
+    /// Returns the index of a field's oneof, unless it is the synthetic oneof of a proto3 `optional` field.
     fn oneof_index(self) -> Option<i32> {
         self.get("oneof_index").and_then(Value::as_i32).filter(|_| !self.bool_field("proto3_optional"))
     }
@@ -90,7 +90,7 @@ impl<'a> DescriptorNode<'a> {
         self.int_field("label") == Label::Repeated as i32
     }
 
-    /// Returns whether `map<…>` in this field's place would generate `entry`.
+    /// Returns whether declaring this field as `map<…>` would generate the message `entry`.
     fn is_map_field_for(self, entry: Self) -> bool {
         let name = default_json_name(&format!("_{}", self.string_field("name"))) + "Entry";
         let is_field = |field: &Value, name: &str, number: i32| {
@@ -117,7 +117,7 @@ impl<'a> DescriptorNode<'a> {
 
 /// The messages of one scope that are not printed yet.
 struct UnprintedMessages<'a> {
-    /// In index order. `None` stands for a map entry or a group, which its field declares.
+    /// The messages in index order. `None` stands for a map entry or a group, which is printed as part of its field.
     messages_in_index_order: VecDeque<Option<DescriptorNode<'a>>>,
     /// The map entries and groups, by the name of their field.
     map_entries_and_groups_by_field: HashMap<&'a str, DescriptorNode<'a>>,
@@ -275,7 +275,8 @@ impl Printer {
         }
     }
 
-    /// If one of `fields` declares a message, prints the messages whose indexes are lower.
+    /// If one of `fields` declares a message (a map entry or a group), first prints the messages with lower indexes, so
+    /// that all indexes are preserved.
     fn print_preceding_messages(
         &mut self,
         fields: &[DescriptorNode<'_>],
@@ -381,7 +382,7 @@ impl Printer {
             printer.print_option_statements(declaration);
             printer.print_reserved(declaration, 0, i32::MAX);
             let values: Vec<_> = declaration.children("value").into_iter().enumerate().collect();
-            // The first value is the default, so it keeps its place.
+            // The first enum value is the default, so it stays first when the values are sorted.
             for (_, value) in
                 printer.in_print_order(values, |(index, value)| (*index > 0, value.int_field("number")))
             {
@@ -501,7 +502,7 @@ impl Printer {
 fn default_value_literal(field: DescriptorNode<'_>, default: &str) -> String {
     let literal = match Type::try_from(field.int_field("type")) {
         Ok(Type::String) => Some(string_literal(default)),
-        // The descriptor has the bytes in escaped form.
+        // The descriptor already stores a bytes default in escaped form.
         Ok(Type::Bytes) => Some(format!("\"{default}\"")),
         Ok(Type::Float) => default.parse::<f32>().ok().map(float_literal),
         Ok(Type::Double) => default.parse::<f64>().ok().map(float_literal),
@@ -510,7 +511,7 @@ fn default_value_literal(field: DescriptorNode<'_>, default: &str) -> String {
     literal.unwrap_or_else(|| default.to_owned())
 }
 
-/// Uses the `Debug` form, which has an exponent where the parser would reject a long integer.
+/// Formats a float with `Debug`, which gives large values an exponent. The parser would reject them as long integers.
 fn float_literal(number: impl std::fmt::Debug) -> String {
     format!("{number:?}").to_ascii_lowercase()
 }

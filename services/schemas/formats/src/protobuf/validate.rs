@@ -26,10 +26,10 @@ pub(super) struct Validator {
 #[derive(Debug)]
 struct MessageRules {
     descriptor: MessageDescriptor,
-    /// Sorted by number. Includes extensions.
+    /// The message's fields, including extensions, sorted by number.
     fields: Vec<FieldRule>,
     required_field_count: usize,
-    /// The positions of the nested messages.
+    /// The indexes of this message's nested message types in the validator's `messages`.
     nested_message_indexes: Vec<usize>,
 }
 
@@ -52,7 +52,7 @@ enum ValueConstraint {
     Message(usize),
 }
 
-/// The positions of the messages and enums in a [`Validator`] that is being built, by full name.
+/// Maps the full name of each message and enum to its index in a [`Validator`] that is being built.
 type TypeIndexByName = HashMap<String, usize>;
 
 impl Validator {
@@ -60,7 +60,7 @@ impl Validator {
         let (mut validator, mut positions) = (Self::default(), TypeIndexByName::new());
         validator.top_level_message_indexes =
             file.messages().map(|message| validator.add_message(message, &mut positions)).collect();
-        // Filling a table appends the messages that it uses.
+        // `fill_message_rules` appends the message types that a message uses, so the list grows during this loop.
         let mut position = 0;
         while position < validator.messages.len() {
             validator.fill_message_rules(position, &mut positions);
@@ -246,7 +246,7 @@ impl Validator {
         }
     }
 
-    /// Checks a value whose wire type is not the field's. Only a packed list may have another one.
+    /// Checks a value whose wire type differs from the field's. That is valid only for a packed list.
     fn check_packed(
         &self,
         field: &FieldRule,
@@ -280,7 +280,7 @@ impl Validator {
 impl MessageRules {
     #[inline]
     fn field(&self, number: u32) -> Option<&FieldRule> {
-        // Most messages number their fields from 1 without gaps.
+        // Try direct indexing first, because most messages number their fields from 1 without gaps.
         self.fields.get(number as usize - 1).filter(|field| field.number == number).or_else(|| {
             let index = self.fields.binary_search_by_key(&number, |field| field.number).ok()?;
             self.fields.get(index)
@@ -296,7 +296,7 @@ impl MessageRules {
         }
     }
 
-    /// Adds a field to the path of a violation. `before` is the message up to the field's invalid value.
+    /// Adds a field to the path of a violation. `before` is the encoded message up to the field's invalid value.
     #[cold]
     fn add_field_to_violation(
         &self,

@@ -18,7 +18,7 @@ use crate::fault;
 const MIN_TOPOLOGY_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// If a node has not responded after this long, the next one is queried as well.
 const DELAY_BEFORE_QUERYING_NEXT_NODE: Duration = Duration::from_millis(250);
-/// Total time allowed for one refresh.
+/// Total time allowed for one topology refresh.
 const TOPOLOGY_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for probing a discovered address.
 const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ pub(super) struct DiscoveryState {
     topology_refresh_count: usize,
 }
 
-/// Marks a refresh as finished when dropped, even if the runtime shuts down first.
+/// Marks a topology refresh as finished when dropped, even if the runtime shuts down first.
 struct TopologyRefreshGuard(Arc<Inner>);
 
 impl Drop for TopologyRefreshGuard {
@@ -105,7 +105,7 @@ impl Client {
         });
     }
 
-    /// Returns a receiver that is notified whenever a refresh or probe ends.
+    /// Returns a receiver that is notified whenever a topology refresh or an address probe ends.
     pub(crate) fn discovery_updates(&self) -> watch::Receiver<u64> {
         self.inner.discovery_update_count.subscribe()
     }

@@ -548,7 +548,8 @@ impl Client {
     /// Updates a node's health after a call or stream ended, and refreshes the topology if needed.
     pub(crate) fn on_call_failed(&self, node: NodeIndex, fault: Option<&CallFailure>) {
         match fault {
-            // The client has a newer key or token. The node is healthy.
+            // An authentication failure is retryable only if the client has a newer key or token, so the node is not at
+            // fault.
             Some(CallFailure::Retryable { reason: Some(Reason::Unauthenticated), .. }) => return,
             Some(fault) => self.inner.state.lock().recent_errors.record_failure(node, fault),
             None => {}
@@ -774,7 +775,7 @@ impl ClientState {
     }
 }
 
-/// Returns the name under which a stream's list of clients shows this process.
+/// Returns the name of this process's executable, which identifies the process in a stream's list of clients.
 fn program_name() -> String {
     let path = std::env::current_exe().unwrap_or_default();
     let name = path.file_name().map_or("unknown".into(), |name| name.to_string_lossy());

@@ -14,7 +14,7 @@ pub(crate) struct ShardLeaderCache {
     /// The region's current origin (its ID and incarnation) and its number of shards.
     origin_and_shard_count: Option<(Origin, u16)>,
     leaders: HashMap<ShardNo, (LeaderEpoch, Option<NodeId>)>,
-    /// The shards of the streams that are not on the region's own shards.
+    /// The shards of each stream that has its own shard set, instead of using the region's default shards.
     stream_shards: HashMap<StreamId, ShardRange>,
 }
 

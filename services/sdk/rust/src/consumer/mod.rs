@@ -727,7 +727,7 @@ impl Subscription {
 fn start_position(position: &ReadPosition, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
     use v1::subscribe_start::From;
     match (position.subscription_start(), not_before) {
-        // Let the server seek to the time.
+        // Start at the filter's time, so that the server skips older events instead of sending them.
         (StartFrom::Start, Some(time)) => From::TimeMs(time.0),
         (StartFrom::Start, None) => From::Earliest(v1::Earliest {}),
         (StartFrom::End, _) => From::Latest(v1::Latest {}),

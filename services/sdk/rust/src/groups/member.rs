@@ -259,8 +259,8 @@ impl Member {
         let mut effects = Vec::new();
         if self.membership == Membership::Active {
             if self.application_busy_since.is_some_and(|since| now >= since + self.config.max_poll_interval) {
-                // Leave without notifying the group, so that the events being processed stay uncommitted and are
-                // flagged as possible redeliveries.
+                // Stop without notifying the group, so that the events being processed stay uncommitted and are flagged
+                // as possible redeliveries.
                 self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_poll_interval });
             } else {
                 self.release_finished_partitions(now);
@@ -433,7 +433,8 @@ impl Member {
         self.owned_partitions.values().any(|owned| owned.state == PartitionState::AwaitingRelease)
     }
 
-    /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
+    /// Releases the revoked partitions that the application has finished with and that are committed. If there are any,
+    /// makes a heartbeat due immediately.
     fn release_finished_partitions(&mut self, now: Instant) {
         let previous_owned_count = self.owned_partitions.len();
         self.owned_partitions

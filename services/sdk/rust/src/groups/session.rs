@@ -220,7 +220,7 @@ impl GroupSession {
             Duration::ZERO => self.client.options().attempt_timeout,
             _ => Duration::from_millis(self.request_template.session_timeout_ms) / 6,
         };
-        // Stay within the client's retry limit, which also applies to long polls.
+        // Limit the long poll to half of `retry_for`, because that retry limit covers the whole call.
         let max_wait = heartbeat.long_poll_timeout.min(self.client.options().retry_for / 2);
         let sent_at = Mutex::new(None);
         let session = &*self;

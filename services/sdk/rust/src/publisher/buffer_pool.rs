@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 /// The maximum total size of the pooled buffers. A node acknowledges all batches of a disk write at once, so the pool
-/// must fit the buffers of such a write until new batches take them.
+/// must hold all of their buffers until new batches reuse them.
 const MAX_POOL_BYTES: usize = 8 * 1024 * 1024;
 
 /// A pool of buffers that each have capacity for one batch.

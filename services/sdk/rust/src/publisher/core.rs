@@ -45,8 +45,8 @@ pub(super) const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 /// How long to wait for a former leader before resending its unanswered batches to the new leader. There is no wait if
 /// the former leader was already slow to respond.
 const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(500);
-/// The minimum time and number of attempts for which a batch rejected for its sequence number is retried, because a
-/// deposed leader may reject correct sequence numbers.
+/// The minimum time and number of attempts for retrying a batch after a sequence number error. A deposed leader may
+/// reject correct sequence numbers.
 const SEQUENCE_ERROR_RETRY_TIME_AND_COUNT: (Duration, u32) = (Duration::from_secs(5), 4);
 
 /// How long to wait for a deleted stream to be recreated.
@@ -140,7 +140,7 @@ pub(crate) struct PublisherCore<W> {
     durability: DurabilityRequirement,
     /// The send queue of each partition, including newly added partitions to which no key is mapped yet.
     partitions: Vec<PartitionSendQueue<W>>,
-    /// Whether partitions were added and the earlier requests are being drained.
+    /// Whether the stream has gained partitions, and the publisher is waiting for the responses to earlier requests.
     is_repartitioning: bool,
     buffer_pool: BufferPool,
     /// The partition that receives events without a key. Another partition is chosen once this partition's open batch
@@ -253,7 +253,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
         if !partition.has_pending_batches() {
             partition.expire_session(now, self.settings.session_idle_timeout);
         }
-        // Only the first queued event wakes the sender, which then takes all of them.
+        // Only the first queued event wakes the sender, which then takes all queued events.
         let is_first_queued_event = !partition.has_unsequenced_batches();
         let result_handle = partition
             .push(event, is_partitioned_by_key, waiter, &mut self.buffer_pool)
@@ -428,7 +428,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
             .values_mut()
             .filter(|attempt| attempt.node == node && !attempt.is_abandoned)
         {
-            // Mark the request as abandoned, so that its batch's `attempts` count is decremented only once for this
+            // Mark the request as abandoned, so that its batch's `send_attempts` is decremented only once for this
             // request.
             attempt.is_abandoned = true;
             let in_flight_batches = &mut self.partitions[attempt.partition_index].sequenced_batches;
@@ -546,7 +546,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
                 batch.send_attempts -= 1;
                 return self.on_stream_recreated(now, index, error);
             }
-            // The region has left the stream. Keep the batch for the next region.
+            // This region no longer stores the stream. Keep the batch, to send it to another region after failover.
             CallFailure::Rejected(error)
                 if self.settings.can_fail_over && error.allowed_regions().is_some() =>
             {

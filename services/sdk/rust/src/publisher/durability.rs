@@ -1,4 +1,4 @@
-//! The number of regions that must store an event before it is acknowledged.
+//! Lets a publisher wait until an event is stored in a required number of regions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

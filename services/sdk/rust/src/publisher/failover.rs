@@ -233,7 +233,8 @@ impl FailoverRegions {
     }
 }
 
-/// Looks up a stream. The inner error describes the restriction that excludes the client's region.
+/// Looks up a stream to publish to. The inner result is an error message if the stream is restricted to regions other
+/// than the client's.
 async fn fetch_writable_stream(client: &Client, name: &str) -> Result<Result<v1::Stream, String>, SdkError> {
     let admin = client.admin();
     let stream = admin.get_stream_to("publish", name).await?;

@@ -83,7 +83,7 @@ pub(super) struct SharedPublisherState {
     core: Mutex<PublisherCore<BatchOutcomeSender>>,
     /// The client of the region currently published to.
     region_client: watch::Sender<Client>,
-    /// One permit per byte that may be unacknowledged.
+    /// Limits the memory of unacknowledged events. One permit is one byte.
     unacked_byte_permits: Semaphore,
     wakers: PublisherTaskWakers,
     /// Signals that a producer session may be needed.

@@ -41,8 +41,7 @@ pub(super) struct PendingBatch<W> {
     waiters: W,
 }
 
-/// The events of a batch that were partitioned by key, stored as the alternating start and end indexes of contiguous
-/// ranges.
+/// Records which events of a batch were partitioned by key, as ranges of event indexes: `[start, end, start, end, …]`.
 #[derive(Debug, Default)]
 pub(super) struct KeyedEventRanges(Vec<u32>);
 
@@ -98,8 +97,8 @@ pub(super) struct OutgoingBatch {
     pub(super) has_keyed_events: bool,
 }
 
-/// A batch that the server has not stored and that is taken back from its partition, because its events may need to
-/// move to other partitions.
+/// An unstored batch that was removed from its partition's send queue, because its events may need to move to other
+/// partitions.
 pub(super) struct BatchToRequeue<W> {
     pub(super) batch: Bytes,
     pub(super) keyed_event_ranges: KeyedEventRanges,
@@ -494,8 +493,8 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
         }
     }
 
-    /// Stops sending new batches until all sent batches have a response and the unstored ones are
-    /// [reclaimed](Partition::reclaim).
+    /// Stops sending new batches until all sent batches have a response and `take_unstored_batches` has removed the
+    /// unstored ones.
     pub(super) fn start_draining(&mut self) {
         self.is_draining = true;
     }
@@ -560,8 +559,8 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
         waiters
     }
 
-    /// Removes and returns all batches in order, and ends the session. The next batch starts a new session and is sent
-    /// only after the outstanding requests finish, so that no removed batch can be stored after that batch.
+    /// Removes and returns all batches in order, and ends the producer session. The next batch starts a new session. It
+    /// waits for the outstanding requests to finish, so that a removed batch cannot be stored after a newer one.
     pub(super) fn drop_all(&mut self, now: Instant) -> Vec<DiscardedBatch<W>> {
         self.close_open_batch();
         self.session = None;

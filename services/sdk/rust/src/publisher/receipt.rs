@@ -1,5 +1,5 @@
-//! The outcome and wakers shared by the events of one batch. Sharing them means that an event needs no allocation, and
-//! acknowledging a batch is a single write.
+//! Passes a batch's acknowledgement or error to the callers that wait for its events. The events share one outcome and
+//! one list of wakers, so an event needs no allocation, and acknowledging a batch is a single write.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -24,11 +24,11 @@ pub(super) trait BatchWaiters: Default {
     /// Registers an event whose caller waits for the batch's result, and returns the caller's handle to that result.
     fn add(&mut self, entry: Self::EventEntry) -> Self::ResultHandle;
 
-    /// Returns an entry for each event, with which the event can be registered in another batch.
+    /// Returns one entry per event, for registering the events in other batches.
     fn to_entries(&self, now: Instant) -> Vec<Self::EventEntry>;
 
-    /// Points each waiting caller at the batch to which the caller's event was moved. `tickets` holds one new ticket
-    /// per event.
+    /// Points each waiting caller at the batch to which the caller's event was moved. `tickets` holds each event's new
+    /// result handle.
     fn redirect_to_new_batches(self, tickets: Vec<Self::ResultHandle>);
 }
 
@@ -49,7 +49,7 @@ struct FinalBatchResult {
 #[derive(Debug)]
 enum BatchOutcome {
     Final(FinalBatchResult),
-    /// The events moved to other batches, whose receipts hold their outcomes.
+    /// The events moved to other batches. Holds each event's `Delivery` in its new batch.
     Redirected(Vec<Delivery>),
 }
 
@@ -138,7 +138,7 @@ pub struct Delivery {
     accepted_at: Instant,
     /// The event's index in its batch.
     index_in_batch: u32,
-    /// The index of this delivery's waker in the receipt, once it has been polled.
+    /// The index of this delivery's waker in the batch's `wakers`, once the delivery has been polled.
     waker_index: Option<u32>,
 }
 
@@ -152,8 +152,7 @@ impl Future for Delivery {
                 return Poll::Ready(ack);
             }
             let mut wakers = this.batch_outcome.wakers.lock();
-            // Check again under the lock, because a waker that is registered after the receipt is resolved is never
-            // woken.
+            // Check again under the lock, because a waker that is registered after the outcome is set is never woken.
             if this.batch_outcome.outcome.get().is_some() {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! A timer that is reset as rarely as possible, because deadlines move with every response and each reset has a cost.
+//! The deadline timer of the publisher's tasks. It is reset as rarely as possible, because deadlines move with every
+//! response and each reset has a cost.
 
 use std::future::pending;
 use std::pin::Pin;

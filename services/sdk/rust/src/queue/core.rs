@@ -124,7 +124,7 @@ pub(super) struct WorkerCore<E> {
     is_receiving: bool,
     next_receive_at: Instant,
     queued_settlements: VecDeque<PendingSettlement>,
-    /// The settlements of the call that was sent at `settle_call_sent_at`.
+    /// The settlements (acks, nacks and lease extensions) in the settle call that is awaiting a response.
     in_flight_settlements: Vec<PendingSettlement>,
     settle_call_sent_at: Instant,
     next_settle_at: Instant,

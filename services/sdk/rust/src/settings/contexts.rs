@@ -73,7 +73,7 @@ pub struct Context {
     /// Addresses of nodes in one region. Used if `cluster` is not set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<String>,
-    /// One of the regions of `cluster`.
+    /// The region to connect to, among those in `cluster`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
     /// Tenant that stream names refer to.

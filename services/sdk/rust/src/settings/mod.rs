@@ -101,10 +101,10 @@ pub struct ResolvedSettings {
     pub region: Option<String>,
     /// The tenant, if one was specified.
     pub tenant: Option<TenantName>,
-    /// The credential options.
+    /// The credentials with which the client connects.
     pub credentials: Credentials,
-    /// The name of the current context, if its credentials were ignored and the client has no others. They are ignored
-    /// when the cluster is specified outside the context.
+    /// The name of the current context, if its credentials were ignored because an option or environment variable
+    /// specifies the cluster. `None` if the client has other credentials.
     pub ignored_context: Option<ContextName>,
 }
 

@@ -150,7 +150,7 @@ pub async fn verify_telling<C: Copies>(
     Report { agree, events, stream: stream.to_owned(), regions, lanes }
 }
 
-/// Merges the failures found in an earlier range of a lane into the lane's report.
+/// Adds the failures in `earlier_report`, which covers the lane's older offsets, to the lane's report.
 fn merge_earlier_range_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
     let is_intact = |status: &CopyStatus| matches!(status, CopyStatus::Ok | CopyStatus::Behind { .. });
     for (mirror, part) in lane_report.copies.iter_mut().zip(&earlier_report.copies) {
@@ -389,8 +389,8 @@ fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) ->
                 description: damage,
                 digest: Some(digest.blake3),
             },
-            // Reading fewer events than the range has offsets indicates damage. Reading more events only means that
-            // the region's last frame extends past the range, which is reported as a difference between regions.
+            // A range with fewer events than offsets is damaged. Extra events only mean that the region's last frame
+            // extends past the range, which is reported as a difference between regions.
             None if digest.events < end.0 - start.0 => RangeReadResult::Damaged {
                 damaged_offset: None,
                 description: format!(

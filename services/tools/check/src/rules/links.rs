@@ -12,7 +12,7 @@ use super::super::finding::{Check, Finding, Verdict};
 
 /// A mirror that lags by this much and is not catching up is a problem.
 const MAX_MIRROR_LAG: Duration = Duration::from_secs(60);
-/// Fraction of a link's capacity at which the check warns.
+/// Fraction of a link's capacity in use at which the check warns.
 const MAX_LINK_UTILISATION: f64 = 0.7;
 
 pub fn check_links(facts: &ClusterDiagnostics) -> Vec<Finding> {

@@ -29,7 +29,7 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 /// The settings for connecting to a schema registry.
 pub struct RegistrySettings {
-    /// Has no trailing slash.
+    /// The registry's base URL, without a trailing slash.
     url: String,
     tls: Option<ClientTls>,
     authorization: Option<HeaderValue>,

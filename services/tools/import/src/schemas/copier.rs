@@ -1,4 +1,5 @@
-//! Copies the source registry into the client's tenant: at the start, periodically, and before events with a new id.
+//! Copies the schemas of the source registry into the client's tenant. Copying runs at the start, periodically, and
+//! before storing events that use a new schema id.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use super::snapshot::{RegistrySnapshot, describe_config_level};
 use crate::ImportError;
 use crate::convert::ConvertedBatch;
 
-/// The pause between periodic copies, which find the schemas that no event uses yet.
+/// Interval between periodic copies of the registry, which pick up schemas that no event uses yet.
 const SCHEMA_COPY_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between attempts to read a registry that is unreachable.
 const REGISTRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ const REGISTRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct SchemaCopier {
     registry: RegistryClient,
     client: Client,
-    /// Locked while the registry is copied, so that partitions that wait for the same schema share one copy.
+    /// Locked while the registry is copied, so that partitions waiting for the same schema trigger only one copy.
     state: tokio::sync::Mutex<SchemaCopyState>,
     id_tracker: Mutex<SchemaIdTracker>,
     warnings: Mutex<Vec<String>>,
@@ -123,7 +124,8 @@ impl SchemaCopier {
         requested_at: Instant,
         new_ids: &[SchemaId],
     ) -> Result<(), ImportError> {
-        // A permanent deletion frees a version number, so a new id can belong to a version that was already downloaded.
+        // Discard cached versions whose id has changed. After a permanent deletion, the registry can reuse a version
+        // number for a new schema.
         for id in new_ids {
             let SchemaId::Number(id @ 1..=0x7fff_ffff) = *id else { continue };
             let users: Option<Vec<SubjectVersion>> =
@@ -164,7 +166,8 @@ impl SchemaCopier {
         let existing = self.client.admin().list_schema_versions(request).await?;
         let SchemaTransferPlan { versions_to_import, mismatched_versions } =
             SchemaTransferPlan::plan(source, &existing);
-        // Only the node can tell whether two texts are spellings of the same schema.
+        // Try to import the mismatched versions, because only the node can tell whether two different texts define the
+        // same schema.
         if self.try_import_versions(&mismatched_versions).await?.is_some() {
             for version in &mismatched_versions {
                 if self.try_import_versions(std::slice::from_ref(version)).await?.is_some() {

@@ -7,8 +7,8 @@ use meridian_schema_store::split_context_and_name;
 use meridian_sdk::v1;
 use uuid::Uuid;
 
-/// Binary data can look like a schema id. Once a topic's keys or values have had this many ids that the registry does not
-/// have, they are no longer checked.
+/// Limit on the unregistered schema ids in a topic's keys or values. At this limit, they are assumed to be binary data
+/// that only looks like ids, and are no longer checked.
 const MAX_UNREGISTERED_SCHEMA_IDS: usize = 10;
 
 /// A topic, and 0 for its keys or 1 for its values.
@@ -16,7 +16,7 @@ pub(super) type TopicKeysOrValues = (String, usize);
 
 #[derive(Default)]
 pub(super) struct SchemaIdTracker {
-    /// The number of contexts that have each copied id.
+    /// For each copied schema id, the number of schema contexts that contain it.
     context_count_by_schema_id: HashMap<SchemaId, usize>,
     schema_context_count: usize,
     checked_ids_by_topic: HashMap<TopicKeysOrValues, CheckedSchemaIds>,
@@ -47,8 +47,8 @@ impl SchemaIdTracker {
         }
     }
 
-    /// Returns some of the `ids` that may belong to a schema that is not copied yet, or none if there are no such ids. An
-    /// event does not name its context, so a number that only some contexts have may be new in another.
+    /// Returns a limited number of the `ids` whose schemas may not be copied yet. An event does not name its schema
+    /// context, so a numeric id counts as copied only if every context has it.
     pub fn select_unchecked_ids(&self, part: &TopicKeysOrValues, ids: HashSet<SchemaId>) -> Vec<SchemaId> {
         let checked = self.checked_ids_by_topic.get(part);
         if checked.is_some_and(|checked| checked.unregistered_count >= MAX_UNREGISTERED_SCHEMA_IDS) {
@@ -66,7 +66,8 @@ impl SchemaIdTracker {
             .collect()
     }
 
-    /// Records that the registry was copied after events with `ids` had been fetched.
+    /// Marks `ids` as checked. Call it after a copy of the registry that started after the events with these ids were
+    /// fetched.
     pub fn mark_checked(&mut self, part: TopicKeysOrValues, ids: Vec<SchemaId>) {
         let checked = self.checked_ids_by_topic.entry(part).or_default();
         for id in ids {

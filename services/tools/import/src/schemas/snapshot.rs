@@ -26,11 +26,11 @@ const UNSUPPORTED_REGISTRY_SETTINGS: [&str; 4] =
 #[derive(Default, PartialEq)]
 pub(super) struct RegistrySnapshot {
     pub versions: BTreeMap<VersionKey, v1::SchemaVersion>,
-    /// By subject, by context, or for the whole registry under the empty string.
+    /// The settings, keyed by subject or context. The key of the registry-wide settings is the empty string.
     pub configs: BTreeMap<String, RegistryConfig>,
 }
 
-/// The settings at one level.
+/// The settings of a subject, a context or the whole registry.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct RegistryConfig {
     pub settings: v1::SchemaSettings,
@@ -62,7 +62,7 @@ struct SchemaReference {
 }
 
 impl RegistrySnapshot {
-    /// Lists the registry, and downloads the versions and settings that this snapshot does not have.
+    /// Returns a new snapshot of the registry. Downloads only the versions and settings that this snapshot lacks.
     pub async fn reread_from(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
         let next = self.read_registry(registry).await?;
         for version in next.versions.values() {
@@ -76,7 +76,8 @@ impl RegistrySnapshot {
                 )));
             }
         }
-        // A scan is not atomic, so it can find a new version but miss the version that it references.
+        // Read the registry again if a reference is missing. A scan is not atomic, so it can find a new version but
+        // miss one that it references.
         let is_complete =
             next.versions.values().flat_map(referenced_versions).all(|key| next.versions.contains_key(&key));
         if is_complete { Ok(next) } else { next.read_registry(registry).await }
@@ -206,7 +207,8 @@ fn to_schema_version(
         response.references.into_iter().flatten().map(|SchemaReference { name, subject, version }| {
             v1::SchemaReference { name, subject, version: version.max(0).unsigned_abs() }
         });
-    // The REST API also drops the empty parts, so a client that registers this schema again gets the same id.
+    // Drop empty metadata fields, as Meridian's REST API does, so that a client that registers this schema again gets
+    // the same id.
     let mut metadata = response.metadata.unwrap_or_default();
     metadata.retain(|_, value| !is_empty_json(value));
     let metadata_json = if metadata.is_empty() { String::new() } else { Value::Object(metadata).to_string() };

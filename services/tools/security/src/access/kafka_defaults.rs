@@ -57,7 +57,7 @@ impl KafkaDefaultsArgs {
         }
     }
 
-    /// Changes the defaults that have an option. Does nothing if no option was given.
+    /// Updates the tenant's Kafka defaults from the given command-line options. Does nothing if none was given.
     pub async fn update(&self, admin: &Admin, name: &str) -> Result<(), CommandFailure> {
         if *self == Self::default() {
             return Ok(());

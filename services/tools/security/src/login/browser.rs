@@ -79,7 +79,7 @@ async fn handle_redirect_connection(
          connection: close\r\n\r\n{text}",
         text.len()
     );
-    // The login is valid even if the browser has gone.
+    // Ignore write errors, because the login is valid even if the browser has disconnected.
     let _ = connection.write_all(response.as_bytes()).await;
     redirect
 }

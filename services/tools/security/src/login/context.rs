@@ -44,7 +44,8 @@ pub(super) fn add_login_context(
 }
 
 fn can_replace_context(existing: &Context, new: &Context) -> bool {
-    // Without a key of its own, a context uses the one that its cluster file names.
+    // A context with a cluster file but no key file counts as having a key, because it uses the one that the cluster
+    // file names.
     let has_no_key =
         existing.credentials.api_key_file.as_deref().map_or(existing.cluster.is_none(), is_token_file);
     has_no_key
@@ -53,7 +54,8 @@ fn can_replace_context(existing: &Context, new: &Context) -> bool {
         && existing.endpoints == new.endpoints
 }
 
-/// A renamed context keeps its file, and must not receive the token of another cluster.
+/// Returns a token file path that no context uses. A renamed context keeps its old file, which must not be overwritten
+/// with another cluster's token.
 fn unused_token_file(contexts: &Contexts, contexts_file: &Path, name: &ContextName) -> PathBuf {
     let mut number = 1;
     loop {

@@ -20,8 +20,8 @@ const NODE_TO_QUOTA_MEMORY_RATIO: u64 = 8;
 /// Interval at which a throttled caller checks whether its limit or the node's share has changed.
 const THROTTLE_RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The shares of [`MemoryBudgets::delivery_memory`] and [`MemoryBudgets::unpacked_batches`] that the readers under one quota may
-/// use.
+/// The shares of [`MemoryBudgets::delivery_memory`] and [`MemoryBudgets::batch_unpacking_memory`] that the readers
+/// under one quota may use.
 #[derive(Clone)]
 pub struct ReaderMemoryBudgets {
     pub delivery_memory: Arc<ByteBudget>,

@@ -55,7 +55,7 @@ pub struct LimitStatus {
     pub is_limit_reached: bool,
 }
 
-/// The state of the region's other nodes, as input to a refresh.
+/// The quota demand of the region's other nodes, from which this node computes its share of a limit.
 pub struct PeerQuotaDemands<'a> {
     /// The demand that other nodes reported for this limit, in node id order.
     pub demands: &'a [&'a v1::QuotaDemand],

@@ -127,7 +127,7 @@ impl Subscription {
         };
         let rank = self.synthetic_hlc_for_current_events();
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, rank)) {
-            // Drop these batches and read them again later, because indexing needs their memory.
+            // Drop these batches and read them again later, because the key scan needs their memory.
             self.plan.requeue_lane(due_read.lane);
             return Ok(false);
         }
@@ -144,7 +144,7 @@ impl Subscription {
             };
         let UndeliveredBatches { batches, gap } = self.plan.apply_read(due_read.lane, batches, end);
         if self.gaps_read_remotely.contains_key(&due_read.lane) {
-            // The lane may have grown since the gap was found.
+            // Read the lane again, because it may have grown since its local gap was found.
             self.plan.requeue_lane(due_read.lane);
         }
         self.advance_home_order(due_read.lane, due_read.from_offset);
@@ -174,7 +174,8 @@ impl Subscription {
         Ok(is_small_read)
     }
 
-    /// Returns the value by which latest-by-key compares the events that are being packed, if it is not their HLC.
+    /// For an ordered stream, returns the synthetic HLC that a latest-by-key read uses to compare the events that are
+    /// being packed.
     fn synthetic_hlc_for_current_events(&self) -> Option<Hlc> {
         self.order_state
             .as_ref()
@@ -191,7 +192,8 @@ impl Subscription {
     ) -> Result<(), CloseReason> {
         let mut tracker =
             DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.step_tracer());
-        // Other readers may have received these batches before they became late.
+        // Do not share cached responses for batches that may be late events. Another reader may have encoded them
+        // before they became late.
         let may_be_late = |state: &HomeStreamReadState| {
             lane.origin != state.home.origin
                 || state.home.ordered_end(lane.partition, lane.origin) > Offset::ZERO

@@ -14,21 +14,24 @@ use crate::subscribe::home_order::{
     truncate_batches_at,
 };
 
-/// A subscription's view of a home stream.
+/// A subscription's state for reading a home stream in order.
 pub(super) struct HomeStreamReadState {
     pub home: Arc<StreamHome>,
-    /// Whether each partition is delivered in its order. A work queue orders the events itself.
+    /// Whether each partition's events are delivered in the stream's order. False for a work queue, which orders the
+    /// events itself.
     pub delivers_in_order: bool,
     /// Whether partitions were added, so that a key's events can be in several of them.
     pub has_added_partitions: bool,
-    /// The number of segments that the reader is known to have finished in all of its partitions.
+    /// The number of segments (runs of one origin's events in the stream's order) that the reader is known to have
+    /// finished in all of its partitions.
     pub finished_segment_count: usize,
-    /// Whether the reader has already seen a later home than this node knows, so that it must wait for this node.
+    /// Whether the reader's cursor comes from a home move that this node has not applied yet. The reader must then wait
+    /// for this node to catch up.
     pub reader_knows_newer_home: bool,
 }
 
 impl Subscription {
-    /// Follows a move of the home.
+    /// Reloads the stream's home from the catalog, and updates the lanes to read if the home has moved.
     ///
     /// # Errors
     /// BAD_CURSOR if the reader has read past a forced cut.
@@ -57,7 +60,7 @@ impl Subscription {
         }
     }
 
-    /// Checks the position at which the reader starts.
+    /// Checks that the reader's start cursor in a home stream is not past the cut of a forced move.
     ///
     /// # Errors
     /// Same as [`Subscription::refresh_home`].
@@ -66,15 +69,17 @@ impl Subscription {
             return Ok(());
         };
         if first_event_read_past_cut(&state.home, self.plan.cursor()).is_some() {
-            // The cursor may come from a node that has applied more moves than this one.
+            // Update the catalog first, because the cursor may come from a node that has applied more home moves than
+            // this one.
             let _ = self.gateway.catalog().read_barrier_failing_on_outage().await;
             self.refresh_home()?;
         }
         self.check_cursor_not_past_cut()
     }
 
-    /// Fails if the reader has received events that a forced move has since put later in the order. A group member
-    /// continues instead, because it cannot choose its position. It still receives every event once.
+    /// Fails if the reader has read past the cut of a forced home move, and so has received events that are now late
+    /// events. A group member continues instead, because it cannot choose its position. The member still receives every
+    /// event once.
     fn check_cursor_not_past_cut(&mut self) -> Result<(), ApiError> {
         let Some(HomeStreamReadState { home, delivers_in_order: true, reader_knows_newer_home, .. }) =
             &mut self.home_state
@@ -101,7 +106,8 @@ impl Subscription {
         Err(ApiError::new(Reason::BadCursor, message).with("cursor", cursor))
     }
 
-    /// Pauses a lane if it must wait for an earlier segment or for a move. Returns whether it did.
+    /// Pauses a lane of a home stream if earlier events in other lanes must be delivered first, or if the home is
+    /// moving. Returns whether the lane was paused.
     pub(super) fn pause_lane_for_home_order(&mut self, lane: Lane) -> bool {
         if self.home_state.is_none() || self.next_readable_lane_range(lane).is_some() {
             return false;
@@ -132,8 +138,8 @@ impl Subscription {
         Some(span)
     }
 
-    /// Limits the batches of a read to the span that the reader may read, and prepares late events. Returns the end
-    /// offset to report, or `None` if the lane must now wait.
+    /// Limits the batches read from a home stream to the range that the reader may receive next, and prepares late
+    /// events. Returns the end offset to report, or `None` if the lane must now wait.
     ///
     /// # Errors
     /// Same as [`Subscription::refresh_home`].
@@ -166,7 +172,8 @@ impl Subscription {
         Ok(Some(end))
     }
 
-    /// Lets the next segment's lanes continue if a read has finished the span of `lane`.
+    /// Resumes the paused lanes of a home stream if the read that started at `from` has reached the end of the readable
+    /// range of `lane`.
     pub(super) fn advance_home_order(&mut self, lane: Lane, from: Offset) {
         let Some(state) = &self.home_state else { return };
         let next = self.plan.cursor().next(lane.origin, lane.partition);

@@ -30,7 +30,7 @@ use meridian_transport::response_stream::ResponseStream;
 const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const KEY_SCAN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A lane's batches, each with the value by which it is compared, and the permit for their memory.
+/// A lane's batches, each with the HLC that decides which event of a key is newest, and the permit for their memory.
 type BatchesWithRecencyHlc = (Vec<(Hlc, LaneBatch)>, BytePermit);
 
 /// The index of event keys, and the scan progress, of a latest-by-key subscription.
@@ -123,7 +123,7 @@ impl Subscription {
 
 struct KeyScanner {
     gateway: Gateway,
-    /// Set for an ordered stream, whose newest event is the last in the order.
+    /// Set for an ordered stream. There, a key's newest event is decided by the stream's order, not by HLC.
     order: Option<StreamOrder>,
     newest_by_key: Arc<Mutex<NewestEventByKey>>,
 }
@@ -167,7 +167,7 @@ impl KeyScanner {
     async fn wait_for_lanes_to_reach(&self, cursor: &Cursor) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let mut wait_started_at = Instant::now();
         loop {
-            // The stream was deleted, which the subscription reports separately.
+            // If the stream was deleted, return no lanes. The subscription reports the deletion separately.
             let Some(row) = self.gateway.readable_stream(cursor.stream, false) else { return Ok(Vec::new()) };
             let shards = self.gateway.reads().shards_of_stream(&row);
             let extents = match self.gateway.reads().lane_extents(row.id, shards, None).await {

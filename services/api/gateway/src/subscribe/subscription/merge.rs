@@ -113,7 +113,7 @@ impl Subscription {
         self.retry_held_back_lanes();
     }
 
-    /// Discards the held-back batches and reads their lanes again, because a move of the home may have cut them off.
+    /// Discards the held-back batches and reads their lanes again, because a home move may have made them late events.
     /// [`Subscription::update_merge`] must be called next.
     pub(super) fn restart_merge(&mut self) {
         self.retry_held_back_lanes();

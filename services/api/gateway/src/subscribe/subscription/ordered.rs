@@ -16,19 +16,21 @@ use super::{DeliveryOrder, Subscription};
 use crate::subscribe::home_order::truncate_batches_at;
 use crate::subscribe::ordered_ranges::{ReadableRange, next_readable_ranges, unread_lanes};
 
-/// A subscription's view of an ordered stream.
+/// A subscription's state for reading an ordered stream in order.
 pub(super) struct OrderedStreamReadState {
     pub order: StreamOrder,
-    /// Whether each partition is delivered in its order. A work queue orders the events itself.
+    /// Whether each partition's events are delivered in the stream's order. False for a work queue, which orders the
+    /// events itself.
     delivers_in_order: bool,
     decided_cut: Arc<Cut>,
-    /// The ranges that are being read. The next ones are chosen when all are finished.
+    /// The offset range that is being read in each lane. The next ranges are chosen when all of these are finished.
     readable_ranges: BTreeMap<Lane, ReadableRange>,
-    /// Whether more may be readable than `readable_ranges`.
+    /// Whether the stream may have ordered events beyond `readable_ranges`.
     pub may_have_more_ranges: bool,
-    /// Whether this region lacked the events of a range.
+    /// Whether a read found that this region does not yet have the events of a readable range.
     pub region_lacks_events: bool,
-    /// This region's events when the subscription started. The reader has not caught up until they are ordered.
+    /// The end offsets of this region's own lanes when the subscription started. The reader has not caught up until the
+    /// events before them are ordered.
     end_offsets_at_start: Cut,
 }
 
@@ -56,12 +58,13 @@ impl OrderedStreamReadState {
     }
 }
 
-/// Returns the value that stands in for the HLC when latest-by-key compares events, so that the order decides.
+/// Converts the index of an ordered stream's cut to an HLC, so that a latest-by-key read compares events by the
+/// stream's order.
 pub(super) fn synthetic_hlc_for_cut(cut_index: usize) -> Hlc {
     Hlc::at(Timestamp(cut_index as u64 + 1))
 }
 
-/// Pairs each batch with its [`synthetic_hlc_for_cut`], and removes those that are not ordered yet.
+/// Pairs each batch with its [`synthetic_hlc_for_cut`], and removes the batches that are not ordered yet.
 pub(super) async fn assign_synthetic_hlcs(
     order: &StreamOrder,
     lane: Lane,
@@ -86,8 +89,8 @@ pub(super) async fn assign_synthetic_hlcs(
 }
 
 impl Subscription {
-    /// Moves a cursor at the lanes' first retained offsets back to the start of each partition. The reader then gets the
-    /// events that this region has deleted after that start from another region, or a gap.
+    /// Moves `cursor` from each lane's first retained offset back to its partition's start in the stream's order. If
+    /// this region has deleted events after that start, the reader gets them from another region, or gets a gap.
     pub(super) async fn rewind_to_partition_starts(
         &self,
         extents: &[StoredLaneExtent],
@@ -119,7 +122,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Notes the events that this region has acknowledged and that the reader has yet to receive.
+    /// Records in `end_offsets_at_start` the ends of this region's own lanes that the reader has not reached yet.
     pub(super) async fn record_local_end_offsets(&mut self) {
         let reads = self.gateway.reads();
         let Some(state) = self.order_state.as_mut().filter(|_| reads.is_ready()) else { return };
@@ -164,7 +167,8 @@ impl Subscription {
         Ok(())
     }
 
-    /// Queues the lanes whose events this region lacked, so that they are read from another region if need be.
+    /// If this region lacked the events of a readable range, queues the ranges' lanes for another read, which may go to
+    /// another region.
     pub(super) fn retry_ordered_ranges(&mut self) {
         if let Some(state) = self.order_state.as_mut().filter(|state| state.region_lacks_events) {
             state.region_lacks_events = false;
@@ -176,7 +180,8 @@ impl Subscription {
         self.order_state.as_ref()?.readable_ranges.get(&lane).copied()
     }
 
-    /// Pauses a lane that has no range. Returns whether it did.
+    /// Pauses a lane of an ordered stream if its readable range is finished or missing. Returns whether the lane was
+    /// paused.
     pub(super) fn pause_lane_for_order(&mut self, lane: Lane) -> bool {
         let Some(state) = &mut self.order_state else { return false };
         let next_offset = self.plan.cursor().next(lane.origin, lane.partition);
@@ -188,7 +193,8 @@ impl Subscription {
         true
     }
 
-    /// Lowers the byte limit of a read, so that it returns little more than the lane's range.
+    /// Lowers the byte limit of a read from an ordered stream, so that the read returns little more than the lane's
+    /// readable range.
     pub(super) fn ordered_read_limit(&self, lane: Lane, from: Offset, limit: usize) -> usize {
         let range = self.order_state.as_ref().zip(self.ordered_range(lane));
         range.map_or(limit, |(state, range)| {
@@ -196,8 +202,8 @@ impl Subscription {
         })
     }
 
-    /// Limits the batches of a read to the lane's range, and fetches them from another region if this one lacks them.
-    /// Returns the end offset to report.
+    /// Limits the batches read from an ordered stream to the lane's readable range. Fetches them from another region if
+    /// this one lacks them. Returns the end offset to report.
     pub(super) async fn restrict_to_ordered_range(
         &mut self,
         lane: Lane,
@@ -214,7 +220,8 @@ impl Subscription {
             (events + u64::from(batch.event_count), bytes + batch.batch.len())
         });
         state.order.update_event_size_estimate(event_count, batches.len(), bytes);
-        // Only finished transactions are ordered, so an open one means that its marker has not arrived here.
+        // Only finished transactions are ordered, so a transaction looks open only because its marker has not been
+        // mirrored yet. Stop before it.
         if let Some(index) =
             batches.iter().position(|batch| batch.transaction_status == TransactionStatus::Open)
         {

@@ -24,7 +24,7 @@ use crate::groups::{copy_to_arc_str, group_by_topic};
 use crate::session::Session;
 use crate::topic::find;
 
-/// The session epoch that opens a share session. `FINAL_SESSION_EPOCH` closes the session.
+/// The session epoch with which a client opens a share session. It closes one with `FINAL_SESSION_EPOCH`.
 pub(super) const INITIAL_SESSION_EPOCH: i32 = 0;
 pub(super) const FINAL_SESSION_EPOCH: i32 = -1;
 /// Maximum length of a member id. Kafka clients use ids of 22 or 36 bytes.

@@ -35,7 +35,8 @@ const MAX_FETCH_WAIT: Duration = Duration::from_secs(5);
 /// How long to wait on each stream when a session reads several. Waiting on all streams at once would lease events that
 /// do not fit in the response, or that arrive after it was sent.
 const STREAM_POLL_TIMEOUT: Duration = Duration::from_millis(50);
-/// Clients retry immediately after any response, so a fetch that cannot be served is delayed by this long.
+/// How long to delay the response to a fetch that cannot be served. Clients retry immediately after any response, so
+/// they would otherwise loop.
 const EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(500);
 /// The shortest lease renewal that the backend accepts. Renewals are based on the remaining lease time that the backend
 /// reported, which may be slightly shorter, so they are raised to this minimum.
@@ -234,7 +235,7 @@ impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
         let response = self.session.caller().call_rpc(request).await;
         match response {
             Ok(v1::ReceiveResponse { events: max_events, .. }) => Ok(max_events),
-            // The queue was deleted during the wait. The next call recreates it.
+            // The queue was deleted while the fetch waited for events. The next fetch recreates it.
             Err(error) if error.reason == Reason::GroupNotFound => Ok(Vec::new()),
             // Return no events and no error, because the response reports the throttle time.
             Err(error) if error.reason == Reason::QuotaExceeded => Ok(Vec::new()),

@@ -12,7 +12,7 @@ use crate::Caller;
 use crate::groups::native_groups::{get_queue, group_stream_name, list_queues, stream_ref};
 use crate::topic::internal::SHARE_GROUP_STATE_STREAM;
 
-/// How long to wait for all nodes to learn of the presets stream.
+/// How long to wait for all nodes to learn of the newly created `SHARE_GROUP_STATE_STREAM`.
 const CREATE_STREAM_TIMEOUT_MS: u64 = 2000;
 
 /// Returns the stream and settings of each visible queue with this name.

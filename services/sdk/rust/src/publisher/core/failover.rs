@@ -15,7 +15,7 @@ use super::super::partition::{DiscardedBatch, PartitionSendQueue};
 use super::super::receipt::BatchWaiters;
 use super::PublisherCore;
 
-/// The errors of a region that has no majority or no leader yet.
+/// The error reasons that show that a region has no majority, or no leader yet.
 const REGION_UNAVAILABLE_REASONS: [Reason; 4] =
     [Reason::NotLeader, Reason::NotReady, Reason::ShardUnreachable, Reason::DeadlineExceeded];
 
@@ -61,8 +61,8 @@ impl RegionHealth {
 }
 
 impl<W: BatchWaiters> PublisherCore<W> {
-    /// Returns the time since which pending events have gone unserved, which is when the current region last processed
-    /// a batch. `None` if no events are pending.
+    /// Returns since when pending events have been waiting for the current region to process a batch. `None` if no
+    /// events are pending.
     pub(crate) fn waiting_for_region_since(&self) -> Option<Instant> {
         (self.pending_event_count > 0 && self.fatal_error.is_none())
             .then_some(self.region_health.last_served_at)

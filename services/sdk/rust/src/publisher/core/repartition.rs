@@ -17,7 +17,8 @@ use crate::publisher::error::{PublishError, Stored};
 use crate::publisher::partition::{BatchState, BatchToRequeue, PartitionSendQueue};
 use crate::publisher::receipt::BatchWaiters;
 
-/// Each violation costs a round trip. After this many in a row, a partition's pending events fail together.
+/// Maximum number of consecutive contract violations that fail only the invalid event. Each costs a round trip, so a
+/// further violation fails all of the partition's pending events.
 const MAX_CONSECUTIVE_CONTRACT_VIOLATIONS: u32 = 100;
 
 impl<W: BatchWaiters> PublisherCore<W> {
@@ -90,8 +91,8 @@ impl<W: BatchWaiters> PublisherCore<W> {
         self.should_wake_tasks = true;
     }
 
-    /// Fails only the event for which the partition's oldest batch was rejected, and queues the other sent events for a
-    /// new session. Returns `false` if the whole batch must fail instead.
+    /// Handles the rejection of a partition's oldest batch for one invalid event. Fails that event, and queues the
+    /// other sent events for a new producer session. Returns `false` if the whole batch must fail instead.
     pub(super) fn fail_invalid_event(&mut self, now: Instant, index: usize, error: &PublishError) -> bool {
         let PublishError::Refused { error: rejection, stored: Stored::No } = error else { return false };
         let mut invalid = rejection.metadata.get("event_index").and_then(|text| text.parse::<u32>().ok());
@@ -136,7 +137,8 @@ impl<W: BatchWaiters> PublisherCore<W> {
                 tickets.push(ticket.unwrap_or_else(|error| unreachable!("a valid event must fit: {error}")));
                 continue;
             }
-            // The earlier events get their own batch, so that a later violation does not delay them again.
+            // Close the batch of the events before the invalid one, so that a later contract violation does not delay
+            // them again.
             self.partitions.get_mut(target).into_iter().for_each(PartitionSendQueue::close_open_batch);
             let mut failed = W::default();
             tickets.push(failed.add(waiter));

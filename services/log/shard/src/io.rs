@@ -128,8 +128,6 @@ pub enum ReplicaInput {
         node: NodeId,
         message: ReplicaMessage,
         /// The result of the lookup that [`Replica::index_lookup_bound`](crate::Replica::index_lookup_bound) requested.
-        ///
-        /// [`Replica::index_lookup_bound`]: crate::Replica::required_lookup
         applied_point: Option<LogPoint>,
     },
     /// A client's batch.

@@ -5,15 +5,16 @@ use meridian_types::feature_level::FeatureLevel;
 use super::crd::RegionSpec;
 use super::observation::ConditionProblem;
 
-/// The highest feature level of each release, as in docs/operate/upgrading.md. Unlisted later releases support all
-/// these levels.
-const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 3] =
-    [((0, 1), FeatureLevel::NodeChanges), ((0, 2), FeatureLevel::Billing), ((0, 3), FeatureLevel::V0_3)];
-/// The minimum feature level of any cluster that the operator bootstraps or joins.
+/// The highest feature level of each release, as in docs/operate/upgrading.md. Later releases support them all.
+const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 3] = [
+    ((0, 1), FeatureLevel::NodeMembershipChanges),
+    ((0, 2), FeatureLevel::Billing),
+    ((0, 3), FeatureLevel::V0_3),
+];
+/// The level of every cluster that the operator bootstraps or joins.
 const MIN_FEATURE_LEVEL: u32 = FeatureLevel::V0_3.number();
 
-/// Checks that the release in `spec.version`, or else in the image's tag, supports the cluster's feature level. A tag
-/// that is not a release number passes.
+/// Checks `spec.version`, or else the image's tag. A tag that is not a release number passes.
 pub fn check_release_feature_level(
     spec: &RegionSpec,
     cluster_level: Option<u32>,

@@ -218,5 +218,7 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> describe
         .with_subscribed_topic_names(
             profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )
-        .with_assignment(describe_response::Assignment::default().with_topic_partitions(assigned_topics.collect()))
+        .with_assignment(
+            describe_response::Assignment::default().with_topic_partitions(assigned_topics.collect()),
+        )
 }

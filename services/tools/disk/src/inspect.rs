@@ -43,7 +43,7 @@ pub enum InspectError {
     #[error("directory {} does not exist", .0.display())]
     NotFound(PathBuf),
     /// The path is the parent of several nodes' data directories, not a data directory itself.
-    #[error("{} contains several nodes; pass the directory of one of them: {}", dir.display(), nodes.join(", "))]
+    #[error("{} contains several nodes; pass the directory of one of them: {}", dir.display(), node_dirs.join(", "))]
     SeveralNodes {
         dir: PathBuf,
         /// Paths of the nodes' directories.

@@ -35,17 +35,17 @@ const DELETION_PREVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RetentionArgs {
     /// How long to retain an event after the cluster receives it, such as 7d or `forever`. Default for a new stream:
     /// `forever`.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_retention_limit(text, UNLIMITED_TIME_KEYWORD, parse_age))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_retention_limit(text, UNLIMITED_TIME_KEYWORD, parse_retention_ms))]
     pub retention: Option<u64>,
     /// How much data to retain per lane, such as 10GiB or `all`. A lane holds one region's writes to one partition.
     /// Default for a new stream: `all`.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_retention_limit(text, UNLIMITED_SIZE_KEYWORD, parse_size))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_retention_limit(text, UNLIMITED_SIZE_KEYWORD, parse_retention_bytes))]
     pub retention_bytes: Option<u64>,
     /// Override the retention time in one region, such as eu=1d or eu=forever. Can be repeated.
-    #[arg(long, value_name = "REGION=TIME", value_parser = |text: &str| parse_region_retention_limit(text, UNLIMITED_TIME_KEYWORD, parse_age))]
+    #[arg(long, value_name = "REGION=TIME", value_parser = |text: &str| parse_region_retention_limit(text, UNLIMITED_TIME_KEYWORD, parse_retention_ms))]
     pub region_retention: Vec<(String, u64)>,
     /// Override the retention size in one region, such as eu=1GiB or eu=all. Can be repeated.
-    #[arg(long, value_name = "REGION=SIZE", value_parser = |text: &str| parse_region_retention_limit(text, UNLIMITED_SIZE_KEYWORD, parse_size))]
+    #[arg(long, value_name = "REGION=SIZE", value_parser = |text: &str| parse_region_retention_limit(text, UNLIMITED_SIZE_KEYWORD, parse_retention_bytes))]
     pub region_retention_bytes: Vec<(String, u64)>,
 }
 

@@ -152,8 +152,8 @@ fn config_type_name(schema: &Value) -> String {
         (_, Some("boolean")) => "true or false".to_owned(),
         (_, Some("integer")) => "number".to_owned(),
         (_, Some("string")) => "text".to_owned(),
-        (_, Some("array")) => format!("list of {}", self::type_name(&schema["items"])),
-        (_, Some("object")) => format!("table of {}", self::type_name(&schema["additionalProperties"])),
+        (_, Some("array")) => format!("list of {}", self::config_type_name(&schema["items"])),
+        (_, Some("object")) => format!("table of {}", self::config_type_name(&schema["additionalProperties"])),
         (_, other) => other.unwrap_or("?").to_owned(),
     }
 }

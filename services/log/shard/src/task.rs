@@ -1,15 +1,16 @@
 //! Runs the task that executes a replica's effects. This is the only place where a shard uses channels, the volume and
 //! the index.
 
+mod requests;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{BatchView, OptionalBatchStageTracer};
+use meridian_batch::OptionalBatchStageTracer;
 use meridian_storage::index::{FrameIndexUpdate, Index, IndexError};
 use meridian_storage::{FrameHeader, FrameKind, FrameLocation, VolumeEntry, WriteSubmission, WriterHandle};
-use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
+use meridian_types::{Clock, Hlc, LeaderEpoch, Seq, ShardId, StreamId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -17,20 +18,16 @@ use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{ShardHandle, ShardRequest};
 use crate::message::LogPoint;
-use crate::past_producers::load_producer_state;
 use crate::pending_requests::{PendingRequests, ReplyChannel};
 use crate::traced::TracedFrame;
 use crate::{
     FenceResponse, LogReader, LogTail, PeerTransport, PublishAck, PublishRejection, Replica, ReplicaEffect,
     ReplicaInput, ReplicaMessage, ReplicaProgress, ReplicationError, RequestId, ShardElectionResult,
-    ShardKind, ShardPlacementView, ShardTotals, StoreStateRowsRequest, frame_index_update, tail,
+    ShardKind, ShardPlacementView, ShardTotals, frame_index_update, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
 const MAX_REQUESTS_PER_VOLUME_WRITE: usize = 256;
-
-/// Delay before a follower's log-matching probe is handled again, if the leader could not read the frame to compare.
-const LOG_MATCH_PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of frames applied in one index batch.
 const MAX_APPLY_BATCH_FRAMES: usize = 4096;
@@ -312,153 +309,6 @@ impl ShardTaskState {
             self.self_election = Some(election);
             self.step(ReplicaInput::Fence { epoch });
         }
-    }
-
-    fn on_request(&mut self, request: ShardRequest) {
-        match request {
-            ShardRequest::Publish(mut publish, reply) => {
-                if !reply.is_awaited() {
-                    return;
-                }
-                let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
-                let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
-                if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin))
-                    && !is_marker(&publish.batch)
-                {
-                    return reply.complete(Err(PublishRejection::NotLeader));
-                }
-                publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
-                let (replica, lane) = (
-                    &mut self.task.replica,
-                    Lane { stream: publish.stream, partition: publish.partition, origin },
-                );
-                if let Some(producer) = publish.producer
-                    && let Err(error) =
-                        load_producer_state(replica, &self.task.index, lane, producer.id, home.as_deref())
-                {
-                    self.fail_fatally(format!("the index cannot be read: {error}"));
-                }
-                if let Some(partitioning) = &mut publish.partitioning {
-                    // Use the current partition count, because partitions may have been added while the batch was in
-                    // transit or queued.
-                    partitioning.current_partitions =
-                        partitioning
-                            .current_partitions
-                            .max((self.task.partition_count_lookup)(publish.stream));
-                }
-                let (placement, shard) = (&self.task.placement, self.task.shard);
-                let is_internal = || {
-                    publish.tenant == TenantId::SYSTEM
-                        || publish.partition == ORDER_PARTITION
-                        || is_marker(&publish.batch)
-                };
-                if placement.accepts_events(shard)
-                    || (is_internal() && placement.accepts_internal_writes(shard))
-                {
-                    self.step(ReplicaInput::Publish(publish));
-                } else {
-                    self.step(ReplicaInput::AcknowledgeIfDuplicate(publish));
-                }
-            }
-            ShardRequest::StoreStateRows(.., reply)
-                if !self.task.placement.accepts_internal_writes(self.task.shard) =>
-            {
-                reply.complete(Err(PublishRejection::RegionLeaving));
-            }
-            ShardRequest::StoreStateRows(tenant, payload, reply) => {
-                let request = self.pending_requests.add(ReplyChannel::Publish(reply));
-                self.step(ReplicaInput::StoreStateRows(StoreStateRowsRequest {
-                    request_id: request,
-                    tenant,
-                    payload,
-                }));
-            }
-            ShardRequest::ReadCommittedSeq(reply) => {
-                let request = self.pending_requests.add(ReplyChannel::Read(reply));
-                self.step(ReplicaInput::ReadCommittedSeq { request_id: request });
-            }
-            ShardRequest::AppendMirrored(epoch, frames)
-                if self.checkpoint_queue.must_queue_frames(&frames) =>
-            {
-                self.checkpoint_queue.enqueue(epoch, FrameSource::Link, frames);
-            }
-            ShardRequest::AppendMirrored(epoch, frames) => {
-                for frame in frames {
-                    self.step(ReplicaInput::AppendMirrored { epoch, frame });
-                }
-            }
-            ShardRequest::Fence(epoch, reply) => {
-                // Forget fence requests whose callers gave up. Otherwise retries would accumulate while a full disk
-                // prevents any response.
-                self.pending_fences.retain(|(_, reply)| !reply.is_closed());
-                self.pending_fences.push((epoch, reply));
-                self.step(ReplicaInput::Fence { epoch });
-            }
-            ShardRequest::LatestEpoch(epoch, never_had_leader) => {
-                self.step(ReplicaInput::LatestEpoch { epoch, never_had_leader })
-            }
-            ShardRequest::Elected(election) => self.step(ReplicaInput::Elected(election)),
-            ShardRequest::RemovedFromReplicaSet(epoch) => {
-                let previous_log_end = self.task.replica.log_end();
-                self.step(ReplicaInput::RemovedFromReplicaSet { epoch });
-                if self.task.replica.log_end() != previous_log_end {
-                    self.rewrite_last_frame();
-                }
-            }
-            ShardRequest::PeerMessage(node, ReplicaMessage::Frames { epoch, frames, committed_seq })
-                if self.checkpoint_queue.must_queue_frames(&frames) =>
-            {
-                // Deliver the leader's commit position now, because earlier frames must be committed and applied
-                // before a checkpoint is installed.
-                let message = ReplicaMessage::Committed { epoch, seq: committed_seq };
-                self.step(ReplicaInput::PeerMessage { node, message, applied_point: None });
-                self.checkpoint_queue.enqueue(epoch, FrameSource::Leader(node, committed_seq), frames);
-            }
-            ShardRequest::PeerMessage(node, message) => {
-                if let Some(applied_point) = self.look_up_probed_point(node, &message) {
-                    self.step(ReplicaInput::PeerMessage { node, message, applied_point });
-                }
-            }
-            ShardRequest::PeerConnected(node) => {
-                if self.task.replica.followed_leader().is_some_and(|(leader, _)| leader == node) {
-                    self.step(ReplicaInput::ReconnectedToLeader);
-                }
-            }
-            ShardRequest::GetSeqFlushedBy(node, reply) => {
-                reply.send(self.task.replica.flushed_seq_of(node)).ok();
-            }
-            ShardRequest::GetLogEnd(reply) => drop(reply.send(self.task.replica.log_end().seq)),
-        }
-    }
-
-    /// Looks up the applied frame that the replica needs to handle `message`. Returns `Some(None)` if no frame is
-    /// needed.
-    ///
-    /// If the frame is unreadable, returns `None` and retries the message later, since the frame may be repaired by
-    /// then.
-    fn look_up_probed_point(&self, node: NodeId, message: &ReplicaMessage) -> Option<Option<LogPoint>> {
-        let Some((seq, epoch)) = self.task.replica.index_lookup_bound(message) else { return Some(None) };
-        if let ReplicaMessage::ProbeLogMatch { probed_point, is_known_to_match, .. } = message
-            && self.task.reader.is_frame_dropped(self.task.shard, seq).unwrap_or(false)
-        {
-            // This replica has deleted the probed frame, so the frame cannot be compared. Treat the probe as a match
-            // if the frame is known to be committed, as every frame in a mirror is.
-            let is_probe_match = *is_known_to_match || self.task.kind == ShardKind::Mirror;
-            return Some(Some(if is_probe_match { *probed_point } else { LogPoint::START }));
-        }
-        let error = match self.task.reader.newest_log_point_up_to(self.task.shard, seq, epoch) {
-            Ok(point) => return Some(Some(point)),
-            Err(error) => error,
-        };
-        tracing::error!(shard = %self.task.shard, %seq, %error, "cannot read a frame that a follower requested");
-        let (weak_sender, message) = (self.weak_inbox_sender.clone(), message.clone());
-        tokio::spawn(async move {
-            tokio::time::sleep(LOG_MATCH_PROBE_RETRY_DELAY).await;
-            if let Some(requests) = weak_sender.upgrade() {
-                let _ = requests.send(ShardRequest::PeerMessage(node, message)).await;
-            }
-        });
-        None
     }
 
     fn on_synced(&mut self, report: VolumeSyncReport) {

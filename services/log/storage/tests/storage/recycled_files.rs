@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::{copy_files_to_dir, formatted_disk, frame, seeds_to_run, shard};
-use meridian_storage::inspect::{InspectedIndex, InspectedVolume};
 use meridian_storage::round::RoundHeader;
-use meridian_storage::volume::{parse_volume_file_number, volume_file_name};
+use meridian_storage::volume::{parse_volume_file_number, recover_volume_read_only, volume_file_name};
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, EpochPromise, Frame, PowerLossMode, ReadOnlyDisk,
-    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeCrcSecret, VolumeEntry, WriteError,
+    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, EpochPromise, FRAME_HEADER_BYTES, Frame, PowerLossMode,
+    ReadOnlyDisk, RecoveredVolume, ScannedEntry, ScannedFile, SimDisk, Volume, VolumeConfig, VolumeCrcSecret,
+    VolumeEntry, WriteError,
 };
+use meridian_types::checksum::crc32c;
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -126,10 +127,19 @@ fn inspect_volume(disk: &SimDisk) -> RecoveredVolume {
     let dir = tempfile::tempdir().expect("create a directory");
     copy_files_to_dir(disk, dir.path());
     let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
-    let recovered_state =
-        InspectedVolume::read(&read_only_disk, &InspectedIndex::default(), &|_| {}).expect("inspect volume");
-    assert!(recovered_state.contents.corrupt_frames.is_empty());
-    recovered_state.full_recovery_result
+    recover_volume_read_only(&read_only_disk, None, &|_| Seq::ZERO, &assert_no_corrupt_frames)
+        .expect("inspect volume")
+}
+
+/// Checks that every frame in an intact round of the file matches its own payload CRC.
+fn assert_no_corrupt_frames(file_number: u64, bytes: &[u8]) {
+    let rounds = ScannedFile::parse(bytes, &secret(), file_number).rounds;
+    for entry in rounds.iter().filter(|round| round.is_intact).flat_map(|round| &round.entries) {
+        if let ScannedEntry::Frame { header, location, .. } = entry {
+            let frame_bytes = &bytes[location.byte_offset as usize..][..location.len as usize];
+            assert_eq!(crc32c(&frame_bytes[FRAME_HEADER_BYTES..]), header.payload_crc, "{location:?}");
+        }
+    }
 }
 
 /// After a power cut at any step, recovery finds exactly the synced writes, plus at most the write in flight.

@@ -10,9 +10,8 @@ use crate::common::{
     snapshot_dir,
 };
 use bytes::Bytes;
-use meridian_storage::inspect::{InspectedIndex, InspectedVolume};
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
-use meridian_storage::volume::volume_file_name;
+use meridian_storage::volume::{recover_volume_read_only, volume_file_name};
 use meridian_storage::{
     BLOCK_BYTES, ChainHash, DamageKind, Disk, DiskIdentity, EpochPromise, FRAME_HEADER_BYTES, Frame,
     FrameLocation, PowerLossMode, ReadError, ReadOnlyDisk, RecoveredVolume, SimDisk, Volume, VolumeConfig,
@@ -151,16 +150,16 @@ fn check_intact_or_reported(
     Ok(())
 }
 
-/// Inspects the volume read-only, and checks that this changes nothing.
-fn inspect(disk: &SimDisk) -> InspectedVolume {
+/// Recovers the volume read-only, as `disk check` does, and checks that this changes nothing.
+fn inspect(disk: &SimDisk) -> RecoveredVolume {
     let dir = tempfile::tempdir().unwrap();
     copy_files_to_dir(disk, dir.path());
     let snapshot_before = snapshot_dir(dir.path());
     let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
-    let stored_volume = InspectedVolume::read(&read_only_disk, &InspectedIndex::default(), &|_| {})
+    let recovered = recover_volume_read_only(&read_only_disk, None, &|_| Seq::ZERO, &|_, _| {})
         .expect("inspect damaged volume");
     assert!(snapshot_before == snapshot_dir(dir.path()), "a look changes nothing");
-    stored_volume
+    recovered
 }
 
 #[test]
@@ -217,11 +216,7 @@ fn reports_mid_log_damage_without_truncating() {
         let inspection = seed.is_multiple_of(30).then(|| inspect(&disk));
         let (mut volume, recovered) = open_volume(&disk);
         if let Some(inspection) = inspection {
-            assert_eq!(
-                (&inspection.startup_recovery_result, &inspection.full_recovery_result),
-                (&recovered, &recovered),
-                "seed {seed}"
-            );
+            assert_eq!(inspection, recovered, "seed {seed}");
         }
         let reader = volume.reader();
         check_intact_or_reported(&model, &recovered, &reader)

@@ -12,7 +12,6 @@ pub mod disk;
 pub mod frame;
 pub mod identity;
 pub mod index;
-pub mod inspect;
 mod invariants;
 mod location;
 mod priority;

@@ -3,6 +3,11 @@
 //! Reports the contents of each subdirectory, or the reason that startup would reject it. It also works while the node
 //! is running.
 
+mod contents;
+mod index;
+mod sealed_files;
+mod volume;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,14 +29,16 @@ pub use meridian_metadata::{StoreError, StoredRaftGroup};
 pub use meridian_node::data_dir::LostSubdirectory;
 pub use meridian_shard::ShardOpenPlan;
 pub use meridian_storage::index::IndexError;
-pub use meridian_storage::inspect::{
-    FileSummary, FinishedFilesReport, InspectedIndex, InspectedVolume, LaneContents, list_file_numbers,
-    scan_file,
-};
 pub use meridian_storage::record::VolumeRecord;
+pub use meridian_storage::volume::{list_file_numbers, scan_file};
 pub use meridian_storage::{
     DamageKind, DiskIdentity, IdentityError, ScannedEntry, ScannedRound, VolumeDamage, VolumeError,
 };
+
+pub use self::contents::{FileSummary, LaneContents, ShardContents, VolumeContents};
+pub use self::index::InspectedIndex;
+pub use self::sealed_files::FinishedFilesReport;
+pub use self::volume::InspectedVolume;
 
 /// Maximum number of attempts to read data that a running node may be modifying.
 const MAX_READ_ATTEMPTS: usize = 5;

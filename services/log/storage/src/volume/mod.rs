@@ -53,8 +53,7 @@ pub use round_write::{RoundTiming, RoundWrite};
 pub(crate) use rounds::entry_count_and_bytes_that_fit;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use span_reader::FileSpanReader;
-pub(crate) use survey::read_released_files;
-pub use survey::recover_volume_read_only;
+pub use survey::{list_file_numbers, read_released_files, recover_volume_read_only, scan_file};
 
 use crate::aligned::BLOCK_BYTES;
 use crate::disk::{Disk, is_disk_full_error};

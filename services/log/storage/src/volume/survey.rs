@@ -1,5 +1,6 @@
-//! Lists a volume's directory and runs recovery read-only, with the same rules as a real start.
+//! Lists a volume's directory, scans its files and runs recovery read-only, with the same rules as a real start.
 
+use std::io;
 use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
@@ -9,6 +10,8 @@ use super::file_header::{FileHeader, parse_volume_file_number, volume_file_name}
 use super::recovery::{RecoveredVolume, VolumeRecovery};
 use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;
+use super::scan::ScannedFile;
+use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::{Disk, ReadOnlyDisk};
 use crate::identity::{DiskIdentity, VOLUME_CREATED_MARKER_FILE, VolumeCrcSecret};
 
@@ -74,12 +77,31 @@ pub fn recover_volume_read_only(
 }
 
 /// Returns the list of released files from the header of the newest volume file in `numbers` whose header is readable.
-pub(crate) fn read_released_files(
-    disk: &dyn Disk,
-    secret: &VolumeCrcSecret,
-    numbers: &[u64],
-) -> ReleasedFiles {
+pub fn read_released_files(disk: &dyn Disk, secret: &VolumeCrcSecret, numbers: &[u64]) -> ReleasedFiles {
     let read_header =
         |number: &u64| FileHeader::read(&*disk.open(&volume_file_name(*number)).ok()?, secret, *number);
     numbers.iter().rev().find_map(read_header).map(|header| header.released_files).unwrap_or_default()
+}
+
+/// Returns the volume's file numbers in ascending order.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn list_file_numbers(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
+    let mut file_numbers: Vec<u64> =
+        disk.list()?.iter().filter_map(|name| parse_volume_file_number(name)).collect();
+    file_numbers.sort_unstable();
+    Ok(file_numbers)
+}
+
+/// Reads every entry of one volume file.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn scan_file(disk: &ReadOnlyDisk, secret: &VolumeCrcSecret, file_no: u64) -> io::Result<ScannedFile> {
+    let file = disk.open(&volume_file_name(file_no))?;
+    let file_len = file.len()?;
+    let mut bytes = AlignedBuf::zeroed((file_len - file_len % BLOCK_BYTES as u64) as usize);
+    file.read_at_uncached(bytes.bytes_mut(), 0)?;
+    Ok(ScannedFile::parse(bytes.bytes(), secret, file_no))
 }

@@ -1,5 +1,5 @@
-//! Tests that inspection reports a disk's contents and changes nothing. `volume_damage.rs` checks that it agrees with
-//! recovery.
+//! Tests that inspection reports a disk's contents and changes nothing. The storage crate's `volume_damage.rs` checks
+//! that read-only recovery agrees with a real start.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use crate::common::{
     VolumeModel, copy_files_to_dir, formatted_disk, frame, seeds_to_run, shard, snapshot_dir,
 };
+use meridian_disk::inspect::{InspectedIndex, InspectedVolume, list_file_numbers, scan_file};
 use meridian_storage::index::{Index, KeyValueStore as _, RocksConfig, RocksKeyValueStore};
-use meridian_storage::inspect::{InspectedIndex, InspectedVolume, list_file_numbers, scan_file};
 use meridian_storage::{
     ChainHash, DamageKind, Disk as _, DiskIdentity, DroppedFrameRun, EpochPromise, FrameIndexUpdate,
     IdentityError, LastAppliedFrame, ReadOnlyDisk, ScannedEntry, SimDisk, Volume, VolumeConfig, VolumeEntry,

@@ -6,13 +6,12 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use super::{list_file_numbers, scan_file};
-use crate::aligned::BLOCK_BYTES;
-use crate::disk::{DirectoryMovedError, ReadOnlyDisk};
-use crate::identity::DiskIdentity;
-use crate::volume::{
-    DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeDamage, VolumeError, read_released_files,
-    volume_file_name,
+use meridian_storage::disk::DirectoryMovedError;
+use meridian_storage::volume::{
+    FileHeaderError, list_file_numbers, read_released_files, scan_file, volume_file_name,
+};
+use meridian_storage::{
+    BLOCK_BYTES, DamageKind, DiskIdentity, ReadOnlyDisk, ScannedEntry, ScannedFile, VolumeDamage, VolumeError,
 };
 
 /// The result of checking a volume's sealed files.

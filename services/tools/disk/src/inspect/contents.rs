@@ -5,16 +5,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
+use meridian_storage::record::VolumeRecord;
+use meridian_storage::volume::ReleasedFiles;
+use meridian_storage::{
+    BLOCK_BYTES, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation, LastAppliedFrame, ScannedEntry,
+    ScannedFile, ScannedRound, VolumeCrcSecret,
+};
 use meridian_types::checksum::crc32c;
 use meridian_types::{Lane, LogEpoch, Offset, Seq, ShardId, TenantId};
-
-use crate::aligned::BLOCK_BYTES;
-use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use crate::identity::VolumeCrcSecret;
-use crate::index::LastAppliedFrame;
-use crate::location::FrameLocation;
-use crate::record::VolumeRecord;
-use crate::volume::{ReleasedFiles, ScannedEntry, ScannedFile, ScannedRound};
 
 /// A summary of a volume's files, shards and lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

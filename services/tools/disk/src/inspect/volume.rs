@@ -1,29 +1,17 @@
-//! Inspects a node's volume and index read-only, to diagnose a node that does not start.
+//! Inspects a node's volume read-only, to diagnose a node that does not start.
 //!
-//! The directories may be in use by another process. Inspection changes nothing and applies only recovery's rules, so
+//! The directory may be in use by another process. Inspection changes nothing and applies only recovery's rules, so
 //! it reports what a start would find.
 
-mod contents;
-mod index;
-mod sealed_files;
-
 use std::cell::RefCell;
-use std::io;
 use std::sync::Arc;
 
+use meridian_storage::volume::recover_volume_read_only;
+use meridian_storage::{DiskIdentity, ReadOnlyDisk, RecoveredVolume, VolumeError};
 use meridian_types::{Seq, ShardId};
 
-pub use contents::{FileSummary, LaneContents, ShardContents, VolumeContents};
-pub use index::InspectedIndex;
-pub use sealed_files::FinishedFilesReport;
-
-use crate::aligned::{AlignedBuf, BLOCK_BYTES};
-use crate::disk::{Disk, ReadOnlyDisk};
-use crate::identity::{DiskIdentity, VolumeCrcSecret};
-use crate::volume::{
-    RecoveredVolume, ScannedFile, VolumeError, parse_volume_file_number, recover_volume_read_only,
-    volume_file_name,
-};
+use super::contents::VolumeContents;
+use super::index::InspectedIndex;
 
 /// The result of reading a whole volume.
 #[derive(Debug)]
@@ -69,27 +57,4 @@ impl InspectedVolume {
         let (full_recovery_result, contents) = run_survey(None)?;
         Ok(Self { contents, startup_recovery_result, full_recovery_result })
     }
-}
-
-/// Returns the volume's file numbers in ascending order.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub fn list_file_numbers(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
-    let mut file_numbers: Vec<u64> =
-        disk.list()?.iter().filter_map(|name| parse_volume_file_number(name)).collect();
-    file_numbers.sort_unstable();
-    Ok(file_numbers)
-}
-
-/// Reads every entry of one volume file.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub fn scan_file(disk: &ReadOnlyDisk, secret: &VolumeCrcSecret, file_no: u64) -> io::Result<ScannedFile> {
-    let file = disk.open(&volume_file_name(file_no))?;
-    let file_len = file.len()?;
-    let mut bytes = AlignedBuf::zeroed((file_len - file_len % BLOCK_BYTES as u64) as usize);
-    file.read_at_uncached(bytes.bytes_mut(), 0)?;
-    Ok(ScannedFile::parse(bytes.bytes(), secret, file_no))
 }

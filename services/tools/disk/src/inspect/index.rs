@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use meridian_types::{Lane, ShardId};
-
-use crate::index::keys::{FORMAT_VERSION_KEY, LATEST_FORMAT_VERSION};
-use crate::index::{
+use meridian_storage::index::keys::{FORMAT_VERSION_KEY, LATEST_FORMAT_VERSION};
+use meridian_storage::index::{
     Family, Index, IndexError, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvError, LaneState,
     LastAppliedFrame, RocksKeyValueStore, ScanDirection,
 };
-use crate::volume::ReplayPoint;
+use meridian_storage::volume::ReplayPoint;
+use meridian_types::{Lane, ShardId};
 
 /// A snapshot of an on-disk index. The default represents a missing index, which the next start rebuilds.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::{VolumeModel, copy_files_to_dir, formatted_disk, seeds_to_run, shard};
-use meridian_storage::inspect::{FinishedFilesReport, InspectedIndex, InspectedVolume};
+use meridian_disk::inspect::{FinishedFilesReport, InspectedIndex, InspectedVolume};
 use meridian_storage::volume::volume_file_name;
 use meridian_storage::{BLOCK_BYTES, ReadOnlyDisk, SimDisk, Volume, VolumeConfig, VolumeEntry};
 use meridian_types::{LogEpoch, Seq};

@@ -17,7 +17,7 @@ EXTRA_TEST_INPUTS = {
     "meridian-access": ("docs/reference/*",),
     "meridian-check": ("docs/*",),
     "meridian-cli": ("README.md", "docs/*", "services/sdk/rust/tests/sdk/support/*"),
-    "meridian-disk": ("docs/*",),
+    "meridian-disk": ("docs/*", "services/log/storage/tests/storage/common/*"),
     "meridian-node": ("services/*Cargo.toml",),
     "meridian-rating": ("docs/billing/rate-cards.md",),
     "meridian-sdk": (

@@ -1,12 +1,14 @@
 //! The wire protocol: generated protobuf messages, their conversions to `types`, and the mapping from errors to gRPC
-//! status.
+//! status. Also has the retry rules for clients.
 
 pub mod audit;
+pub mod backoff;
 mod codec;
 mod connected_node;
 mod convert;
 mod endpoint;
 mod error;
+pub mod fault;
 mod rpc;
 
 pub use codec::{

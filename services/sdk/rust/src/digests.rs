@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures::stream::{self, Stream, StreamExt as _};
 use meridian_types::{Lane, Offset};
+use meridian_wire::backoff::Backoff;
+use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Code, Extensions, Response, Status, Streaming};
 
 use crate::admin::parse_range_digest;
-use crate::backoff::Backoff;
 use crate::client::ClusterClient;
-use crate::fault::{self, CallFailure};
 use crate::{Admin, RangeDigest, SdkError};
 
 /// Maximum concurrent digest calls when each lane needs its own call. This keeps several disks busy without overloading
@@ -185,9 +185,8 @@ impl DigestCollector<'_> {
                         unavailable_reason.unwrap_or_else(|| "the response was interrupted".to_owned()),
                     )
                 };
-                let error = fault
-                    .unwrap_or_else(build_default_fault)
-                    .into_error(self.endpoints, results.last_progress_at.elapsed());
+                let fault = fault.unwrap_or_else(build_default_fault);
+                let error = SdkError::from_failure(fault, self.endpoints, results.last_progress_at.elapsed());
                 return Err(DigestCollectionError::Failed(error));
             }
             tokio::time::sleep(self.backoff.next_delay()).await;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_types::NameError;
+use meridian_wire::fault::CallFailure;
 use meridian_wire::{ApiError, Reason, v1};
 
 /// An error from a call to the cluster.
@@ -58,6 +59,20 @@ pub enum SdkError {
 }
 
 impl SdkError {
+    /// Converts the last failure of a call into the error to return when no more retries follow.
+    pub(crate) fn from_failure(failure: CallFailure, endpoints: &str, waited: Duration) -> Self {
+        let endpoints = endpoints.to_owned();
+        match failure {
+            CallFailure::Retryable { description, .. } => {
+                Self::Unreachable { endpoints, waited, last: description }
+            }
+            CallFailure::Rejected(error) => Self::Refused(error),
+            CallFailure::NonMeridianResponse { code, message } => {
+                Self::Foreign { endpoints, code: format!("{code:?}"), message }
+            }
+        }
+    }
+
     /// If the request failed because the node's region does not store the stream or tenant, returns the regions that do.
     pub fn allowed_regions(&self) -> Option<Vec<&str>> {
         match self {

@@ -55,7 +55,6 @@
 mod access;
 mod admin;
 mod api_key;
-mod backoff;
 mod backup;
 mod batches;
 mod billing;
@@ -66,7 +65,6 @@ mod digests;
 mod error;
 #[cfg(feature = "fake")]
 pub mod fake;
-mod fault;
 mod groups;
 mod groups_admin;
 mod homes;

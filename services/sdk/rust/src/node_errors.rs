@@ -1,7 +1,8 @@
 //! Tracks the errors of failed attempts, and selects the most informative one to report.
 
+use meridian_wire::fault::CallFailure;
+
 use crate::client::NodeIndex;
-use crate::fault::CallFailure;
 
 /// The latest error from each node, ordered from the oldest error to the newest.
 #[derive(Clone, Debug, Default)]
@@ -55,10 +56,10 @@ impl NodeErrors {
 
 #[cfg(test)]
 mod tests {
+    use meridian_wire::fault::classify_status;
     use meridian_wire::{ApiError, Reason};
 
     use super::*;
-    use crate::fault::classify_status;
 
     #[test]
     fn prefers_node_error_over_connection_error() {

@@ -22,7 +22,6 @@ use tonic::codegen::{Service, StdError};
 use tonic::transport::{self, Endpoint};
 
 use super::in_process::InProcessConnector;
-use crate::fault::ConnectError;
 use crate::tls::{CertificateError, TlsOptions};
 
 /// Idle time before TCP keep-alive starts probing for a lost machine.
@@ -49,6 +48,17 @@ impl LazyTlsConfig {
             None => Ok(cached_tls.insert(ClientTls::read(TlsFiles::default())?).clone()),
         }
     }
+}
+
+/// A connection failure that needs an operator, since retrying alone cannot fix it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct ConnectError {
+    /// Describes the problem and its remedy.
+    pub message: String,
+    /// Whether the client's own certificate was rejected or has expired. This failure can affect even a client that has
+    /// connected successfully before.
+    pub is_client_cert_error: bool,
 }
 
 /// The known cause, if any, of failing connections to a node.

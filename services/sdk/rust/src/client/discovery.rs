@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_types::StreamId;
+use meridian_wire::fault;
 use meridian_wire::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -13,7 +14,6 @@ use tonic::{Code, Status};
 
 use super::nodes::NodeIndex;
 use super::{Client, Inner, cluster_client};
-use crate::fault;
 
 const MIN_TOPOLOGY_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// If a node has not responded after this long, the next one is queried as well.

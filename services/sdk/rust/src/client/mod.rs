@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use meridian_types::{Partition, StreamId, StreamName, TenantName};
+use meridian_wire::backoff::Backoff;
+use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::{self, StreamRef};
 use meridian_wire::{MAX_HTTP_FRAME_BYTES, Reason};
 use parking_lot::Mutex;
@@ -34,7 +36,7 @@ use tonic::{Response, Status};
 pub(crate) use self::channel::Channel;
 use self::cluster_pin::PinnedBootstrapId;
 use self::credentials::Credentials;
-use self::dial::{LazyConnection, LazyTlsConfig, SharedConnectError};
+use self::dial::{ConnectError, LazyConnection, LazyTlsConfig, SharedConnectError};
 use self::discovery::DiscoveryState;
 pub(crate) use self::in_process::InProcessConnector;
 pub(crate) use self::liveness::LivenessMonitor;
@@ -47,9 +49,7 @@ pub(crate) use self::stubs::{
 };
 use self::targeted::CallForwardingSupport;
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
-use crate::backoff::Backoff;
 use crate::error::ambiguous_tenant_error;
-use crate::fault::{self, CallFailure, ConnectError};
 use crate::node_errors::NodeErrors;
 use crate::{
     Admin, ApiKey, ApiKeyError, CertificateError, ClientOptions, ConsumeError, Consumer, ConsumerOptions,
@@ -643,7 +643,7 @@ impl Client {
                 ),
             };
             let CallFailure::Retryable { retry_after, ref description, .. } = fault else {
-                return Err(fault.into_error(self.endpoints(), started_at.elapsed()));
+                return Err(SdkError::from_failure(fault, self.endpoints(), started_at.elapsed()));
             };
             if let Some(error) = self.fatal_connect_error() {
                 return Err(error);
@@ -653,7 +653,7 @@ impl Client {
             if Instant::now() >= deadline {
                 let final_fault =
                     errors.most_informative_message().map_or(fault, CallFailure::from_transport_failure);
-                return Err(final_fault.into_error(self.endpoints(), started_at.elapsed()));
+                return Err(SdkError::from_failure(final_fault, self.endpoints(), started_at.elapsed()));
             }
             self.on_call_failed(node, Some(&fault));
             let retry_delay =

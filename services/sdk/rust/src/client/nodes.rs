@@ -7,10 +7,9 @@
 use std::time::Duration;
 
 use meridian_types::NodeId;
+use meridian_wire::backoff::exponential_delay;
 use meridian_wire::v1::GetTopologyResponse;
 use tokio::time::Instant;
-
-use crate::backoff::exponential_delay;
 
 /// The minimum and maximum time for which a failed node is avoided while others are available.
 const MIN_AND_MAX_NODE_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));

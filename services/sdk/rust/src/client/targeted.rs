@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use meridian_types::NodeId;
+use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 use meridian_wire::{ApiError, NODE_METADATA_KEY, Reason, v1};
 use parking_lot::Mutex;
@@ -18,7 +19,6 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
 use super::{Channel, Client, MAX_MESSAGE_BYTES, NodeIndex};
-use crate::fault::{self, CallFailure};
 
 /// Connect timeout for an advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,6 +10,8 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use meridian_batch::{BatchError, BatchLimits, BatchRecordIter, Header, decode_batch};
 use meridian_types::{Cursor, CursorError, Hlc, Lane, Offset, Partition, StreamId, StreamName, Timestamp};
+use meridian_wire::backoff::Backoff;
+use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::{subscribe_request::Request, subscribe_response::Response};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -20,9 +22,7 @@ use tonic::codegen::http::HeaderValue;
 
 pub use self::latest::Latest;
 use self::resume::{BatchAction, ReadPosition};
-use crate::backoff::Backoff;
 use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, event_client};
-use crate::fault::{self, CallFailure};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
@@ -600,7 +600,7 @@ impl Consumer {
             {
                 Err(self.explain_if_stream_recreated(error))
             }
-            fault => Err(fault.into_error(self.client.endpoints(), time_failing).into()),
+            fault => Err(SdkError::from_failure(fault, self.client.endpoints(), time_failing).into()),
         }
     }
 

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 use meridian_batch::{Codec, Event, ProducerSequence};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, StreamId, partition_for_key};
+use meridian_wire::backoff::{apply_jitter, exponential_delay};
+use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{PublishBatchesRequest, PublishBatchesResponse, PublishedBatch, StreamRef};
 use meridian_wire::{ApiError, Reason};
@@ -33,9 +35,7 @@ use super::partition::{
     BatchState, DiscardedBatch, PartitionSendQueue, ProducerSession, stored_status_after_attempts,
 };
 use super::receipt::BatchWaiters;
-use crate::backoff::{apply_jitter, exponential_delay};
 use crate::client::NodeIndex;
-use crate::fault::{self, CallFailure};
 use crate::node_errors::NodeErrors;
 use failover::RegionHealth;
 use recreated::RecreatedStream;

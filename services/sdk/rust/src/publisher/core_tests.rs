@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use meridian_batch::{BatchLimits, Codec, Event, decode_batch};
 use meridian_types::{ProducerEpoch, ProducerId, StreamId, Timestamp};
+use meridian_wire::fault::CallFailure;
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{self, PublishBatchesRequest, PublishBatchesResponse};
 use meridian_wire::{ApiError, Reason};
@@ -28,7 +29,6 @@ use super::core::{PublisherCore, PublisherSettings, ResolvedBatch};
 use super::error::{PublishError, Stored};
 use super::receipt::BatchWaiters;
 use crate::client::NodeIndex;
-use crate::fault::CallFailure;
 
 /// The node used in single-node tests.
 const NODE: NodeIndex = NodeIndex(0);

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use meridian_types::{ProducerEpoch, ProducerId, StreamId};
+use meridian_wire::backoff::Backoff;
+use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::PublishBatchesResponse;
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
@@ -18,9 +20,7 @@ use super::failover::{FailoverRegions, ReachableRegion, RegionProbeResult};
 use super::outgoing::{BodyReplacingChannel, RequestBody};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndConnectionOnDrop};
-use crate::backoff::Backoff;
 use crate::client::{Client, NodeIndex, event_client_with_service};
-use crate::fault::{self, CallFailure};
 use crate::shell::{self, await_and_clear};
 
 /// The minimum time between two requests for the partition count.
@@ -325,7 +325,7 @@ fn apply_responses(
 }
 
 fn to_publish_error(fault: CallFailure, client: &Client) -> PublishError {
-    match fault.into_error(client.endpoints(), std::time::Duration::ZERO) {
+    match SdkError::from_failure(fault, client.endpoints(), std::time::Duration::ZERO) {
         crate::SdkError::Refused(error) => PublishError::Refused { error, stored: Stored::Unknown },
         error => PublishError::Client(error),
     }

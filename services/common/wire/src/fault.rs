@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use meridian_wire::{ApiError, Reason, is_transient_code, v1};
 use tonic::{Code, Status};
 
-use crate::SdkError;
+use crate::{ApiError, Reason, is_transient_code, v1};
 
 /// A failure, classified by whether to retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CallFailure {
+pub enum CallFailure {
     /// Another attempt may succeed.
     Retryable {
         /// The minimum delay before a retry, if the server requested one.
@@ -25,19 +24,8 @@ pub(crate) enum CallFailure {
     NonMeridianResponse { code: Code, message: String },
 }
 
-/// A connection failure that needs an operator, since retrying alone cannot fix it.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub(crate) struct ConnectError {
-    /// Describes the problem and its remedy.
-    pub message: String,
-    /// Whether the client's own certificate was rejected or has expired. This failure can affect even a client that has
-    /// connected successfully before.
-    pub is_client_cert_error: bool,
-}
-
 /// Classifies a gRPC status.
-pub(crate) fn classify_status(status: &Status) -> CallFailure {
+pub fn classify_status(status: &Status) -> CallFailure {
     if let Some(error) = ApiError::from_status(status) {
         return classify_error(error, status.code());
     }
@@ -59,7 +47,7 @@ pub(crate) fn classify_status(status: &Status) -> CallFailure {
 }
 
 /// Classifies an error embedded in a response stream.
-pub(crate) fn classify_embedded_error(message: &v1::Error) -> CallFailure {
+pub fn classify_embedded_error(message: &v1::Error) -> CallFailure {
     let code = i32::try_from(message.code).map_or(Code::Unknown, Code::from_i32);
     classify_error(ApiError::from_message(message), code)
 }
@@ -78,7 +66,7 @@ fn classify_error(error: ApiError, code: Code) -> CallFailure {
 }
 
 /// Formats a status with its chain of sources, since a transport status says little by itself.
-pub(crate) fn describe_status(status: &Status) -> String {
+pub fn describe_status(status: &Status) -> String {
     let mut description = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
@@ -93,22 +81,8 @@ pub(crate) fn describe_status(status: &Status) -> String {
 
 impl CallFailure {
     /// Builds the fault for a connection that broke or timed out.
-    pub(crate) fn from_transport_failure(text: impl Into<String>) -> Self {
+    pub fn from_transport_failure(text: impl Into<String>) -> Self {
         Self::Retryable { retry_after: None, reason: None, description: text.into() }
-    }
-
-    /// Converts the fault into the error to return when no more retries follow.
-    pub(crate) fn into_error(self, endpoints: &str, waited: Duration) -> SdkError {
-        let endpoints = endpoints.to_owned();
-        match self {
-            Self::Retryable { description, .. } => {
-                SdkError::Unreachable { endpoints, waited, last: description }
-            }
-            Self::Rejected(error) => SdkError::Refused(error),
-            Self::NonMeridianResponse { code, message } => {
-                SdkError::Foreign { endpoints, code: format!("{code:?}"), message }
-            }
-        }
     }
 }
 

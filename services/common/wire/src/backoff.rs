@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 /// Generates retry delays with exponential backoff, up to `max_delay`. Each delay is randomly shortened by up to half,
 /// to keep clients from retrying in lockstep.
 #[derive(Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     min_delay: Duration,
     max_delay: Duration,
     attempts: u32,
@@ -16,30 +16,30 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    pub(crate) fn new(min_delay: Duration, max_delay: Duration, rng: StdRng) -> Self {
+    pub fn new(min_delay: Duration, max_delay: Duration, rng: StdRng) -> Self {
         Self { min_delay, max_delay, attempts: 0, rng }
     }
 
     /// Returns the delay before the next retry, which grows exponentially and includes jitter.
-    pub(crate) fn next_delay(&mut self) -> Duration {
+    pub fn next_delay(&mut self) -> Duration {
         let delay = exponential_delay(self.min_delay, self.max_delay, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
         apply_jitter(delay, &mut self.rng)
     }
 
     /// Returns to the minimum delay after a success.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.attempts = 0;
     }
 }
 
 /// Returns `min` · 2^`attempts`, capped at `max`.
-pub(crate) fn exponential_delay(min: Duration, max: Duration, attempts: u32) -> Duration {
+pub fn exponential_delay(min: Duration, max: Duration, attempts: u32) -> Duration {
     min.saturating_mul(1 << attempts.min(20)).min(max)
 }
 
 /// Returns a random duration between half of `delay` and `delay`.
-pub(crate) fn apply_jitter(delay: Duration, rng: &mut StdRng) -> Duration {
+pub fn apply_jitter(delay: Duration, rng: &mut StdRng) -> Duration {
     let max_micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(rng.random_range(max_micros / 2..=max_micros))
 }

@@ -9,6 +9,7 @@
 //!
 //! [`group_ids`] is here because both the Kafka listener and the Kafka import need it.
 
+mod buffer_pool;
 mod builder;
 mod codec;
 mod compress;
@@ -32,6 +33,7 @@ mod validate;
 mod varint;
 mod view;
 
+pub use buffer_pool::BufferPool;
 pub use builder::BatchBuilder;
 pub use codec::Codec;
 pub use decode::{BatchRecordIter, BorrowedEvent, decode_batch, validate_fix_and_decode_batch};

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_batch::{Codec, Event, ProducerSequence};
+use meridian_batch::{BufferPool, Codec, Event, ProducerSequence};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, StreamId, partition_for_key};
 use meridian_wire::backoff::{apply_jitter, exponential_delay};
 use meridian_wire::fault::{self, CallFailure};
@@ -28,7 +28,6 @@ use meridian_wire::v1::{PublishBatchesRequest, PublishBatchesResponse, Published
 use meridian_wire::{ApiError, Reason};
 use rand::rngs::StdRng;
 
-use super::buffer_pool::BufferPool;
 use super::durability::DurabilityRequirement;
 use super::error::{PublishError, Stored};
 use super::partition::{

@@ -1,6 +1,5 @@
 //! The [`Publisher`], which queues events in the sans-IO core while background tasks send its requests.
 
-mod buffer_pool;
 mod core;
 #[cfg(test)]
 mod core_tests;

@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchLimits, Codec, Event, IdempotentProducer, ProducerSequence,
+    BatchBuilder, BatchError, BatchLimits, BufferPool, Codec, Event, IdempotentProducer, ProducerSequence,
 };
 use meridian_types::{ProducerEpoch, ProducerId};
 
-use super::buffer_pool::BufferPool;
 use super::error::{PublishError, Stored};
 use super::receipt::BatchWaiters;
 use crate::client::NodeIndex;

@@ -8,30 +8,30 @@ use bytes::Bytes;
 const MAX_POOL_BYTES: usize = 8 * 1024 * 1024;
 
 /// A pool of buffers that each have capacity for one batch.
-pub(super) struct BufferPool {
+pub struct BufferPool {
     buffers: Vec<Vec<u8>>,
     bytes_per_buffer: usize,
 }
 
 impl BufferPool {
     /// Creates a pool for batches of `bytes` bytes, capped at the server's batch size limit.
-    pub(super) fn new(bytes: usize) -> Self {
+    pub fn new(bytes: usize) -> Self {
         Self { buffers: Vec::new(), bytes_per_buffer: bytes.min(meridian_types::limits::BATCH_BYTES) }
     }
 
     /// Returns the size at which a growing batch moves into a pooled buffer. With this threshold, a batch is copied
     /// only once, and its buffer is at most eight times as large as the batch.
-    pub(super) fn min_pooled_batch_bytes(&self) -> usize {
+    pub fn min_pooled_batch_bytes(&self) -> usize {
         self.bytes_per_buffer / 8
     }
 
     /// Returns an empty buffer, allocating one if the pool has none.
-    pub(super) fn take(&mut self) -> Vec<u8> {
+    pub fn take(&mut self) -> Vec<u8> {
         self.buffers.pop().unwrap_or_else(|| Vec::with_capacity(self.bytes_per_buffer))
     }
 
     /// Returns a batch's buffer to the pool, if it has the right size and is not shared.
-    pub(super) fn recycle(&mut self, batch: Bytes) {
+    pub fn recycle(&mut self, batch: Bytes) {
         let is_full = (self.buffers.len() + 1) * self.bytes_per_buffer > MAX_POOL_BYTES;
         if is_full || batch.len() < self.bytes_per_buffer / 2 || !batch.is_unique() {
             return;

@@ -80,7 +80,6 @@ mod schemas;
 pub mod settings;
 mod shell;
 mod stalls;
-mod tls;
 pub mod topology;
 mod trace;
 pub mod verify;
@@ -96,6 +95,7 @@ pub use error::SdkError;
 pub use groups::{GroupConsumer, GroupError, GroupEvent, GroupItem, GroupOptions, GroupScope, Stopper};
 pub use meridian_access::{ApiKey, KeyError};
 pub use meridian_batch::{BatchError, Codec, Header, NoTraceContext, TraceContext};
+pub use meridian_tls::{CertificateError, TlsOptions};
 pub use meridian_types as types;
 pub use meridian_wire::{ApiError, Reason, v1};
 pub use options::{ClientOptions, ConsumerOptions, PublisherOptions, StartFrom};
@@ -104,7 +104,6 @@ pub use queue::{Job, JobError, QueueWorker, WorkerOptions};
 #[doc(inline)]
 pub use settings::{Settings, contexts::ContextName, credentials::CredentialFiles, error::SettingsError};
 pub use stalls::StalledTransactions;
-pub use tls::{CertificateError, TlsOptions};
 pub use trace::Trace;
 
 /// Compiles the manual's code examples as doc tests.

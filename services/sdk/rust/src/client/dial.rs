@@ -13,7 +13,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use meridian_tls::{ClientTls, MaybeTlsStream, ServerIdentity, TlsError, TlsFiles};
+use meridian_tls::{
+    CertificateError, ClientTls, MaybeTlsStream, ServerIdentity, TlsError, TlsFiles, TlsOptions,
+};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -22,7 +24,6 @@ use tonic::codegen::{Service, StdError};
 use tonic::transport::{self, Endpoint};
 
 use super::in_process::InProcessConnector;
-use crate::tls::{CertificateError, TlsOptions};
 
 /// Idle time before TCP keep-alive starts probing for a lost machine.
 const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub(super) struct LazyTlsConfig(Arc<Mutex<Option<ClientTls>>>);
 impl LazyTlsConfig {
     /// Loads the certificate files named in `options`.
     pub fn new(options: &TlsOptions) -> Result<Self, CertificateError> {
-        let tls = ClientTls::read(options.files.clone())?;
+        let tls = ClientTls::read(TlsFiles::from(options))?;
         Ok(Self(Arc::new(Mutex::new(Some(tls)))))
     }
 

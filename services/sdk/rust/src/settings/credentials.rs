@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use meridian_tls::TlsOptions;
 use serde::{Deserialize, Serialize};
 
 use super::error::SettingsError;
 use crate::api_key::{KEY_FILE_VARIABLE, KEY_VARIABLE, load_secret_from_env, parse_api_key_or_jwt};
 use crate::client::Client;
-use crate::tls::TlsOptions;
 
 const TLS_CA_VAR: &str = "MERIDIAN_TLS_CA";
 const TLS_CERT_VAR: &str = "MERIDIAN_TLS_CERT";

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use meridian_tls::{TlsError, TlsFiles};
+use crate::error::TlsError;
+use crate::files::TlsFiles;
 
 /// TLS options for a client. By default, the client trusts the system's root CAs and presents no client certificate.
 ///
@@ -10,7 +11,7 @@ use meridian_tls::{TlsError, TlsFiles};
 /// a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    pub(crate) files: TlsFiles,
+    files: TlsFiles,
 }
 
 impl TlsOptions {
@@ -28,6 +29,12 @@ impl TlsOptions {
     pub fn with_certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         (self.files.certificate, self.files.key) = (Some(certificate.into()), Some(key.into()));
         self
+    }
+}
+
+impl From<&TlsOptions> for TlsFiles {
+    fn from(options: &TlsOptions) -> Self {
+        options.files.clone()
     }
 }
 

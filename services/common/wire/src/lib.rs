@@ -9,7 +9,9 @@ mod convert;
 mod endpoint;
 mod error;
 pub mod fault;
+pub mod residency;
 mod rpc;
+pub mod verify_report;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use meridian_types::{Lane, Offset, Origin, Partition};
+use meridian_wire::verify_report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report};
 use parking_lot::Mutex;
 
-use super::report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report};
 use super::{Copies, ReadError};
 use crate::digests::MAX_CONCURRENT_LANE_DIGESTS;
 use crate::{Digested, LaneExtent, LaneRange, RangeDigest};

@@ -7,11 +7,12 @@ mod check;
 #[cfg(test)]
 mod check_tests;
 mod remote;
-mod report;
 
 pub use check::{Progress, verify, verify_telling};
+pub use meridian_wire::verify_report::{
+    CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report,
+};
 pub use remote::RemoteCopy;
-pub use report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report};
 
 use meridian_types::{Lane, Offset};
 

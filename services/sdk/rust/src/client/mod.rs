@@ -9,6 +9,7 @@ mod in_process;
 mod liveness;
 mod nodes;
 mod routes;
+mod state;
 mod stubs;
 mod targeted;
 
@@ -36,7 +37,7 @@ use tonic::{Response, Status};
 pub(crate) use self::channel::Channel;
 use self::cluster_pin::PinnedBootstrapId;
 use self::credentials::Credentials;
-use self::dial::{ConnectError, LazyConnection, LazyTlsConfig, SharedConnectError};
+use self::dial::{LazyConnection, LazyTlsConfig, SharedConnectError};
 use self::discovery::DiscoveryState;
 pub(crate) use self::in_process::InProcessConnector;
 pub(crate) use self::liveness::LivenessMonitor;
@@ -44,10 +45,10 @@ use self::liveness::configure_keep_alive;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
 use self::routes::ShardLeaderCache;
+use self::state::{ClientState, NodeConnection};
 pub(crate) use self::stubs::{
     MAX_MESSAGE_BYTES, event_client, event_client_with_service, group_client, queue_client, stream_client,
 };
-use self::targeted::CallForwardingSupport;
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
 use crate::error::ambiguous_tenant_error;
 use crate::node_errors::NodeErrors;
@@ -90,37 +91,6 @@ struct Inner {
     /// tenant is cached in `principal_tenant`.
     use_principal_tenant: AtomicBool,
     principal_tenant: OnceCell<TenantName>,
-}
-
-/// The client's view of the region and its connections.
-struct ClientState {
-    nodes: NodeTable,
-    /// One entry per node, indexed by `NodeIndex`.
-    connections: Vec<NodeConnection>,
-    shard_leaders: ShardLeaderCache,
-    tls: LazyTlsConfig,
-    /// If set, replaces the network with an in-process connector.
-    in_process_connector: Option<InProcessConnector>,
-    /// The URL scheme for discovered addresses. It follows the configured endpoints, so that an API key meant for TLS
-    /// is never sent in plaintext.
-    discovered_url_scheme: &'static str,
-    /// Whether any node has ever responded.
-    has_connected: bool,
-    /// The start of the current period in which no contacted node has responded, if any.
-    unresponsive_since: Option<Instant>,
-    /// The errors since the last successful call.
-    recent_errors: NodeErrors,
-}
-
-struct NodeConnection {
-    endpoint: Endpoint,
-    connect_error: SharedConnectError,
-    /// The shared channel for unary calls. Long-lived gRPC streams get their own connections, so that they do not
-    /// compete for one HTTP/2 flow-control window.
-    shared_channel: Option<LazyConnection>,
-    /// Whether the node forwards calls to other nodes, once known. Cleared on failure, because a reconnect may reach a
-    /// different node.
-    call_forwarding_support: Option<CallForwardingSupport>,
 }
 
 /// The node to which the client sends the events of each partition of a stream.
@@ -683,95 +653,6 @@ impl Client {
         };
         self.on_call_failed(node, Some(&fault));
         Err((node, fault))
-    }
-}
-
-impl NodeConnection {
-    fn new(address: &str, options: &ClientOptions) -> Result<Self, SdkError> {
-        Ok(Self {
-            endpoint: build_endpoint(address, options)?,
-            connect_error: SharedConnectError::default(),
-            shared_channel: None,
-            call_forwarding_support: None,
-        })
-    }
-}
-
-impl ClientState {
-    /// Returns the settings for opening connections.
-    fn transport_settings(&self) -> (&LazyTlsConfig, Option<&InProcessConnector>) {
-        (&self.tls, self.in_process_connector.as_ref())
-    }
-
-    /// Switches to TLS, except for endpoints configured with `http://`.
-    fn enable_tls(&mut self, tls: LazyTlsConfig, options: &ClientOptions) {
-        let seeds: Vec<NodeIndex> = self.nodes.seeds().collect();
-        let is_plaintext = |node: &NodeIndex| self.nodes.endpoint(*node).starts_with(HTTP_SCHEME);
-        self.discovered_url_scheme = if seeds.iter().all(is_plaintext) { HTTP_SCHEME } else { HTTPS_SCHEME };
-        for node in seeds {
-            let endpoint_url = self.nodes.endpoint(node);
-            let endpoint_url = if endpoint_url.contains("://") {
-                endpoint_url.to_owned()
-            } else {
-                replace_url_scheme(HTTPS_SCHEME, endpoint_url)
-            };
-            if let Ok(connection) = NodeConnection::new(&endpoint_url, options) {
-                self.connections[node.0] = connection;
-            }
-        }
-        self.tls = tls;
-    }
-
-    /// Returns the node's connection error if it is one that an operator must fix. Once any node has responded, only an
-    /// error in the client's own certificate qualifies, because errors on the node's side may be transient, as during
-    /// certificate rotation.
-    fn fatal_connect_error(&self, node: NodeIndex) -> Option<ConnectError> {
-        self.connections[node.0]
-            .connect_error
-            .get()
-            .filter(|connect_error| connect_error.is_client_cert_error || !self.has_connected)
-    }
-
-    /// Describes the connection error of any reachable node.
-    fn any_connect_error(&self) -> Option<String> {
-        let connect_error = |node: NodeIndex| self.connections[node.0].connect_error.get();
-        self.nodes.reachable_nodes().find_map(connect_error).map(|blocking_error| blocking_error.to_string())
-    }
-
-    fn mark_healthy(&mut self, node: NodeIndex) {
-        self.nodes.mark_healthy(node);
-        self.has_connected = true;
-        self.unresponsive_since = None;
-        self.recent_errors.clear();
-    }
-
-    fn mark_failed(&mut self, node: NodeIndex) {
-        self.nodes.mark_failed(node, Instant::now());
-        self.connections[node.0].call_forwarding_support = None;
-    }
-
-    /// Applies the topology and shard leaders that `responder` reported.
-    fn apply_topology(
-        &mut self,
-        responder: NodeIndex,
-        mut topology: v1::GetTopologyResponse,
-        shards: Option<&v1::ListShardsResponse>,
-        options: &ClientOptions,
-    ) {
-        for row in &mut topology.nodes {
-            row.endpoint = replace_url_scheme(self.discovered_url_scheme, &row.endpoint);
-        }
-        // Ignore nodes with an invalid address.
-        topology.nodes.retain(|row| build_endpoint(&row.endpoint, options).is_ok());
-        self.mark_healthy(responder);
-        for node in self.nodes.apply_topology(responder, &topology) {
-            let Ok(connection) = NodeConnection::new(self.nodes.endpoint(node), options) else { continue };
-            match self.connections.get_mut(node.0) {
-                Some(existing_connection) => *existing_connection = connection,
-                None => self.connections.push(connection),
-            }
-        }
-        self.shard_leaders.update(&topology, shards);
     }
 }
 

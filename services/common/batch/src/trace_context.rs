@@ -37,6 +37,7 @@ impl TraceContext {
     "invalid traceparent: expected a value such as \
      00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01, with non-zero ids"
 )]
+#[doc(alias = "ParseTraceContextError")]
 pub struct NoTraceContext;
 
 impl FromStr for TraceContext {

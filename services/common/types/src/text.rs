@@ -28,6 +28,7 @@ pub fn listed<T: fmt::Display>(formatted_counts: impl IntoIterator<Item = T>) ->
 pub struct NumbersError(String);
 
 /// Returns an origin's display name: `us` for the region's `current` incarnation, or `us@1` for an earlier one.
+#[doc(alias = "origin_name")]
 pub fn writer_name<N: PartialEq + fmt::Display>(region: &str, incarnation: N, current: N) -> String {
     if incarnation == current { region.to_owned() } else { format!("{region}@{incarnation}") }
 }

@@ -232,6 +232,7 @@ reasons! {
 
 impl Reason {
     /// Whether the same request may succeed later.
+    #[doc(alias = "is_transient")]
     pub const fn is_passing(self) -> bool {
         is_transient_code(self.code())
     }

@@ -124,6 +124,7 @@ impl Report {
     }
 
     /// Returns the lanes that are not identical in all regions.
+    #[doc(alias = "mismatched_lanes")]
     pub fn disagreeing(&self) -> impl Iterator<Item = &LaneReport> {
         self.lanes.iter().filter(|lane| !lane.agree)
     }

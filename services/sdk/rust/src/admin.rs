@@ -173,6 +173,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`SdkError`] if the request fails.
+    #[doc(alias = "get_stream_for_permission")]
     pub async fn get_stream_to(&self, permission: &str, stream: &str) -> Result<v1::Stream, SdkError> {
         let permission_error = match self.get_stream(stream).await {
             Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => error,
@@ -309,6 +310,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`SdkError`] if the request fails.
+    #[doc(alias = "resolve_deletion")]
     pub async fn settle_deletion(
         &self,
         stream: StreamId,

@@ -42,6 +42,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`SdkError`] if the request fails.
+    #[doc(alias = "metering_status")]
     pub async fn metering(&self) -> Result<v1::GetMeteringResponse, SdkError> {
         call!(self.call_billing_service, get_metering, v1::GetMeteringRequest {})
     }

@@ -36,6 +36,7 @@ pub struct LaneRange {
 
 /// The progress of a digest computation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "DigestProgress")]
 pub struct Digested {
     /// The number of events read so far.
     pub events: u64,

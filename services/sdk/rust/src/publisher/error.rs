@@ -11,6 +11,7 @@ use crate::SdkError;
 
 /// Whether an unacknowledged event may still have been stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "PersistenceStatus")]
 pub enum Stored {
     /// The event was not stored.
     No,

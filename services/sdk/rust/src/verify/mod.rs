@@ -34,6 +34,7 @@ pub enum ReadError {
 }
 
 /// Access to one stream's data in one region.
+#[doc(alias = "ReplicaReader")]
 pub trait Copies {
     /// Returns the region's name.
     fn region(&self) -> &str;

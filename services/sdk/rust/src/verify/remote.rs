@@ -7,6 +7,7 @@ use super::{Copies, ReadError};
 use crate::{Admin, Client, Digested, LaneExtent, LaneRange, RangeDigest, SdkError};
 
 /// Network access to one stream's data in one region.
+#[doc(alias = "RemoteReplica")]
 pub struct RemoteCopy {
     region: String,
     stream: String,

@@ -325,7 +325,7 @@ fn apply_responses(
 }
 
 fn to_publish_error(fault: CallFailure, client: &Client) -> PublishError {
-    match SdkError::from_failure(fault, client.endpoints(), std::time::Duration::ZERO) {
+    match crate::SdkError::from_failure(fault, client.endpoints(), std::time::Duration::ZERO) {
         crate::SdkError::Refused(error) => PublishError::Refused { error, stored: Stored::Unknown },
         error => PublishError::Client(error),
     }

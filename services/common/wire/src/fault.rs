@@ -24,6 +24,17 @@ pub enum CallFailure {
     NonMeridianResponse { code: Code, message: String },
 }
 
+/// A connection failure that needs an operator, since retrying alone cannot fix it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ConnectError {
+    /// Describes the problem and its remedy.
+    pub message: String,
+    /// Whether the client's own certificate was rejected or has expired. This failure can affect even a client that has
+    /// connected successfully before.
+    pub is_client_cert_error: bool,
+}
+
 /// Classifies a gRPC status.
 pub fn classify_status(status: &Status) -> CallFailure {
     if let Some(error) = ApiError::from_status(status) {

@@ -14,3 +14,9 @@ pub fn is_stored_in(regions: &[v1::StreamRegion], region: &str) -> bool {
     let is_stored = |row: &v1::StreamRegion| matches!(row.state(), State::Active | State::Draining);
     regions.is_empty() || regions.iter().any(|row| row.name == region && is_stored(row))
 }
+
+/// Whether the settings have regions or a priority, which nodes older than release 0.3.0 ignore.
+pub fn has_regions_or_priority(settings: &v1::StreamSettings) -> bool {
+    settings.regions.as_ref().is_some_and(|regions| !regions.names.is_empty())
+        || matches!(settings.priority(), v1::StreamPriority::Low | v1::StreamPriority::High)
+}

@@ -1,15 +1,10 @@
 //! Interprets the regions of restricted streams and tenants.
 
+pub(crate) use meridian_wire::residency::has_regions_or_priority;
 pub use meridian_wire::residency::{active_regions, is_stored_in};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::SdkError;
-
-/// Whether the settings have regions or a priority, which nodes older than release 0.3.0 ignore.
-pub(crate) fn has_regions_or_priority(settings: &v1::StreamSettings) -> bool {
-    settings.regions.as_ref().is_some_and(|regions| !regions.names.is_empty())
-        || matches!(settings.priority(), v1::StreamPriority::Low | v1::StreamPriority::High)
-}
 
 /// Fails if the node ignored the requested regions or priority.
 pub(crate) fn check_regions_and_priority_applied(

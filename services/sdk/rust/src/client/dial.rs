@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use meridian_tls::{
     CertificateError, ClientTls, MaybeTlsStream, ServerIdentity, TlsError, TlsFiles, TlsOptions,
 };
+use meridian_wire::fault::ConnectError;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -49,17 +50,6 @@ impl LazyTlsConfig {
             None => Ok(cached_tls.insert(ClientTls::read(TlsFiles::default())?).clone()),
         }
     }
-}
-
-/// A connection failure that needs an operator, since retrying alone cannot fix it.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub(crate) struct ConnectError {
-    /// Describes the problem and its remedy.
-    pub message: String,
-    /// Whether the client's own certificate was rejected or has expired. This failure can affect even a client that has
-    /// connected successfully before.
-    pub is_client_cert_error: bool,
 }
 
 /// The known cause, if any, of failing connections to a node.

@@ -1,10 +1,11 @@
 //! The client's view of the region: its nodes, their health and the connections to them.
 
+use meridian_wire::fault::ConnectError;
 use meridian_wire::v1;
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
-use super::dial::{ConnectError, LazyConnection, LazyTlsConfig, SharedConnectError};
+use super::dial::{LazyConnection, LazyTlsConfig, SharedConnectError};
 use super::nodes::{NodeIndex, NodeTable};
 use super::routes::ShardLeaderCache;
 use super::targeted::CallForwardingSupport;

@@ -1,13 +1,17 @@
 //! The wire protocol: generated protobuf messages, their conversions to `types`, and the mapping from errors to gRPC
-//! status.
+//! status. Also has the retry rules for clients.
 
 pub mod audit;
+pub mod backoff;
 mod codec;
 mod connected_node;
 mod convert;
 mod endpoint;
 mod error;
+pub mod fault;
+pub mod residency;
 mod rpc;
+pub mod verify_report;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,

@@ -1,8 +1,9 @@
-//! The commands that add, remove and fail over regions and control the links between them.
+//! The commands that add, remove, fail over and restore regions, and control the links between them.
 
 pub mod link;
 pub mod region_add;
 pub mod region_failover;
 pub mod region_list;
 pub mod region_remove;
+pub mod region_restore;
 pub mod shard_count;

@@ -1,7 +1,5 @@
 //! Implements `meridian region`, which lists, adds, changes, fails over and restores whole regions.
 
-mod restore;
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::AddNodeRequest;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human;
-use meridian_topology::{region_add, region_failover, region_list, region_remove};
+use meridian_topology::{region_add, region_failover, region_list, region_remove, region_restore};
 
 /// Region commands.
 #[derive(Debug, Subcommand)]
@@ -34,7 +32,7 @@ pub enum Command {
     SetReplication(SetReplicationArgs),
     /// Restore a region that has lost a majority of its disks. The region recovers its data from surviving nodes and
     /// other regions, and resumes as a new incarnation (generation).
-    Restore(restore::RestoreRegionArgs),
+    Restore(region_restore::RestoreRegionArgs),
 }
 
 /// Arguments for `region set-replication`.
@@ -74,7 +72,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Remove(args) => return region_remove::run(args).await,
         Command::Failover(args) => return region_failover::run(args).await,
         Command::SetReplication(args) => args,
-        Command::Restore(args) => return restore::run(args).await,
+        Command::Restore(args) => return region_restore::run(args).await,
     };
     let admin = args.connection.region_admin(args.timeout).await?;
     admin.set_replication(args.replicas).await?;

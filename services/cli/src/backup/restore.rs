@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use meridian_backup::{
-    InvoiceNumbers, LastInvoicedMonth, RestoreOptions, RestorePlan, RestoreSummary, StreamProblem,
-    StreamRestoreState, TermsBack,
+    BillingRestoreCounts, InvoiceNumbers, LastInvoicedMonth, RestoreOptions, RestorePlan, RestoreSummary,
+    StreamProblem, StreamRestoreState,
 };
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output};
@@ -186,7 +186,7 @@ pub async fn run(args: Args) -> CommandOutcome {
 }
 
 /// Formats the non-zero counts of restored billing objects, such as `, 1 organisation, 2 quotas`.
-fn format_billing_object_counts(billing_counts: TermsBack) -> String {
+fn format_billing_object_counts(billing_counts: BillingRestoreCounts) -> String {
     let non_zero_counts = billing_counts.counts().into_iter().filter(|(count, _)| *count > 0);
     non_zero_counts
         .map(|(count, noun)| format!(", {}", human::format_count_with_noun(count as u64, noun)))

@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
 
-/// Defines `Terms` and `TermsBack` with one field for each kind of [`Resource`], and the methods that loop over those
-/// fields.
-macro_rules! define_terms {
+/// Defines `BillingConfig` and `BillingRestoreCounts` with one field for each kind of [`Resource`], and the methods
+/// that loop over those fields.
+macro_rules! define_billing_types {
     ($($field:ident: $kind:ident,)*) => {
         /// The billing configuration in a backup: the billing resources and the length of the usage window.
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        pub(crate) struct Terms {
+        pub(crate) struct BillingConfig {
             /// The length of a usage window, or `None` if usage is not metered.
             window_ms: Option<u64>,
             $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
@@ -34,20 +34,20 @@ macro_rules! define_terms {
 
         /// The number of resources of each kind that a restore creates.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-        pub struct TermsBack {
+        pub struct BillingRestoreCounts {
             $(#[doc = concat!("The number of `", stringify!($kind), "` resources.")] pub $field: usize,)*
             /// Whether the restore starts metering, because the backed-up cluster was metered and this one is not.
             pub begins_metering: bool,
         }
 
-        impl TermsBack {
+        impl BillingRestoreCounts {
             /// Returns the count and the name of each kind of billing resource, such as `(2, "rate card")`.
             pub fn counts(&self) -> Vec<(usize, &'static str)> {
                 vec![$((self.$field, v1::$kind::KIND),)*]
             }
         }
 
-        impl Terms {
+        impl BillingConfig {
             /// Reads the billing resources that the client can see. The result is empty if the nodes run a release that
             /// predates billing.
             async fn list(client: &Client, timeout: Duration) -> Result<Self, SdkError> {
@@ -78,8 +78,11 @@ macro_rules! define_terms {
             }
 
             /// Counts the billing resources of each kind, and reports whether restoring them starts metering.
-            pub fn count(&self) -> TermsBack {
-                TermsBack { $($field: self.$field.len(),)* begins_metering: self.window_ms.is_some() }
+            pub fn count(&self) -> BillingRestoreCounts {
+                BillingRestoreCounts {
+                    $($field: self.$field.len(),)*
+                    begins_metering: self.window_ms.is_some(),
+                }
             }
 
             /// Creates the resources in dependency order. Continues if the cluster rejects one, and returns the
@@ -98,7 +101,7 @@ macro_rules! define_terms {
     };
 }
 
-meridian_sdk::with_resources!(define_terms);
+meridian_sdk::with_resources!(define_billing_types);
 
 /// Turns the cluster's rejection of a resource into a message, and passes other errors on.
 fn to_rejection_message(resource: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
@@ -146,7 +149,7 @@ async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option
     Ok(settings.and_then(|settings| MeteringWindow::get(&settings.labels)).map(MeteringWindow::as_millis))
 }
 
-impl Terms {
+impl BillingConfig {
     /// Reads the billing configuration for the next backup, or returns `None` if there is none. `previous` is the
     /// previous backup's configuration.
     pub async fn read(
@@ -229,11 +232,11 @@ impl Terms {
 mod tests {
     use super::*;
 
-    fn config(price: &str) -> Terms {
+    fn config(price: &str) -> BillingConfig {
         let tenants = vec![v1::OrganisationTenant { name: "lab".into(), ..Default::default() }];
         let tenant_quota =
             |tenant: &str| v1::Quota { tenant: tenant.into(), streams: Some(0), ..Default::default() };
-        Terms {
+        BillingConfig {
             window_ms: Some(1000),
             rate_cards: vec![v1::RateCard { name: "list".into(), text: price.into(), ..Default::default() }],
             organisations: vec![v1::Organisation { name: "acme".into(), tenants, ..Default::default() }],
@@ -250,7 +253,7 @@ mod tests {
     #[test]
     fn round_trips_through_json() {
         let text = serde_json::to_string(&config("1")).unwrap();
-        assert_eq!(serde_json::from_str::<Terms>(&text).unwrap(), config("1"));
+        assert_eq!(serde_json::from_str::<BillingConfig>(&text).unwrap(), config("1"));
     }
 
     #[test]
@@ -259,10 +262,13 @@ mod tests {
         existing_config.quotas.remove(0);
         assert_eq!(
             config("1").without(&existing_config).count(),
-            TermsBack { quotas: 1, ..Default::default() }
+            BillingRestoreCounts { quotas: 1, ..Default::default() }
         );
-        assert_eq!(config("1").without(&Terms::default()), config("1"));
-        assert_eq!(config("1").of_tenant("lab").count(), TermsBack { quotas: 1, ..Default::default() });
+        assert_eq!(config("1").without(&BillingConfig::default()), config("1"));
+        assert_eq!(
+            config("1").of_tenant("lab").count(),
+            BillingRestoreCounts { quotas: 1, ..Default::default() }
+        );
     }
 
     #[test]
@@ -283,20 +289,24 @@ mod tests {
         let mut shop_config = config("1");
         shop_config.quotas[0].stored_bytes = Some(1);
         let shop_config = shop_config.of_tenant("shop");
-        assert!(shop_config.clone().without(&Terms::default()).count().begins_metering);
-        let visible_config = Terms { window_ms: None, ..shop_config.clone() };
-        assert_eq!(shop_config.without(&visible_config).count(), TermsBack::default());
+        assert!(shop_config.clone().without(&BillingConfig::default()).count().begins_metering);
+        let visible_config = BillingConfig { window_ms: None, ..shop_config.clone() };
+        assert_eq!(shop_config.without(&visible_config).count(), BillingRestoreCounts::default());
     }
 
     #[test]
     fn carries_over_previous_config_without_permission() {
         assert_eq!(config("1").omitted_data_message(), None);
-        let twice_carried_terms =
-            Terms::carry_over_from_previous(4, Some(Terms::carry_over_from_previous(3, Some(config("1")))));
+        let twice_carried_terms = BillingConfig::carry_over_from_previous(
+            4,
+            Some(BillingConfig::carry_over_from_previous(3, Some(config("1")))),
+        );
         assert_eq!(twice_carried_terms.count(), config("1").count());
         assert!(twice_carried_terms.omitted_data_message().unwrap().contains("since backup 3"));
-        let never_backed_up_terms =
-            Terms::carry_over_from_previous(2, Some(Terms::carry_over_from_previous(1, None)));
+        let never_backed_up_terms = BillingConfig::carry_over_from_previous(
+            2,
+            Some(BillingConfig::carry_over_from_previous(1, None)),
+        );
         assert!(never_backed_up_terms.omitted_data_message().unwrap().starts_with("organisations, quotas"));
     }
 }

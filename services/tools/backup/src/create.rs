@@ -10,7 +10,7 @@ use meridian_sdk::{Client, ClientOptions, Reason, SdkError, v1};
 use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 
 use crate::archive::Archive;
-use crate::billing::Terms;
+use crate::billing::BillingConfig;
 use crate::extents::LaneRanges;
 use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
 use crate::other_regions::{OtherRegion, TrimmedStream};
@@ -97,7 +97,7 @@ pub async fn create_backup(
         Some(access) => (Some(access), None),
         None => previous_backup.access_control_and_source_backup.take().unzip(),
     };
-    let billing_terms = Box::pin(Terms::read(
+    let billing_terms = Box::pin(BillingConfig::read(
         client,
         idle_timeout,
         previous_backup.number,
@@ -166,7 +166,7 @@ pub async fn create_backup(
             .filter(|entry| !entry.is_usage_stream())
             .map(|entry| entry.tenant.clone()),
     );
-    tenants.extend(billing_terms.iter().flat_map(Terms::tenants).cloned());
+    tenants.extend(billing_terms.iter().flat_map(BillingConfig::tenants).cloned());
     if access_control_source_backup.is_some() {
         // Keep the previous backup's tenants, because the grants copied from that backup refer to those tenants.
         tenants.extend(std::mem::take(&mut previous_backup.tenants));

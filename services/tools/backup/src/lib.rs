@@ -47,7 +47,7 @@ mod stream_copier;
 mod usage;
 mod verify;
 
-pub use billing::TermsBack;
+pub use billing::BillingRestoreCounts;
 pub use create::{BackupSummary, create_backup};
 pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::StreamEventCount;
-use crate::billing::Terms;
+use crate::billing::BillingConfig;
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions};
 use crate::share_groups::ShareGroups;
 
@@ -56,7 +56,7 @@ pub(crate) struct Manifest {
     pub access_control_source_backup: Option<u64>,
     /// The billing configuration, or `None` if the cluster has none or an earlier release wrote the backup.
     #[serde(rename = "terms", default, skip_serializing_if = "Option::is_none")]
-    pub billing_config: Option<Terms>,
+    pub billing_config: Option<BillingConfig>,
     /// The Kafka share group settings of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub share_groups: BTreeMap<String, ShareGroups>,
@@ -131,7 +131,7 @@ impl Manifest {
         });
         access
             .into_iter()
-            .chain(self.billing_config.as_ref().and_then(Terms::omitted_data_message))
+            .chain(self.billing_config.as_ref().and_then(BillingConfig::omitted_data_message))
             .chain(streams)
     }
 }

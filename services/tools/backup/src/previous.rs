@@ -11,7 +11,7 @@ use meridian_sdk::v1;
 use meridian_types::StreamId;
 
 use crate::BackupError;
-use crate::billing::Terms;
+use crate::billing::BillingConfig;
 use crate::manifest::{AccessControl, Base64Protobuf, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
 use crate::share_groups::ShareGroups;
 
@@ -25,7 +25,7 @@ pub(crate) struct PreviousBackup {
     /// The access control entries, and the number of the backup that read them.
     pub access_control_and_source_backup: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
-    pub billing_config: Option<Terms>,
+    pub billing_config: Option<BillingConfig>,
     /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
     pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,

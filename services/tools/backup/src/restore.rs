@@ -15,7 +15,7 @@ use meridian_sdk::{Client, Event, PublisherOptions, v1};
 use meridian_types::{Cursor, Partition};
 
 use crate::archive::Archive;
-use crate::billing::{Terms, TermsBack};
+use crate::billing::{BillingConfig, BillingRestoreCounts};
 use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
 use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
@@ -60,7 +60,7 @@ pub struct RestorePlan {
     /// The number of grants to restore.
     pub grant_count: usize,
     /// The numbers of organisations, quotas, budgets and rate cards to restore.
-    pub billing_counts: TermsBack,
+    pub billing_counts: BillingRestoreCounts,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
     pub schemas: SchemaRestorePlan,
@@ -366,7 +366,7 @@ pub async fn plan_restore(
         cluster_uuid: manifest.cluster_id.clone(),
         service_account_count: access.map_or(0, |access| access.service_account_descriptions.len()),
         grant_count: access.map_or(0, |access| access.grants.len()),
-        billing_counts: manifest.billing_config.as_ref().map(Terms::count).unwrap_or_default(),
+        billing_counts: manifest.billing_config.as_ref().map(BillingConfig::count).unwrap_or_default(),
         billing_warnings,
         schemas,
         skips_conflicting_streams: options.restores_only_missing_streams,
@@ -525,7 +525,7 @@ pub async fn execute_restore(
     let existing_tenants: Vec<String> =
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     let billing_tenants: BTreeSet<&String> =
-        plan.manifest.billing_config.iter().flat_map(Terms::tenants).collect();
+        plan.manifest.billing_config.iter().flat_map(BillingConfig::tenants).collect();
     for tenant in &plan.manifest.tenants {
         let is_tenant_needed = plan.manifest.access_control.is_some()
             || billing_tenants.contains(tenant)

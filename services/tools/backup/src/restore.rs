@@ -2,33 +2,29 @@
 //!
 //! Existing events are first compared with the backup. If they are a prefix of it, an earlier restore was interrupted,
 //! and this one resumes after them. No restore state has to be saved, and no event is stored twice.
+//!
+//! This file plans the restore, and `execution` applies the plan.
 
 #[path = "restore_comparison.rs"]
 mod comparison;
+#[path = "restore_execution.rs"]
+mod execution;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_batch::Event as BatchEvent;
-use meridian_sdk::{Client, Event, PublisherOptions, v1};
+use meridian_sdk::{Client, v1};
 use meridian_types::{Cursor, Partition};
 
+pub use self::execution::{RestoreSummary, execute_restore};
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
-use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
-use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
-use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
-use crate::merge::{MergedBatches, decode_records};
 use crate::residency::RestoreRegions;
-use crate::schema_restore::{SchemaRestorePlan, restore_contract};
-use crate::size_limit::SizeLimitOverride;
-use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{
-    BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamProblem, homes, kafka_defaults,
-};
+use crate::schema_restore::SchemaRestorePlan;
+use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback, homes};
 
 /// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -149,37 +145,6 @@ impl StreamRestoreState {
             (state, _) => state,
         }
     }
-}
-
-/// The outcome of a restore.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RestoreSummary {
-    /// The number of restored streams, including those that were already complete.
-    pub stream_count: usize,
-    /// The number of events that this run published.
-    pub published_event_count: u64,
-    /// The streams that were left unchanged because of a conflict.
-    pub skipped_streams: Vec<StreamProblem>,
-    /// The streams that were not fully restored because the backup is damaged.
-    pub damaged_streams: Vec<StreamProblem>,
-    /// The streams that were not fully restored because an event exceeded the stream's size limit and the limit could
-    /// not be raised.
-    pub oversized_event_streams: Vec<StreamProblem>,
-    /// One message for each billing resource, setting or contract that the cluster refused to restore.
-    pub rejection_messages: Vec<String>,
-    /// The outcome for consumer groups and work queues.
-    pub groups: RestoredGroups,
-    /// The last used invoice numbers, from which the cluster continues numbering. `None` if the restore did not set
-    /// them.
-    pub last_invoice_numbers: Option<InvoiceNumbers>,
-    /// The last month that the backed-up cluster invoiced, by organisation.
-    pub last_invoiced_months: BTreeMap<String, LastInvoicedMonth>,
-}
-
-/// A failure that stops the restore of one stream, but not of the others.
-enum StreamFailure {
-    BackupDamaged(String),
-    EventTooLarge(String),
 }
 
 /// Compares the backup with the cluster and plans the restore, without changing anything.
@@ -480,344 +445,6 @@ fn other_region_conflict_message(has_local_events: bool, other_regions: &BTreeSe
         ),
         _ => "the stream is not empty: it has events that were published in another region".to_owned(),
     }
-}
-
-/// Lists the conflicts, and suggests a remedy that deletes no data.
-fn conflict_message(conflicts: &[String], has_several_streams: bool) -> String {
-    let advice = if has_several_streams {
-        "Add --missing-only to skip these streams and restore the others"
-    } else {
-        "Restore the stream under another name with --stream and --as"
-    };
-    format!(
-        "cannot restore: the backup conflicts with the cluster's streams or regions; nothing was changed.\n{}\n{advice}",
-        conflicts.join("\n")
-    )
-}
-
-/// Executes the restore plan. Calling this again resumes an interrupted restore. `regions` must have a client for each
-/// of the [`RestorePlan::group_regions`] that exists in the cluster.
-///
-/// # Errors
-/// [`BackupError`]. If a stream has a conflict and the plan does not skip conflicts, the call fails without changing
-/// anything. A stream that is damaged in the backup, or that rejects a large event, is not an error: it is reported in
-/// the summary, and the other streams are restored.
-pub async fn execute_restore(
-    plan: &RestorePlan,
-    client: &Client,
-    regions: &BTreeMap<String, Client>,
-    idle_timeout: Duration,
-    on_progress: ProgressCallback<'_>,
-) -> Result<RestoreSummary, BackupError> {
-    let mut conflicts = Vec::new();
-    for stream in &plan.streams {
-        if let StreamRestoreState::Conflict(reason) = &stream.state {
-            conflicts.push(format!("{}/{}: {reason}", stream.tenant, stream.name));
-        }
-    }
-    if !conflicts.is_empty() && !plan.skips_conflicting_streams {
-        return Err(BackupError::InvalidInput(conflict_message(&conflicts, plan.streams.len() > 1)));
-    }
-    if let Some(message) = plan.schemas.conflict_message() {
-        return Err(BackupError::InvalidInput(message));
-    }
-    let admin = client.admin();
-    let existing_tenants: Vec<String> =
-        admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
-    let billing_tenants: BTreeSet<&String> =
-        plan.manifest.billing_config.iter().flat_map(BillingConfig::tenants).collect();
-    for tenant in &plan.manifest.tenants {
-        let is_tenant_needed = plan.manifest.access_control.is_some()
-            || billing_tenants.contains(tenant)
-            || plan.manifest.share_groups.contains_key(tenant)
-            || plan.manifest.kafka_defaults.contains_key(tenant)
-            || plan.schemas.changes_tenant(tenant)
-            || plan.streams.iter().any(|stream| stream.tenant == *tenant);
-        if let Some(regions) = plan.tenants_to_restrict.get(tenant).filter(|_| is_tenant_needed) {
-            Box::pin(admin.create_restricted_tenant(tenant, regions)).await?;
-        } else if is_tenant_needed && !existing_tenants.contains(tenant) {
-            admin.create_tenant(tenant).await?;
-        }
-    }
-    if let Some(access) = &plan.manifest.access_control {
-        for (stream_name, description) in &access.service_account_descriptions {
-            admin.create_service_account(stream_name, description).await?;
-        }
-        // Keep existing home tenants, because changing one would move running clients to another tenant.
-        let home_tenants =
-            if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
-        let has_home_tenant =
-            |stream_name: &str| home_tenants.iter().any(|home| home.principal == stream_name);
-        // Restore home tenants before grants. Otherwise the order of the grants would determine each principal's
-        // automatic home tenant.
-        for (principal, home) in
-            access.home_tenants.iter().filter(|(stream_name, _)| !has_home_tenant(stream_name))
-        {
-            let (principal, tenant) = (principal.clone(), home.tenant.clone());
-            admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.is_automatic }).await?;
-        }
-        for grant in &access.grants {
-            let (principal, role, resource) = (&grant.principal, &grant.role, &grant.resource);
-            let (principal, role, resource) = (principal.clone(), role.clone(), resource.clone());
-            admin.create_grant(v1::Grant { principal, role, resource }).await?;
-        }
-    }
-    let mut rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
-    rejection_messages
-        .extend(Box::pin(kafka_defaults::restore_kafka_defaults(&admin, &plan.manifest)).await?);
-    let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
-    let mut streams_with_groups = Vec::new();
-    for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
-        let new_finding = |reason: &String| StreamProblem {
-            stream: format!("{}/{}", stream.tenant, stream.name),
-            message: reason.clone(),
-        };
-        let stream_count_before = summary.stream_count;
-        match &stream.state {
-            StreamRestoreState::Conflict(reason) => summary.skipped_streams.push(new_finding(reason)),
-            StreamRestoreState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
-            StreamRestoreState::FullyRestored => {
-                let client = tenant_client(client, &stream.tenant, idle_timeout)?;
-                Box::pin(resume_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
-                summary.stream_count += 1;
-            }
-            StreamRestoreState::Missing
-            | StreamRestoreState::Empty
-            | StreamRestoreState::PartlyRestored(_) => {
-                let client = tenant_client(client, &stream.tenant, idle_timeout)?;
-                let total_streams = plan.streams.len();
-                let mut progress = BackupProgress {
-                    completed_streams: summary.stream_count,
-                    total_streams,
-                    processed_events: summary.published_event_count,
-                    processed_bytes: 0,
-                };
-                let target = RestoreTarget {
-                    archive: &plan.archive,
-                    stream_entry,
-                    client: &client,
-                    stream_name: &stream.name,
-                    idle_timeout,
-                };
-                let mut size_limit_override =
-                    SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
-                let may_have_contract = stream.state != StreamRestoreState::Missing && stream.event_count > 0;
-                if may_have_contract {
-                    Box::pin(suspend_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
-                }
-                let publish_result = Box::pin(publish_missing_events(
-                    &target,
-                    stream,
-                    &mut size_limit_override,
-                    &mut summary.rejection_messages,
-                    &mut progress,
-                    on_progress,
-                ))
-                .await;
-                // Restore the stream's original event size limit even after a failure. Otherwise the next run would
-                // mistake the temporarily raised limit for the original one.
-                Box::pin(size_limit_override.restore_original_limit()).await?;
-                if may_have_contract {
-                    Box::pin(resume_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
-                }
-                summary.published_event_count = progress.processed_events;
-                match publish_result? {
-                    Some(StreamFailure::BackupDamaged(reason)) => {
-                        summary.damaged_streams.push(new_finding(&reason))
-                    }
-                    Some(StreamFailure::EventTooLarge(reason)) => {
-                        summary.oversized_event_streams.push(new_finding(&reason))
-                    }
-                    None => summary.stream_count += 1,
-                }
-            }
-        }
-        // Restore the contract after the events, because old events may violate it.
-        let is_left_unchanged =
-            plan.skips_conflicting_streams && stream.state == StreamRestoreState::FullyRestored;
-        if summary.stream_count > stream_count_before && !is_left_unchanged {
-            let client = tenant_client(client, &stream.tenant, idle_timeout)?;
-            summary
-                .rejection_messages
-                .extend(Box::pin(restore_contract(&client, stream_entry, &stream.name)).await?);
-        }
-        if summary.stream_count > stream_count_before && !stream_entry.groups.is_empty() {
-            let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
-            if let Some(cursor) = &stream.restored_end_cursor {
-                end.cursor = cursor.clone();
-            }
-            streams_with_groups.push((stream, stream_entry, end));
-        }
-    }
-    // Restore groups after all streams, because a queue writes to its dead-letter stream.
-    for (stream, stream_entry, end) in streams_with_groups {
-        let to_tenant_client = |client| tenant_client(client, &stream.tenant, idle_timeout);
-        let mut clients = BTreeMap::from([(plan.manifest.region.clone(), to_tenant_client(client)?)]);
-        for (region, client) in regions {
-            clients.insert(region.clone(), to_tenant_client(client)?);
-        }
-        let existing_group_policy = match stream.state {
-            StreamRestoreState::Missing => ExistingGroupPolicy::Overwrite,
-            StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_) if stream.event_count > 0 => {
-                ExistingGroupPolicy::SetPosition
-            }
-            _ => ExistingGroupPolicy::Keep,
-        };
-        let (archive, stream_name, client) =
-            (&plan.archive, stream.name.as_str(), &to_tenant_client(client)?);
-        let group_restore = GroupRestore {
-            archive,
-            stream_entry,
-            stream_name,
-            client,
-            region_clients: &clients,
-            existing_group_policy,
-            idle_timeout,
-        };
-        Box::pin(group_restore.run(end, &mut summary.groups)).await?;
-    }
-    // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
-    // avoids billing the restored events a second time.
-    if let Some(terms) = &plan.manifest.billing_config {
-        summary.rejection_messages.extend(Box::pin(terms.put(&admin)).await?);
-    }
-    for (tenant, groups) in &plan.manifest.share_groups {
-        let admin = tenant_client(client, tenant, idle_timeout)?.admin();
-        summary
-            .rejection_messages
-            .extend(Box::pin(crate::share_groups::restore_share_group_settings(&admin, groups)).await?);
-    }
-    if let Some(usage) = &plan.usage_stream {
-        let mut invoice_history = InvoiceHistory::default();
-        match Box::pin(invoice_history.restore(&plan.archive, usage, &admin)).await {
-            Ok(numbers) => summary.last_invoice_numbers = numbers,
-            Err(error) => {
-                summary.rejection_messages.push(format!("cannot restore the billing state: {error}"))
-            }
-        }
-        summary.last_invoiced_months = invoice_history.last_invoiced_months;
-    }
-    Ok(summary)
-}
-
-/// Publishes the backup's events that the target stream does not have yet. Returns `None` on success, or the reason why
-/// some events could not be restored.
-async fn publish_missing_events(
-    target: &RestoreTarget<'_>,
-    stream: &StreamRestorePlan,
-    size_limit: &mut SizeLimitOverride<'_>,
-    rejection_messages: &mut Vec<String>,
-    progress: &mut BackupProgress,
-    on_progress: ProgressCallback<'_>,
-) -> Result<Option<StreamFailure>, BackupError> {
-    let RestoreTarget { archive, stream_entry, client, idle_timeout, .. } = *target;
-    let mut batches = MergedBatches::new(archive, stream_entry);
-    let mut next_batch = batches.next().await;
-    if let Err(BackupError::Damaged(reason)) = &next_batch {
-        // Fail before creating the stream, because an empty stream would look as if it had been restored.
-        return Ok(Some(StreamFailure::BackupDamaged(format!(
-            "{reason}; none of the stream's events were restored"
-        ))));
-    }
-    let (admin, name) = (client.admin(), (stream.tenant.as_str(), stream.name.as_str()));
-    if stream.state == StreamRestoreState::Missing {
-        let source = &stream.settings.dead_letters_of;
-        if !source.is_empty() && Box::pin(find_stream_settings(client, source)).await?.is_none() {
-            return Ok(Some(StreamFailure::BackupDamaged(format!(
-                "the stream follows the regions of stream {source}, which was not restored; restore {source} \
-                 first, or restore this stream under another name with --stream and --as"
-            ))));
-        }
-        // Create the stream without retention limits, which could delete the restored events immediately. The operator
-        // sets the limits afterwards.
-        let settings = v1::StreamSettings {
-            retention_ms: None,
-            retention_bytes: None,
-            region_retention: BTreeMap::new(),
-            ..stream.settings.clone()
-        };
-        match Box::pin(homes::create_stream(&admin, name, settings)).await {
-            Err(meridian_sdk::SdkError::Refused(error)) if homes::is_ordered_stream(&stream.settings) => {
-                return Ok(Some(StreamFailure::BackupDamaged(format!(
-                    "cannot create the ordered stream: {error}"
-                ))));
-            }
-            result => rejection_messages.extend(result?),
-        }
-    }
-    let home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.as_ref();
-    let term = Box::pin(homes::check_home_unchanged(&admin, name, home, None)).await?;
-    let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
-    let publisher = client.publisher(&stream.name, options).await?;
-    let mut events_to_skip = stream.existing_events.counts_by_partition.clone();
-    let mut restored_count: u64 = events_to_skip.values().sum();
-    let format_partial_restore = |reason: &str, restored_count: u64| {
-        format!("{reason}; only the first {restored_count} of {} events were restored", stream.event_count)
-    };
-    let max_event_bytes = publisher.event_bytes();
-    let mut ordered_publisher = KeyOrderedPublisher::new(&publisher);
-    let damage_reason = loop {
-        let decoded_batch = next_batch
-            .and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
-        let (partition, events) = match decoded_batch {
-            Ok(Some((lane, records))) => (lane.partition, records.map(|record| record.event)),
-            Ok(None) => break None,
-            Err(BackupError::Damaged(reason)) => break Some(reason),
-            Err(error) => return Err(error),
-        };
-        for event in events {
-            if let Some(remaining) = events_to_skip.get_mut(&partition).filter(|remaining| **remaining > 0) {
-                *remaining -= 1;
-                continue;
-            }
-            let event_bytes = event.payload_bytes();
-            progress.processed_bytes += event_bytes as u64;
-            let BatchEvent { key, value, headers, timestamp } = event;
-            let (timestamp, partition) = (Some(timestamp), Some(partition));
-            let event = Event { key, value, headers, timestamp, partition };
-            if event_bytes <= max_event_bytes {
-                ordered_publisher.send(event).await?;
-            } else {
-                publisher.flush().await?;
-                ordered_publisher.wait_for_key_order(&event).await?;
-                match Box::pin(size_limit.publish(&event)).await? {
-                    Ok(ack) => ordered_publisher.record_ack(ack),
-                    Err(reason) => {
-                        return Ok(Some(StreamFailure::EventTooLarge(format_partial_restore(
-                            &reason,
-                            restored_count,
-                        ))));
-                    }
-                }
-            }
-            progress.processed_events += 1;
-            restored_count += 1;
-            if progress.processed_events.is_multiple_of(1000) {
-                on_progress(*progress);
-            }
-        }
-        next_batch = batches.next().await;
-    };
-    publisher.flush().await?;
-    if let Some(reason) = damage_reason {
-        return Ok(Some(StreamFailure::BackupDamaged(format_partial_restore(&reason, restored_count))));
-    }
-    Box::pin(homes::check_home_unchanged(&admin, name, home, term)).await?;
-    let end_cursor = client.latest(&stream.name).await?.cursor;
-    let stored_events = end_cursor
-        .lanes()
-        .map(|(_, next_batch)| next_batch.0)
-        .sum::<u64>()
-        .saturating_sub(stream.existing_events.deleted_event_count);
-    if stored_events != stream.event_count {
-        return Err(BackupError::InvalidInput(format!(
-            "another client published to {}/{} during the restore: the stream has {stored_events} events, but the \
-             backup has {}. Stop all publishers, then restore the stream under another name with \
-             --stream and --as",
-            stream.tenant, stream.name, stream.event_count
-        )));
-    }
-    Ok(None)
 }
 
 #[cfg(test)]

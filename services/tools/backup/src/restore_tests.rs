@@ -3,14 +3,6 @@
 use super::*;
 
 #[test]
-fn conflict_advice_deletes_no_data() {
-    let message =
-        conflict_message(&["default/inv: the stream already contains other events".to_owned()], true);
-    assert!(message.contains("--missing-only") && !message.to_lowercase().contains("delete"), "{message}");
-    assert!(conflict_message(&[], false).contains("--as"));
-}
-
-#[test]
 fn restores_into_emptied_stream_only_if_named() {
     assert_eq!(StreamRestoreState::Empty.downgrade_if_unrestorable(false, None), StreamRestoreState::Empty);
     assert!(

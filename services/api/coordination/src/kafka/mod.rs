@@ -1,8 +1,8 @@
 //! The state machines of Kafka's two consumer group protocols, and their stored form.
 
 pub mod assignors;
-pub mod claims;
 pub mod classic;
+pub mod member_attributes;
 pub mod modern;
 pub mod stored;
 

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::MEMBER_OVERHEAD_BYTES;
 use meridian_coordination::kafka::assignors::TopicPartition;
-use meridian_coordination::kafka::claims::{MemberAttribute, MemberAttributes, are_members_connected};
 use meridian_coordination::kafka::classic::{
     ClassicGroup, GroupRequest, GroupResponse, JoinRequest, MemberIds,
+};
+use meridian_coordination::kafka::member_attributes::{
+    MemberAttribute, MemberAttributes, are_members_connected,
 };
 use meridian_coordination::kafka::modern::{ConsumerGroup, Heartbeat, HeartbeatResponse, Member};
 use meridian_types::{Clock as _, StreamId, StreamName, SystemClock};
@@ -87,8 +89,8 @@ impl<C> MemberContext<C> {
         let streams = self.streams.iter().map(|(id, name)| (id.0, name.to_string())).collect();
         let mut stored_client =
             v1::StoredKafkaClient { host: self.client_host.to_string(), streams, ..Default::default() };
-        for claim in &self.attributes {
-            match claim {
+        for attribute in &self.attributes {
+            match attribute {
                 MemberAttribute::Principal(principal) => stored_client.principal.clone_from(principal),
                 MemberAttribute::Protocol(protocol) => {
                     stored_client.protocol_type = Some(protocol.to_string())
@@ -348,10 +350,10 @@ impl<C: Caller> Group<C> {
         if member_before != modern.members().get(&id).map(Member::to_stored) {
             self.shared_state.mark_changed();
         }
-        let has_same_claims = |previous_context: &MemberContext<C>| {
+        let has_same_attributes = |previous_context: &MemberContext<C>| {
             previous_context.caller.is_some() && previous_context.attributes == context.attributes
         };
-        let is_same_subscription = state.member_contexts.get(&id).is_some_and(has_same_claims);
+        let is_same_subscription = state.member_contexts.get(&id).is_some_and(has_same_attributes);
         state.member_contexts.insert(id, context);
         if !is_same_subscription {
             self.reconcile_proxy_members(&mut state);
@@ -414,13 +416,13 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Whether a member or a joining client has any of the attributes in `claims`. Attributes (principals, streams and
+    /// Whether a member or a joining client has any of `attributes`. Attributes (principals, streams and
     /// protocols) decide which clients belong to the same group.
-    pub(super) fn shares_any_attribute(&self, claims: &MemberAttributes) -> bool {
+    pub(super) fn shares_any_attribute(&self, attributes: &MemberAttributes) -> bool {
         let mut state = self.state.lock();
         state.expire_join_reservations();
-        claims.iter().any(|claim| state.attributes_reserved_at.contains_key(claim))
-            || state.member_contexts.values().any(|context| !context.attributes.is_disjoint(claims))
+        attributes.iter().any(|attribute| state.attributes_reserved_at.contains_key(attribute))
+            || state.member_contexts.values().any(|context| !context.attributes.is_disjoint(attributes))
     }
 
     /// Returns whether the group has no members and no reservations, so that any client may reuse it.
@@ -431,9 +433,12 @@ impl<C: Caller> Group<C> {
     }
 
     /// Reserves the group for a client that is about to join.
-    pub(super) fn reserve_for_join(&self, claims: &MemberAttributes) {
+    pub(super) fn reserve_for_join(&self, attributes: &MemberAttributes) {
         let now = Instant::now();
-        self.state.lock().attributes_reserved_at.extend(claims.iter().map(|claim| (claim.clone(), now)));
+        self.state
+            .lock()
+            .attributes_reserved_at
+            .extend(attributes.iter().map(|attribute| (attribute.clone(), now)));
     }
 
     /// Makes all members rejoin, so that they merge into an older group that has the same group ID.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::claims::MemberAttributes;
+use meridian_coordination::kafka::member_attributes::MemberAttributes;
 use meridian_coordination::kafka::stored::{MAX_MEMBERSHIP_ROW_BYTES, build_stored_membership};
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
@@ -146,11 +146,11 @@ impl<C: Caller> GroupsSharingId<C> {
     /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
     pub fn find_or_create_group(
         self: &Arc<Self>,
-        claims: &MemberAttributes,
+        attributes: &MemberAttributes,
     ) -> Result<Arc<Group<C>>, ResponseError> {
         let mut groups = self.groups.lock();
         let related_groups: Vec<_> =
-            groups.iter().filter(|group| group.shares_any_attribute(claims)).cloned().collect();
+            groups.iter().filter(|group| group.shares_any_attribute(attributes)).cloned().collect();
         related_groups.iter().skip(1).for_each(|group| group.force_members_to_rejoin());
         let existing_group = related_groups
             .first()
@@ -165,7 +165,7 @@ impl<C: Caller> GroupsSharingId<C> {
             }
             None => self.add_group(&mut groups),
         };
-        group.reserve_for_join(claims);
+        group.reserve_for_join(attributes);
         Ok(group)
     }
 

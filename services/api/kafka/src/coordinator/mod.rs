@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::claims::{MemberAttribute, MemberAttributes};
+use meridian_coordination::kafka::member_attributes::{MemberAttribute, MemberAttributes};
 use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
@@ -143,10 +143,10 @@ impl<C: Caller> GroupRegistry<C> {
     pub fn find_for_member(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
         let groups = self.groups_named(name);
         let find_by_principal = || {
-            let claims = MemberAttributes::from([MemberAttribute::Principal(
+            let attributes = MemberAttributes::from([MemberAttribute::Principal(
                 caller.stream_visibility_key().principal,
             )]);
-            groups.iter().find(|group| group.shares_any_attribute(&claims))
+            groups.iter().find(|group| group.shares_any_attribute(&attributes))
         };
         groups
             .iter()

@@ -12,10 +12,10 @@ use kafka_protocol::messages::{
     LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use meridian_coordination::kafka::claims::MemberAttribute;
 use meridian_coordination::kafka::classic::{
     GroupRequest, GroupResponse, JoinRequest, MemberIds, MemberJoinSettings, Protocol,
 };
+use meridian_coordination::kafka::member_attributes::MemberAttribute;
 use uuid::Uuid;
 
 use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str, error_code, permissions, str_bytes};

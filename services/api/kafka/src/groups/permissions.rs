@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::claims::MemberAttribute;
+use meridian_coordination::kafka::member_attributes::MemberAttribute;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 

@@ -30,12 +30,12 @@ pub type MemberAttributes = BTreeSet<MemberAttribute>;
 /// share a [`MemberAttribute`].
 pub fn are_members_connected<'a>(members: impl Iterator<Item = &'a MemberAttributes>) -> bool {
     let mut unvisited: BTreeSet<&MemberAttributes> = members.collect();
-    let mut connected_claims = unvisited.pop_first().cloned().unwrap_or_default();
-    while let Some(member_claims) =
-        unvisited.iter().copied().find(|claims| !claims.is_disjoint(&connected_claims))
+    let mut connected_attributes = unvisited.pop_first().cloned().unwrap_or_default();
+    while let Some(member_attributes) =
+        unvisited.iter().copied().find(|attributes| !attributes.is_disjoint(&connected_attributes))
     {
-        unvisited.remove(member_claims);
-        connected_claims.extend(member_claims.iter().cloned());
+        unvisited.remove(member_attributes);
+        connected_attributes.extend(member_attributes.iter().cloned());
     }
     unvisited.is_empty()
 }

@@ -5,6 +5,7 @@
 //! coordinator.
 
 use std::collections::{BTreeMap, HashMap};
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,6 @@ use meridian_coordination::kafka::{MAX_MEMBERS_PER_GROUP, MEMBER_OVERHEAD_BYTES}
 use uuid::Uuid;
 
 use super::budget::{MemoryBudget, MemoryReservation};
-use crate::coordinator::GroupName;
 
 /// A member is removed after this long without a heartbeat, as in Kafka.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
@@ -54,22 +54,22 @@ pub(crate) struct Member {
 /// The members of one group, keyed by id.
 pub(crate) type GroupMembers = BTreeMap<Arc<str>, Member>;
 
-/// The members of all share groups that this node coordinates.
+/// The members of all share groups that this node coordinates. `G` identifies a group.
 #[derive(Debug)]
-pub(crate) struct ShareGroupMembers {
+pub(crate) struct ShareGroupMembers<G> {
     memory_budget: MemoryBudget,
     /// The members of each share group. Empty groups are removed.
-    groups: HashMap<GroupName, GroupMembers>,
+    groups: HashMap<G, GroupMembers>,
     last_expiry_scan_at: Option<Instant>,
 }
 
-impl ShareGroupMembers {
+impl<G: Clone + Eq + Hash> ShareGroupMembers<G> {
     pub fn new(memory_budget: MemoryBudget) -> Self {
         Self { memory_budget, groups: HashMap::new(), last_expiry_scan_at: None }
     }
 
     /// Removes expired members and returns the remaining groups.
-    pub fn live_groups(&mut self, now: Instant) -> &HashMap<GroupName, GroupMembers> {
+    pub fn live_groups(&mut self, now: Instant) -> &HashMap<G, GroupMembers> {
         if self
             .last_expiry_scan_at
             .is_none_or(|last_expiry_scan| last_expiry_scan + EXPIRY_SCAN_INTERVAL <= now)
@@ -90,7 +90,7 @@ impl ShareGroupMembers {
     /// Fails if the member must rejoin, if the group is full, or if the memory budget is exhausted.
     pub fn handle_heartbeat(
         &mut self,
-        group: &GroupName,
+        group: &G,
         (id, known_epoch): (&str, i32),
         profile: MemberProfile,
         now: Instant,
@@ -124,7 +124,7 @@ impl ShareGroupMembers {
         Ok(member.epoch)
     }
 
-    pub fn leave(&mut self, group: &GroupName, id: &str) {
+    pub fn leave(&mut self, group: &G, id: &str) {
         let Some(members) = self.groups.get_mut(group) else { return };
         members.remove(id);
         if members.is_empty() {
@@ -135,13 +135,9 @@ impl ShareGroupMembers {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{StreamName, TenantName};
-
     use super::*;
 
-    fn test_group() -> GroupName {
-        GroupName { tenant: TenantName::default(), name: StreamName::new("mails").unwrap() }
-    }
+    const GROUP: &str = "mails";
 
     fn profile_with_partitions(partitions: i32) -> MemberProfile {
         MemberProfile {
@@ -155,12 +151,7 @@ mod tests {
         let (mut members, now) =
             (ShareGroupMembers::new(MemoryBudget::new(Arc::default(), 1 << 20)), Instant::now());
         let mut send_heartbeat = |known_epoch, partitions| {
-            members.handle_heartbeat(
-                &test_group(),
-                ("a", known_epoch),
-                profile_with_partitions(partitions),
-                now,
-            )
+            members.handle_heartbeat(&GROUP, ("a", known_epoch), profile_with_partitions(partitions), now)
         };
         assert_eq!(send_heartbeat(1, 2), Err(ResponseError::UnknownMemberId));
         assert_eq!(
@@ -176,11 +167,10 @@ mod tests {
             ShareGroupMembers::new(MemoryBudget::new(Arc::default(), 2 * MEMBER_OVERHEAD_BYTES)),
             Instant::now(),
         );
-        let mut join =
-            |id, now| members.handle_heartbeat(&test_group(), (id, 0), profile_with_partitions(1), now);
+        let mut join = |id, now| members.handle_heartbeat(&GROUP, (id, 0), profile_with_partitions(1), now);
         assert_eq!([join("a", now), join("b", now)], [Ok(1), Err(ResponseError::GroupMaxSizeReached)]);
         assert_eq!(join("b", now + SESSION_TIMEOUT), Ok(1));
-        members.leave(&test_group(), "b");
+        members.leave(&GROUP, "b");
         assert!(members.live_groups(now + SESSION_TIMEOUT).is_empty());
     }
 }

@@ -16,6 +16,7 @@ use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
+use crate::coordinator::GroupName;
 use budget::MemoryBudget;
 use members::ShareGroupMembers;
 use session::{ShareMemberId, ShareSession};
@@ -23,7 +24,7 @@ use session::{ShareMemberId, ShareSession};
 /// The share group members and share sessions on this node.
 pub(crate) struct ShareGroups<C: Caller> {
     pub memory_budget: MemoryBudget,
-    pub members: Mutex<ShareGroupMembers>,
+    pub members: Mutex<ShareGroupMembers<GroupName>>,
     /// Each member's share session. Sessions are per node, because some clients fetch on one connection and acknowledge
     /// on another.
     sessions: Mutex<HashMap<ShareMemberId, Arc<ShareSession<C>>>>,

@@ -1,9 +1,10 @@
-//! The state machines of Kafka's two consumer group protocols, and their stored form.
+//! The state machines of Kafka's share groups and two consumer group protocols, and the stored form of consumer groups.
 
 pub mod assignors;
 pub mod classic;
 pub mod member_attributes;
 pub mod modern;
+pub mod share;
 pub mod stored;
 
 /// Maximum number of members in a group.

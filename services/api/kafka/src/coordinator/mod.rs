@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::member_attributes::{MemberAttribute, MemberAttributes};
+use meridian_coordination::kafka::share::budget::MemoryBudget;
 use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
@@ -27,7 +28,6 @@ use group::{Group, ProtocolMembership};
 use membership::GroupsSharingId;
 use patterns::PatternCache;
 use share::ShareGroups;
-use share::budget::MemoryBudget;
 
 /// Memory limit for all groups on a node. Beyond it, new joins are rejected.
 const GROUPS_MEMORY_LIMIT_BYTES: usize = 64 << 20;

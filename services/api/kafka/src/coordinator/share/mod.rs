@@ -1,24 +1,21 @@
 //! Per-node state of share groups (KIP-932): the members of the groups that this node coordinates, and the sessions of
 //! clients that fetch from this node. The backend stores a group's leases and progress in a work queue on each stream,
-//! named after the group.
+//! named after the group. The state machines are in `meridian_coordination::kafka::share`.
 //!
 //! Leases are released when their session or connection ends, because no client could settle those leases afterwards.
 
-pub(crate) mod budget;
-pub(crate) mod members;
 pub(crate) mod session;
-pub(crate) mod session_state;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::share::budget::MemoryBudget;
+use meridian_coordination::kafka::share::members::ShareGroupMembers;
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
 use crate::coordinator::GroupName;
-use budget::MemoryBudget;
-use members::ShareGroupMembers;
 use session::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.

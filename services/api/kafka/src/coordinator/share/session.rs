@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicI32, AtomicUsize};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::share::budget::MemoryBudget;
+use meridian_coordination::kafka::share::session_state::{Lease, SessionState};
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 
-use super::budget::MemoryBudget;
-use super::session_state::{Lease, SessionState};
 use crate::backend::Caller;
 use crate::coordinator::GroupName;
 

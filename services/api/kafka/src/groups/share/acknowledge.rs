@@ -12,6 +12,7 @@ use kafka_protocol::messages::share_acknowledge_response::{
 use kafka_protocol::messages::{GroupId, ShareAcknowledgeRequest, ShareAcknowledgeResponse};
 use kafka_protocol::protocol::StrBytes;
 use meridian_coordination::kafka::assignors::TopicPartition;
+use meridian_coordination::kafka::share::session_state::{AckBatch, AckType};
 use meridian_wire::v1;
 use meridian_wire::v1::settlement::Outcome;
 
@@ -19,7 +20,6 @@ use super::{ShareError, error_code_and_message};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::session::{ShareMemberId, ShareSession, settle_leases};
-use crate::coordinator::share::session_state::{AckBatch, AckType};
 use crate::groups::{copy_to_arc_str, group_by_topic};
 use crate::session::Session;
 use crate::topic::find;

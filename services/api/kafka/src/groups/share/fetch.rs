@@ -11,6 +11,7 @@ use kafka_protocol::messages::share_fetch_response::{
 };
 use kafka_protocol::messages::{ShareFetchRequest, ShareFetchResponse};
 use meridian_coordination::kafka::assignors::TopicPartition;
+use meridian_coordination::kafka::share::session_state::{AckBatch, Lease};
 use meridian_types::{Lane, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep_until};
@@ -22,7 +23,6 @@ use super::acknowledge::{
 use super::records::{LeasedRecord, encode_batches};
 use super::{ShareError, error_code_and_message};
 use crate::coordinator::share::session::{MAX_EVENTS_PER_QUEUE_CALL, ShareSession, release_leases};
-use crate::coordinator::share::session_state::{AckBatch, Lease};
 use crate::groups::native_groups::stream_ref;
 use crate::groups::{group_by_topic, permissions};
 use crate::session::Session;

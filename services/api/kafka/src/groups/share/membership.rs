@@ -10,6 +10,7 @@ use kafka_protocol::messages::{
     ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest,
     ShareGroupHeartbeatResponse, TopicName,
 };
+use meridian_coordination::kafka::share::members::{Member, MemberProfile};
 use meridian_types::StreamName;
 use uuid::Uuid;
 
@@ -17,7 +18,6 @@ use super::settings::{initial_queue_settings, put_queue_settings};
 use super::{ShareError, error_code_and_message};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::share::members::{Member, MemberProfile};
 use crate::groups::native_groups::{get_group_or_queue, list_queues};
 use crate::groups::{copy_to_arc_str, permissions, str_bytes};
 use crate::session::Session;

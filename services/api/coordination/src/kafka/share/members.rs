@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::{MAX_MEMBERS_PER_GROUP, MEMBER_OVERHEAD_BYTES};
 use uuid::Uuid;
 
 use super::budget::{MemoryBudget, MemoryReservation};
+use crate::kafka::{MAX_MEMBERS_PER_GROUP, MEMBER_OVERHEAD_BYTES};
 
 /// A member is removed after this long without a heartbeat, as in Kafka.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
@@ -24,7 +24,7 @@ const TOPIC_OVERHEAD_BYTES: usize = 100;
 
 /// A member's client details, subscription and assignment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MemberProfile {
+pub struct MemberProfile {
     pub client_id: Arc<str>,
     pub client_host: Arc<str>,
     pub rack: Option<Arc<str>>,
@@ -42,8 +42,9 @@ impl MemberProfile {
     }
 }
 
+/// A member of a share group. Dropping it releases its memory reservation.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub struct Member {
     pub profile: MemberProfile,
     /// Incremented when the assignment changes.
     pub epoch: i32,
@@ -52,11 +53,11 @@ pub(crate) struct Member {
 }
 
 /// The members of one group, keyed by id.
-pub(crate) type GroupMembers = BTreeMap<Arc<str>, Member>;
+pub type GroupMembers = BTreeMap<Arc<str>, Member>;
 
 /// The members of all share groups that this node coordinates. `G` identifies a group.
 #[derive(Debug)]
-pub(crate) struct ShareGroupMembers<G> {
+pub struct ShareGroupMembers<G> {
     memory_budget: MemoryBudget,
     /// The members of each share group. Empty groups are removed.
     groups: HashMap<G, GroupMembers>,
@@ -64,6 +65,7 @@ pub(crate) struct ShareGroupMembers<G> {
 }
 
 impl<G: Clone + Eq + Hash> ShareGroupMembers<G> {
+    /// Creates an empty set of groups whose members are charged to `memory_budget`.
     pub fn new(memory_budget: MemoryBudget) -> Self {
         Self { memory_budget, groups: HashMap::new(), last_expiry_scan_at: None }
     }
@@ -124,6 +126,7 @@ impl<G: Clone + Eq + Hash> ShareGroupMembers<G> {
         Ok(member.epoch)
     }
 
+    /// Removes a member, and also its group if no members remain.
     pub fn leave(&mut self, group: &G, id: &str) {
         let Some(members) = self.groups.get_mut(group) else { return };
         members.remove(id);

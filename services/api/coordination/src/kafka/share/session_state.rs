@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::assignors::TopicPartition;
 
 use super::budget::{MemoryBudget, MemoryReservation};
+use crate::kafka::assignors::TopicPartition;
 
 /// The maximum number of partitions in one share session.
 const MAX_SESSION_PARTITIONS: usize = 5_000;
@@ -20,11 +20,11 @@ const MEMORY_BYTES_PER_PARTITION: usize = 48;
 const MEMORY_BYTES_PER_LEASE: usize = 200;
 
 /// The partition and offset by which Kafka clients identify an event.
-pub(crate) type RecordPosition = (TopicPartition, i64);
+pub type RecordPosition = (TopicPartition, i64);
 
 /// The lease on an event that was delivered to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Lease {
+pub struct Lease {
     pub stream_name: Arc<str>,
     /// Identifies the lease to the backend.
     pub token: Bytes,
@@ -35,7 +35,7 @@ pub(crate) struct Lease {
 
 /// Kafka's acknowledge type for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AckType {
+pub enum AckType {
     /// The client found no event at the offset.
     Gap,
     Accept,
@@ -47,7 +47,7 @@ pub(crate) enum AckType {
 
 /// Acknowledgements for a range of offsets: one type code for the whole range, or one per offset.
 #[derive(Clone, Debug)]
-pub(crate) struct AckBatch {
+pub struct AckBatch {
     pub first_offset: i64,
     pub last_offset: i64,
     pub ack_types: Vec<i8>,
@@ -70,7 +70,7 @@ impl AckBatch {
 
 /// A partition's acknowledgements, matched to their leases.
 #[derive(Debug, Default)]
-pub(crate) struct ResolvedAcks {
+pub struct ResolvedAcks {
     pub leases: Vec<(RecordPosition, Lease, AckType)>,
     /// Whether an acknowledged offset has no lease in this session.
     pub has_unknown_offsets: bool,
@@ -78,7 +78,7 @@ pub(crate) struct ResolvedAcks {
 
 /// The epoch, partitions and leases of a share session.
 #[derive(Debug)]
-pub(crate) struct SessionState {
+pub struct SessionState {
     /// Epoch expected in the next request.
     epoch: i32,
     partitions: BTreeSet<TopicPartition>,

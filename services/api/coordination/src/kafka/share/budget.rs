@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// A memory limit in bytes. Clones share one counter.
 #[derive(Clone, Debug)]
-pub(crate) struct MemoryBudget {
+pub struct MemoryBudget {
     used_bytes: Arc<AtomicUsize>,
     limit_bytes: usize,
 }
@@ -27,7 +27,7 @@ impl MemoryBudget {
 
 /// Bytes reserved from a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
-pub(crate) struct MemoryReservation {
+pub struct MemoryReservation {
     budget: MemoryBudget,
     reserved_bytes: usize,
 }

@@ -1,138 +1,17 @@
-//! Grants, and the access decisions that follow from them. Grants are indexed, so a decision takes only a few lookups
+//! The index of all grants, and the access decisions that follow from them. A decision takes only a few lookups
 //! however many grants exist.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use meridian_types::limits::NAME_BYTES;
 use meridian_types::{StreamName, TenantName};
 
+use crate::denial::{AccessDenied, effective_required_permission};
+use crate::grant::{Grant, applies_to_consumer_groups};
 use crate::name_tree::NameRadixTree;
-use crate::permission::{Permission, Role, RoleSet};
+use crate::permission::{Permission, RoleSet};
 use crate::{AuthorizationSubject, HomeTenant, PrincipalKind, PrincipalName, Resource, USAGE_STREAM_NAME};
-
-/// Gives a principal a role on a resource.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Grant {
-    pub principal: PrincipalName,
-    pub resource: Resource,
-    pub role: Role,
-}
-
-/// Error for a role that does not apply to the grant's resource.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum GrantScopeError {
-    /// The role cannot be granted on a single consumer group.
-    #[error(
-        "role {0} cannot be granted on a consumer group. Either grant consumer or viewer on {1}, or \
-         grant role {0} on the stream that the group reads"
-    )]
-    RoleNotAllowedOnConsumerGroup(Role, Resource),
-    /// The billing role was granted on something other than the cluster.
-    #[error(
-        "the billing role can be granted only on `cluster`. To let a principal see one organisation's \
-         invoices, make the principal an owner of that organisation"
-    )]
-    BillingRoleNotOnCluster,
-}
-
-impl Grant {
-    /// Checks that the role applies to the resource.
-    ///
-    /// # Errors
-    /// [`GrantScopeError`] if it does not.
-    pub fn check_scope(&self) -> Result<(), GrantScopeError> {
-        if self.role == Role::Billing && self.resource != Resource::Cluster {
-            return Err(GrantScopeError::BillingRoleNotOnCluster);
-        }
-        if !self.resource.is_consumer_group()
-            || self.role.permissions().iter().all(|permission| applies_to_consumer_groups(*permission))
-        {
-            return Ok(());
-        }
-        Err(GrantScopeError::RoleNotAllowedOnConsumerGroup(self.role, self.resource.clone()))
-    }
-}
-
-/// Whether a permission can be granted on a single consumer group.
-const fn applies_to_consumer_groups(permission: Permission) -> bool {
-    matches!(permission, Permission::View | Permission::Consume)
-}
-
-impl fmt::Display for Grant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.principal, self.role, self.resource)
-    }
-}
-
-/// Error for text that is not a valid grant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "invalid grant: expected PRINCIPAL ROLE RESOURCE, such as `service:billing publisher default/orders`"
-)]
-pub struct ParseGrantError;
-
-impl FromStr for Grant {
-    type Err = ParseGrantError;
-
-    fn from_str(text: &str) -> Result<Self, ParseGrantError> {
-        // Split from the end, because the name of a group can contain spaces.
-        let mut words = text.rsplitn(3, ' ');
-        let (Some(resource), Some(role), Some(principal)) = (words.next(), words.next(), words.next()) else {
-            return Err(ParseGrantError);
-        };
-        Ok(Self {
-            principal: principal.parse().map_err(|_| ParseGrantError)?,
-            role: role.parse().map_err(|_| ParseGrantError)?,
-            resource: resource.parse().map_err(|_| ParseGrantError)?,
-        })
-    }
-}
-
-/// Error for a principal that lacks a permission. Its message suggests the smallest sufficient grant.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{principal} does not have permission {permission} on {resource}; {}", self.remedy())]
-pub struct AccessDenied {
-    /// The principal that was denied.
-    pub principal: PrincipalName,
-    /// The missing permission.
-    pub permission: Permission,
-    /// The resource on which the permission is missing.
-    pub resource: Resource,
-}
-
-impl AccessDenied {
-    /// Returns the smallest sufficient role, or `None` if the action cannot be granted.
-    pub fn smallest_sufficient_role(&self) -> Option<Role> {
-        effective_required_permission(self.permission, &self.resource).map(Role::smallest_with_permission)
-    }
-
-    fn remedy(&self) -> String {
-        let Self { principal, resource, .. } = self;
-        let principal = match principal.kind() {
-            PrincipalKind::UserGroup => format!("'{}'", principal.as_str().replace('\'', r"'\''")),
-            _ => principal.to_string(),
-        };
-        match self.smallest_sufficient_role() {
-            Some(role) => format!(
-                "the smallest sufficient grant is `meridian grant create {principal} {role} {resource}`"
-            ),
-            None => {
-                "this permission cannot be granted, because only the cluster itself can change system streams"
-                    .to_owned()
-            }
-        }
-    }
-}
-
-/// Returns the permission that a caller must hold to use `permission` on `resource`, or `None` if no caller may do so.
-/// The result differs from `permission` only in the system tenant.
-fn effective_required_permission(permission: Permission, resource: &Resource) -> Option<Permission> {
-    let is_system_tenant = resource.tenant().is_some_and(TenantName::is_system);
-    if is_system_tenant { permission.required_on_system_tenant() } else { Some(permission) }
-}
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
 fn is_usage_stream(resource: &Resource) -> bool {
@@ -508,6 +387,7 @@ impl PrincipalGrants {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{GrantScopeError, Role};
 
     fn grant(text: &str) -> Grant {
         let grant: Grant = text.parse().unwrap();

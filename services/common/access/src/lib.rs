@@ -5,6 +5,8 @@
 
 mod audit;
 mod calls;
+mod denial;
+mod grant;
 mod grants;
 mod home_tenant;
 mod identity;
@@ -18,7 +20,9 @@ mod session;
 
 pub use audit::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, USAGE_STREAM_NAME};
 pub use calls::{AccessRequirement, CALLS, PermissionScope, RpcMethod, access_requirement_for};
-pub use grants::{AccessDenied, Grant, GrantScopeError, Grants, ParseGrantError};
+pub use denial::AccessDenied;
+pub use grant::{Grant, GrantScopeError, ParseGrantError};
+pub use grants::Grants;
 pub use home_tenant::HomeTenant;
 pub use identity::{AuthorizationSubject, Identity, MAX_ACCESS_TOKEN_BYTES, looks_like_jwt};
 pub use key::{ApiKey, ApiKeyAuthError, ApiKeyHash, KeyError, KeyId, StoredApiKey, redact_api_key_secrets};

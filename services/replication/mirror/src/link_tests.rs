@@ -1,9 +1,14 @@
-//! Unit tests of `LinkCore`.
+//! Tests of how `LinkCore` fetches frames, grants credit and handles faults, and the fixture for all of its tests.
 
 use std::time::Duration;
 
 use super::*;
 use crate::tests_support::{build_log, chain_hash_at, source_position, test_shard_id};
+
+#[path = "link_stall_tests.rs"]
+mod stall;
+#[path = "link_status_tests.rs"]
+mod status;
 
 const LINK_CONFIG: LinkConfig = LinkConfig {
     credit_bytes: 8_000,
@@ -458,86 +463,6 @@ fn reports_durable_seqs_and_repeats_them_on_reconnect() {
 }
 
 #[test]
-fn backlog_without_progress_is_a_stall() {
-    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
-    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
-    assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "nothing to read");
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(6)));
-    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
-    assert_eq!(
-        count_reconnects(&fixture.advance_clock(100, true)),
-        1,
-        "within ten seconds of when there was something to read"
-    );
-    assert_eq!((fixture.status().stall_count, fixture.status().state), (1, LinkState::Stalled));
-    fixture.step(LinkInput::Disconnected);
-    assert_eq!(fixture.status().reconnect_count, 1);
-    assert_eq!(
-        fetch_requests(&fixture.step(LinkInput::Connected)),
-        [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]
-    );
-    fixture.advance_clock(5_000, true);
-    fixture.receive_frames(&shard_log[5..6]);
-    fixture.report_mirror_progress(&shard_log, 6, 6);
-    assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0);
-    assert_eq!(fixture.status().state, LinkState::Live);
-}
-
-#[test]
-fn unresponsive_peer_is_a_stall() {
-    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
-    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    // The peer never sent a mark, so it is unknown whether there is anything to read.
-    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, false)), 0);
-    assert_eq!(count_reconnects(&fixture.advance_clock(100, false)), 1);
-}
-
-#[test]
-fn unanswered_fetch_is_a_stall() {
-    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 9, 10), build_log(test_shard_id(1), 1, 200, 10));
-    let mut fixture = Fixture::new_connected(&[(&shard_log, 9), (&log_b, 0)]);
-    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(200)));
-    // Shard 1 keeps making progress, while the fetch of shard 0, which may have nothing to read, is never answered.
-    let mut reconnect_count = 0;
-    for i in 0..99 {
-        fixture.receive_frames(&log_b[i..i + 1]);
-        reconnect_count += count_reconnects(&fixture.advance_clock(100, true));
-    }
-    assert_eq!(reconnect_count, 0);
-    assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1);
-    fixture.report_mirror_progress(&log_b, 99, 99);
-    fixture.step(LinkInput::Disconnected);
-    fixture.step(LinkInput::Connected);
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
-    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(99)));
-    assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "the source has sent its marks");
-}
-
-#[test]
-fn doubles_stall_timeout_after_each_stall() {
-    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
-    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
-    for timeout_ms in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
-        assert_eq!(count_reconnects(&fixture.advance_clock(timeout_ms - 100, true)), 0);
-        assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1);
-        fixture.step(LinkInput::Disconnected);
-        fixture.step(LinkInput::Connected);
-    }
-    fixture.receive_frames(&shard_log[5..9]);
-    fixture.report_mirror_progress(&shard_log, 9, 9);
-    fixture.advance_clock(100, true);
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(12)));
-    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
-    assert_eq!(
-        count_reconnects(&fixture.advance_clock(100, true)),
-        1,
-        "once nothing is left to read it is watchful again"
-    );
-}
-
-#[test]
 fn busy_shard_does_not_block_large_message_of_another() {
     let (busy_log, slow_log) =
         (build_log(test_shard_id(0), 1, 30, 10), build_log(test_shard_id(1), 1, 9, 10));
@@ -621,56 +546,6 @@ fn clock_jumping_back_does_not_delay_timers() {
 }
 
 #[test]
-fn reports_backlog_relative_to_source_position() {
-    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 20, 10), build_log(test_shard_id(1), 1, 9, 10));
-    let mut fixture = Fixture::new_connected(&[(&shard_log, 10), (&log_b, 5)]);
-    fixture.now_ms = 50_000;
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(18)));
-    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(5)));
-    let status = fixture.status();
-    assert_eq!((status.lag_events, status.lag_bytes), (80, 800));
-    // The age of the oldest missing frame (frame 11) is measured from HLC 18: the timestamp of the first source
-    // position that included the frame. The mirror knows no other timestamp for that frame.
-    assert_eq!(status.oldest_missing_event_age, Some(Duration::from_millis(50_000 - 18)));
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(20)));
-    assert_eq!(
-        fixture.status().oldest_missing_event_age,
-        Some(Duration::from_millis(50_000 - 18)),
-        "what was missing then is missing still"
-    );
-    fixture.receive_frames(&shard_log[10..20]);
-    fixture.report_mirror_progress(&shard_log, 20, 19);
-    assert_eq!(
-        (fixture.status().lag_events, fixture.status().lag_bytes),
-        (10, 100),
-        "appended is not durable"
-    );
-    assert_eq!(
-        fixture.status().oldest_missing_event_age,
-        Some(Duration::ZERO),
-        "frame 20 was not there a moment ago"
-    );
-    fixture.step(LinkInput::Disconnected);
-    assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
-    fixture.report_mirror_progress(&shard_log, 20, 20);
-    let status = fixture.status();
-    assert_eq!(
-        (status.lag_events, status.lag_bytes, status.oldest_missing_event_age),
-        (0, 0, Some(Duration::ZERO))
-    );
-}
-
-#[test]
-fn measures_round_trip_time() {
-    let mut fixture = Fixture::new_connected(&[]);
-    let effects = fixture.advance_clock(1_000, false);
-    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Ping)));
-    assert_eq!(fixture.status().round_trip, None);
-    fixture.step(LinkInput::Pong(Duration::from_micros(930)));
-    assert_eq!(fixture.status().round_trip, Some(Duration::from_micros(930)));
-}
-
-#[test]
 fn new_leadership_refetches_from_log_end() {
     let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
@@ -693,111 +568,4 @@ fn new_leadership_refetches_from_log_end() {
         (epoch, Seq(3)),
         "the origin hears under which leadership it is durable"
     );
-}
-
-/// A link does not reconnect when its source is behind on a shard of a past incarnation. Such a shard is fetched from
-/// every region, so it is normal for a source to be behind.
-#[test]
-fn keeps_lagging_source_for_shard_of_past_incarnation() {
-    for is_past_incarnation in [true, false] {
-        let shard_log = build_log(test_shard_id(0), 1, 5, 10);
-        let mut fixture = Fixture::new();
-        fixture.step(LinkInput::MirrorChanged(
-            test_shard_id(0),
-            MirrorState { is_past_incarnation, ..mirror_state(&shard_log, 5, 5) },
-        ));
-        fixture.step(LinkInput::Connected);
-        fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
-        let (mut fetch_count, mut reconnect_count) = (0, 0);
-        for _ in 0..300 {
-            for effect in fixture.advance_clock(100, true) {
-                match effect {
-                    LinkEffect::Fetch { .. } => {
-                        fetch_count += 1;
-                        fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
-                    }
-                    LinkEffect::Reconnect => reconnect_count += 1,
-                    _ => {}
-                }
-            }
-        }
-        if is_past_incarnation {
-            assert!(
-                reconnect_count == 0 && (2..=4).contains(&fetch_count),
-                "{reconnect_count} reconnects, {fetch_count} fetches"
-            );
-            assert_eq!(fixture.status().state, LinkState::Live);
-        } else {
-            assert!(reconnect_count > 0, "one that only lags is turned away from");
-        }
-    }
-}
-
-#[test]
-fn lag_is_known_only_while_source_has_caught_up_with_origin() {
-    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
-    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    let lag_status = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
-    assert_eq!(lag_status(&fixture), (false, 0), "the source has sent nothing yet");
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(7)));
-    assert_eq!(lag_status(&fixture), (true, 20));
-    fixture.report_mirror_progress(&shard_log, 7, 7);
-    assert_eq!(lag_status(&fixture), (true, 0));
-    // Simulate an incomplete position report, as sent by a lagging relay or by a node that is cut off from its peers.
-    fixture.step(LinkInput::PositionReported(
-        test_shard_id(0),
-        SourcePosition { is_up_to_date: false, ..source_position(7) },
-    ));
-    assert_eq!(lag_status(&fixture), (false, 0));
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(7)));
-    fixture.advance_clock(2_900, false);
-    assert_eq!(lag_status(&fixture), (true, 0));
-    fixture.advance_clock(100, false);
-    assert_eq!(lag_status(&fixture), (false, 0), "it is silent");
-    fixture.step(LinkInput::Pong(Duration::from_millis(1)));
-    assert_eq!(lag_status(&fixture), (true, 0));
-    fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
-    assert_eq!(lag_status(&fixture), (false, 0), "it has lost some");
-    fixture.step(LinkInput::Disconnected);
-    fixture.step(LinkInput::Connected);
-    assert_eq!(lag_status(&fixture), (false, 0), "it may have more by now");
-    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
-    assert_eq!(lag_status(&fixture), (true, 20));
-    // A faulted shard is no longer fetched, so the source stops reporting its position.
-    fixture.reject(test_shard_id(0), FetchRejectReason::ChainHashMismatch);
-    assert_eq!(lag_status(&fixture), (false, 20));
-}
-
-#[test]
-fn lag_age_is_independent_of_origin_clock() {
-    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
-    for origin_time_ms in [0, 5_000_000] {
-        let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-        fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
-        fixture.advance_clock(1_000, true);
-        fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
-        assert_eq!(fixture.status().oldest_missing_event_age, Some(Duration::ZERO), "nothing is missing");
-        fixture.advance_clock(100, true);
-        fixture.step(LinkInput::PositionReported(
-            test_shard_id(0),
-            SourcePosition { last_frame_hlc: Hlc(origin_time_ms << 16), ..source_position(6) },
-        ));
-        fixture.advance_clock(2_000, true);
-        let oldest_age = fixture.status().oldest_missing_event_age.expect("the frame's arrival was observed");
-        assert!((2_000..=2_100).contains(&oldest_age.as_millis()), "{oldest_age:?}");
-    }
-    // For a frame written before the link connected, the age comes from the frame's own timestamp. The age is unknown
-    // if that timestamp is in the future.
-    for (written_at_ms, expected_age_ms) in [(400_000, Some(602_000)), (5_000_000, None)] {
-        let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-        fixture.step(LinkInput::PositionReported(
-            test_shard_id(0),
-            SourcePosition { last_frame_hlc: Hlc(written_at_ms << 16), ..source_position(6) },
-        ));
-        fixture.advance_clock(2_000, true);
-        assert_eq!(
-            fixture.status().oldest_missing_event_age.map(|oldest_age| oldest_age.as_millis()),
-            expected_age_ms
-        );
-    }
 }

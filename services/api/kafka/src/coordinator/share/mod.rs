@@ -1,29 +1,27 @@
 //! Per-node state of share groups (KIP-932): the members of the groups that this node coordinates, and the sessions of
 //! clients that fetch from this node. The backend stores a group's leases and progress in a work queue on each stream,
-//! named after the group.
+//! named after the group. The state machines are in `meridian_coordination::kafka::share`.
 //!
 //! Leases are released when their session or connection ends, because no client could settle those leases afterwards.
 
-pub(crate) mod budget;
-pub(crate) mod members;
 pub(crate) mod session;
-pub(crate) mod session_state;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::share::budget::MemoryBudget;
+use meridian_coordination::kafka::share::members::ShareGroupMembers;
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
-use budget::MemoryBudget;
-use members::ShareGroupMembers;
+use crate::coordinator::GroupName;
 use session::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.
 pub(crate) struct ShareGroups<C: Caller> {
     pub memory_budget: MemoryBudget,
-    pub members: Mutex<ShareGroupMembers>,
+    pub members: Mutex<ShareGroupMembers<GroupName>>,
     /// Each member's share session. Sessions are per node, because some clients fetch on one connection and acknowledge
     /// on another.
     sessions: Mutex<HashMap<ShareMemberId, Arc<ShareSession<C>>>>,

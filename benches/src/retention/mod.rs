@@ -2,9 +2,9 @@
 //!
 //! The benchmarks count only events that were stored, and stop every cluster that they start.
 
+mod compaction;
 mod idle;
 mod mirror;
-mod settling;
 mod turnover;
 
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
         let (bench, scale) = (figures.bench_runner(), figures.scale);
         let new_figures = match name {
             "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
-            "settling" => Box::pin(settling::measure(&bench, scale)).await?,
+            "settling" => Box::pin(compaction::measure(&bench, scale)).await?,
             MIRROR_BENCHMARK_NAME => Box::pin(mirror::measure(&bench, scale)).await?,
             _ => Box::pin(idle::measure(&bench, scale)).await?,
         };

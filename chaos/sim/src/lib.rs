@@ -7,6 +7,7 @@
 mod catalog_rows;
 pub mod check;
 mod cluster;
+mod compactor;
 pub mod coverage;
 mod delivery;
 mod home_catalog;
@@ -18,7 +19,6 @@ mod node;
 pub mod ordered;
 mod retention;
 pub mod run;
-mod settler;
 mod swarm;
 pub mod topology;
 pub mod trace;

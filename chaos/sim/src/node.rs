@@ -26,8 +26,8 @@ use uuid::Uuid;
 
 use crate::check::InvariantCheckers;
 use crate::check::stored::StoredLog;
+use crate::compactor::SimCompactor;
 use crate::host::{ShardHost, UnappliedFrame};
-use crate::settler::SimCompactor;
 use crate::write_queue::WriteQueue;
 
 /// Number of idempotent producers that a shard caches. Small, so that lookups reach the index.

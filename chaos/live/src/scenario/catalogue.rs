@@ -3,10 +3,9 @@
 use crate::error::ChaosError;
 use crate::invariants::ScenarioVerdict;
 use crate::scenario::{
-    RunOptions, bit_flip, clocks, competing_leaders, cut_off, deposed, failover, failover_time, fenced,
-    full_disk, last_tail, lost_region, mid_file_corruption, no_progress, one_way, own_flush, power,
-    producers, raft_files, relayed, replica_sets, restored, settling, stopped, sync_error, wan_down,
-    wiped_disk,
+    RunOptions, bit_flip, clocks, compaction, competing_leaders, cut_off, deposed, failover, failover_time,
+    fenced, full_disk, last_tail, lost_region, mid_file_corruption, no_progress, one_way, own_flush, power,
+    producers, raft_files, relayed, replica_sets, restored, stopped, sync_error, wan_down, wiped_disk,
 };
 
 /// A named fault scenario.
@@ -66,7 +65,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "08-power-while-settling",
             "what is kept is there, also of a stream that loses its beginning all the time",
-            settling::run,
+            compaction::run,
         ),
         new_scenario(
             "09-sync-error",

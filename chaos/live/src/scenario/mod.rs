@@ -6,6 +6,7 @@
 mod bit_flip;
 mod catalogue;
 mod clocks;
+mod compaction;
 mod competing_leaders;
 mod corruption;
 mod cut_off;
@@ -29,7 +30,6 @@ mod raw;
 mod relayed;
 mod replica_sets;
 mod restored;
-mod settling;
 mod stopped;
 mod sync_error;
 mod wan_down;

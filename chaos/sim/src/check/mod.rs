@@ -14,7 +14,7 @@ pub(crate) mod holders;
 pub(crate) mod incarnations;
 pub(crate) mod link_limits;
 pub(crate) mod liveness;
-pub(crate) mod marks;
+pub(crate) mod log_positions;
 pub(crate) mod monotonic_hlc;
 pub(crate) mod one_writer;
 pub(crate) mod promises;

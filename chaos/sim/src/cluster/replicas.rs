@@ -13,7 +13,7 @@ use meridian_types::{LogEnd, NodeId, Seq, SetVersion, ShardId};
 use super::messages::message_epoch;
 use super::{Packet, ProcessId, SimCluster, SimEvent, damage, labels, observe, rows, sessions, skipping};
 use crate::check::Invariant;
-use crate::check::{marks, promises};
+use crate::check::{log_positions, promises};
 use crate::host::{FollowerProgress, UnappliedFrame};
 
 /// Delay before a shard's applied seq is written to the volume, as in production.
@@ -63,7 +63,7 @@ impl SimCluster {
         } else {
             process.index.last_applied_frame(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq)
         };
-        let result = marks::check_log_positions_after_step(
+        let result = log_positions::check_log_positions_after_step(
             id,
             shard,
             marks_before,

@@ -12,8 +12,8 @@ use meridian_types::{Hlc, NodeId, Seq, ShardId, Timestamp};
 
 use super::SimCluster;
 use crate::check::Invariant;
+use crate::compactor::SimCompactor;
 use crate::node::Process;
-use crate::settler::SimCompactor;
 
 /// Number of frames that are written and then truncated.
 const TRUNCATED_FRAME_COUNT: usize = 3;
@@ -61,17 +61,17 @@ fn truncate_log_and_release_files(
     volume.write_round(&[VolumeEntry::Truncation { shard, first_dropped_seq: first_truncated_seq }])?;
     let (file, _) = volume.reader().write_position();
     volume.release_files(&[], &[])?;
-    let mut settler = SimCompactor::default();
-    settler.files_to_compact.push(file);
-    while let Some((shard, entries)) = settler.next_compaction_entries(index, volume)? {
+    let mut compactor = SimCompactor::default();
+    compactor.files_to_compact.push(file);
+    while let Some((shard, entries)) = compactor.next_compaction_entries(index, volume)? {
         let locations = volume.write_round(&entries)?;
-        if let Some(compaction_result) = settler.finish_step(&locations) {
+        if let Some(compaction_result) = compactor.finish_step(&locations) {
             index.apply_compaction(shard, &compaction_result, Timestamp(0))?;
         }
     }
     index.flush()?;
     let applied_seqs: Vec<(ShardId, Seq)> =
         index.last_applied_frames()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let released_files = volume.release_files(&settler.compacted_files_to_release, &applied_seqs)?;
+    let released_files = volume.release_files(&compactor.compacted_files_to_release, &applied_seqs)?;
     if released_files == [file] { Ok(()) } else { Err(format!("file {file} stays").into()) }
 }

@@ -21,7 +21,7 @@ use meridian_transport::call_limits::CallKind;
 use meridian_transport::connections::Connection;
 use meridian_transport::exchange::CallResetHandle;
 use meridian_transport::metering::RequestLimitService;
-use meridian_transport::revocable_body::ResettableResponseBody;
+use meridian_transport::resettable_body::ResettableResponseBody;
 
 /// Connection-level headers and cookies, which are removed because the request may be forwarded to another node.
 const STRIPPED_REQUEST_HEADERS: [&str; 6] =

@@ -15,6 +15,6 @@ pub mod pages;
 mod receive_buffer;
 mod request_body;
 pub mod request_messages;
+pub mod resettable_body;
 pub mod response_body;
 pub mod response_stream;
-pub mod revocable_body;

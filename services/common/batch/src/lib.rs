@@ -26,7 +26,7 @@ mod rewrite;
 mod sampled;
 mod stamp;
 mod trace_context;
-mod trace_steps;
+mod trace_stages;
 mod transaction;
 mod validate;
 mod varint;
@@ -45,7 +45,7 @@ pub use rewrite::{add_header_to_events, batch_without_events};
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
 pub use stamp::{set_offset_and_epoch, with_offset_and_epoch};
 pub use trace_context::{NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};
-pub use trace_steps::{BatchStage, BatchStageTracer, CompletedBatchStage, OptionalBatchStageTracer};
+pub use trace_stages::{BatchStage, BatchStageTracer, CompletedBatchStage, OptionalBatchStageTracer};
 pub use transaction::{TransactionMarker, clear_transactional_flag, set_transactional_flag};
 pub use validate::{
     BatchInfo, validate_and_fix_allowing_transactional, validate_and_fix_non_transactional, validate_batch,

@@ -14,7 +14,7 @@ use crate::change::{Change, ExistingObject};
 use crate::error::{Error, empty_if_unsupported, none_if_not_found};
 use crate::grant::parse_grant_name;
 use crate::object::{Kind, ObjectId};
-use crate::observer::ObjectReader;
+use crate::object_reader::ObjectReader;
 use crate::resource::{Resource, Spec};
 use crate::stream::StreamMetadata;
 

@@ -13,7 +13,7 @@ mod error;
 mod grant;
 mod group;
 mod object;
-mod observer;
+mod object_reader;
 mod resource;
 mod schema;
 mod stream;

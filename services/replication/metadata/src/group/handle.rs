@@ -12,9 +12,9 @@ use openraft::{BasicNode, ServerState};
 use tokio::sync::watch;
 
 use super::RaftStartError;
+use super::misaddressed::MisaddressedMessage;
 use super::propose::{BootstrapError, ProposeError};
 use super::session::SharedGroupState;
-use super::stray::MisaddressedMessage;
 use crate::catalog::{self, Catalog, CatalogChange, CatalogErrorCode, Command, Reply};
 use crate::machine::StateMachine;
 use crate::placement::{self, Placement};

@@ -8,6 +8,7 @@ mod config;
 mod handle;
 mod lease;
 mod membership;
+mod misaddressed;
 mod network;
 mod peers;
 mod propagation;
@@ -15,7 +16,6 @@ mod propose;
 mod quorum_status;
 mod server;
 mod session;
-mod stray;
 #[cfg(test)]
 mod tests;
 
@@ -28,10 +28,10 @@ pub use config::{FatalErrorHandler, RaftGroupConfig, aborting_fatal_error_handle
 pub use handle::{CatalogHandle, PlacementHandle, RaftGroupHandle, RaftRole, RaftStatus};
 pub use lease::StaleStateError;
 pub use membership::DesiredMembersFn;
+pub use misaddressed::MisaddressedMessage;
 pub use peers::{ConnectError, PeerChannels};
 pub use propose::{BootstrapError, ProposeError};
 pub use server::{RaftRouter, RaftServer};
-pub use stray::MisaddressedMessage;
 
 use crate::catalog::Catalog;
 use crate::machine::StateMachine;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use super::stray::MisaddressedMessage;
+use super::misaddressed::MisaddressedMessage;
 use crate::machine::StateMachine;
 use crate::store::{NodeIdentity, RaftStore};
 

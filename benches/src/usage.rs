@@ -92,8 +92,8 @@ impl CpuSnapshot {
     ///
     /// # Errors
     /// Fails if /proc cannot be read.
-    pub fn counting_from_node_start(zeroed_node_ticks: &[NodeProcess]) -> Result<Self, BenchError> {
-        let now = Self::capture(zeroed_node_ticks)?;
+    pub fn counting_from_node_start(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
+        let now = Self::capture(nodes)?;
         let zeroed_node_ticks = now.node_ticks.iter().map(|(name, _)| (name.clone(), 0)).collect();
         Ok(Self { node_ticks: zeroed_node_ticks, ..now })
     }

@@ -512,7 +512,7 @@ impl Process {
         if !host.unsubmitted_volume_entries.is_empty() {
             host.queue_applied_seq_write(shard);
             let mut entries: Vec<VolumeEntry> = std::mem::take(&mut host.unsubmitted_volume_entries);
-            if let doubt_start_seq @ Some(_) = host.replica.unwritten_doubt_start_seq()
+            if let doubt_start_seq @ Some(_) = host.replica.doubt_start_seq_to_rewrite()
                 && !mutant::is(Mutant::DoubtNotWritten)
             {
                 entries.insert(0, VolumeEntry::InDoubtStateChange { shard, doubt_start_seq });

@@ -75,7 +75,7 @@ struct Node {
     /// Tracks which of this region's events other regions have stored.
     durable_marks: Arc<DurableMarks>,
     /// Dials the connections for inter-region links and for frame repairs.
-    link_dialer: Arc<PeerDialer>,
+    catalog_and_link_dialer: Arc<PeerDialer>,
     /// Dials other nodes for requests that clients are waiting for.
     client_request_dialer: Arc<PeerDialer>,
     tls: NodeTls,

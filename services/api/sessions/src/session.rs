@@ -360,7 +360,7 @@ impl ProtocolSession {
             .catalog()
             .state()
             .tenant_by_name(&tenant)
-            .map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
+            .map_or(TenantId::DEFAULT, |tenant_row| tenant_row.id);
         if gateway.check_stores_tenant(tenant).is_err() {
             // This region does not store the tenant's groups. Name this node as the coordinator, so that it can reject
             // the group's requests. Without a coordinator, the client would retry forever.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use meridian_wire::v1;
 
-use crate::series::{TIME_SLOT_DURATION_MS, bucket_containing_time_slot, time_slot_at, time_slot_start_ms};
+use crate::series::{TIME_SLOT_DURATION_MS, cell_containing_time_slot, time_slot_at, time_slot_start_ms};
 
 const TREND_POINT_COUNT: u64 = 60;
 const TREND_INTERVAL_MS: u64 = 60_000;
@@ -19,13 +19,13 @@ impl TimeGrid {
     /// The grid omits the time before `history_start_ms`.
     pub fn with_age_based_resolution(since_ms: u64, history_start_ms: u64, now_ms: u64) -> Self {
         let now = time_slot_at(now_ms);
-        let mut slot = bucket_containing_time_slot(time_slot_at(since_ms), now)
+        let mut slot = cell_containing_time_slot(time_slot_at(since_ms), now)
             .start
             .max(time_slot_at(history_start_ms))
             .min(now);
         let mut intervals: Vec<Range<u64>> = Vec::new();
         while slot <= now {
-            let end = bucket_containing_time_slot(slot, now).end;
+            let end = cell_containing_time_slot(slot, now).end;
             let interval = time_slot_start_ms(slot)..time_slot_start_ms(end).min(now_ms + 1);
             match intervals.last_mut() {
                 // Merge a slot that has just started into the previous interval, because its rate would be erratic.

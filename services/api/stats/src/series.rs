@@ -33,7 +33,7 @@ pub fn time_slot_start_ms(slot: u32) -> u64 {
 
 /// Returns the cell (range of time slots) that contains `slot`. Cells are 10 s wide in the last 10 minutes, a minute
 /// wide in the last hour, and 15 minutes wide before that.
-pub fn bucket_containing_time_slot(slot: u32, now: u32) -> Range<u32> {
+pub fn cell_containing_time_slot(slot: u32, now: u32) -> Range<u32> {
     let tier_start =
         |length: u32, next_width: u32| aligned_time_slot_range(now.saturating_sub(length), next_width).start;
     let width = if slot >= tier_start(10 * TIME_SLOTS_PER_MINUTE, TIME_SLOTS_PER_MINUTE) {
@@ -165,7 +165,7 @@ impl<V: BucketValues> Series<V> {
             let cell = if is_hourly {
                 aligned_time_slot_range(earlier.start_time_slot, TIME_SLOTS_PER_HOUR)
             } else {
-                bucket_containing_time_slot(earlier.start_time_slot, now)
+                cell_containing_time_slot(earlier.start_time_slot, now)
             };
             let is_same_cell = later.end_time_slot <= cell.end;
             if is_same_cell {
@@ -208,7 +208,7 @@ impl<V: BucketValues> Series<V> {
             };
             while start < bucket.end_time_slot {
                 let end = if bucket.covers_unchanged_samples {
-                    bucket_containing_time_slot(start, now).end.min(bucket.end_time_slot)
+                    cell_containing_time_slot(start, now).end.min(bucket.end_time_slot)
                 } else {
                     bucket.end_time_slot
                 };
@@ -375,7 +375,7 @@ mod tests {
                 series.compact(slot, is_hourly);
                 for pair in series.buckets.windows(2) {
                     prop_assert!(pair[0].start_time_slot < pair[0].end_time_slot && pair[0].end_time_slot <= pair[1].start_time_slot);
-                    prop_assert!(bucket_containing_time_slot(pair[0].start_time_slot, slot).end < pair[1].end_time_slot);
+                    prop_assert!(cell_containing_time_slot(pair[0].start_time_slot, slot).end < pair[1].end_time_slot);
                 }
             }
             prop_assert_eq!(series.export(0, slot).values.iter().sum::<u64>(), total);

@@ -157,10 +157,10 @@ impl RegionLedger {
         self.record_deferred_frames(MAX_DEFERRED_FRAME_BYTES, watcher);
     }
 
-    /// Records the usage of the deferred (future-dated) frames, oldest first, until at most `max_parked_bytes` of them
-    /// remain.
-    fn record_deferred_frames(&mut self, max_parked_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
-        while self.deferred_frame_bytes > max_parked_bytes
+    /// Records the usage of the deferred (future-dated) frames, oldest first, until at most `max_deferred_bytes` of
+    /// them remain.
+    fn record_deferred_frames(&mut self, max_deferred_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+        while self.deferred_frame_bytes > max_deferred_bytes
             && let Some((frame, timed_frame, frame_bytes)) = self.deferred_frames.pop_front()
         {
             self.deferred_frame_bytes -= frame_bytes;

@@ -597,7 +597,7 @@ impl ShardHost {
             self.closed_shards_with_doubt_flag
                 .lock()
                 .entry(shard)
-                .or_insert(handle.is_some_and(|handle| handle.progress().is_damaged));
+                .or_insert(handle.is_some_and(|handle| handle.progress().is_in_doubt));
             self.shards.lock().remove(&shard);
             self.shared.peers.stop_feeding(shard);
         }

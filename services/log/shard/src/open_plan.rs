@@ -62,10 +62,10 @@ impl ShardOpenPlan {
     ///
     /// The replica's promised epoch shows whether the disk has been opened since, because a replica must promise a new
     /// epoch before it accepts frames. All frames accepted since the restore were committed.
-    pub fn is_past_incarnation(shard: ShardId, local_origin: Origin, first_epoch_of: LeaderEpoch) -> bool {
+    pub fn is_past_incarnation(shard: ShardId, local_origin: Origin, promised_epoch: LeaderEpoch) -> bool {
         let next_incarnation =
             Origin { incarnation: Incarnation(shard.origin.incarnation.0.saturating_add(1)), ..shard.origin };
-        shard.origin.is_past(local_origin) && first_epoch_of <= next_incarnation.epochs_after()
+        shard.origin.is_past(local_origin) && promised_epoch <= next_incarnation.epochs_after()
     }
 
     fn add_recovered_shard(&mut self, recovered: &RecoveredShard, applied: Seq, is_past_incarnation: bool) {

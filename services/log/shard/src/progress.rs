@@ -49,7 +49,7 @@ pub struct ReplicaProgress {
     pub is_caught_up: bool,
     /// Whether this replica may have lost the end of its log. Such a replica cannot lead until it has caught up with a
     /// leader.
-    pub is_damaged: bool,
+    pub is_in_doubt: bool,
     /// Whether the replica may have lost an election promise, and so must learn the latest epoch from placement before
     /// it can follow a leader.
     pub awaits_latest_epoch: bool,
@@ -83,7 +83,7 @@ impl ReplicaProgress {
             has_majority_caught_up: replica.has_majority_caught_up(),
             accepts_writes: replica.accepts_writes(),
             is_caught_up: replica.is_caught_up(),
-            is_damaged: replica.doubt_start_seq().is_some(),
+            is_in_doubt: replica.doubt_start_seq().is_some(),
             awaits_latest_epoch: replica.awaits_latest_epoch(),
             fault,
         }

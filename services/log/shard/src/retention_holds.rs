@@ -125,7 +125,7 @@ impl RetentionHolds {
     ) -> Result<Offset, IndexError> {
         let end_offset = expired.end;
         let policy = self.policy.get().filter(|_| !expired.is_empty());
-        let Some(mirrored_bytes) = policy.and_then(|policy| (policy.mirrored_seq_lookup)(shard)) else {
+        let Some(mirrored_seq) = policy.and_then(|policy| (policy.mirrored_seq_lookup)(shard)) else {
             return Ok(end_offset);
         };
         let (previous_range, run_pass, max_bytes) = {
@@ -136,7 +136,7 @@ impl RetentionHolds {
                 state.max_held_bytes_per_lane,
             )
         };
-        let first_unmirrored = first_offset_after_seq(index, lane, expired, mirrored_bytes)?;
+        let first_unmirrored = first_offset_after_seq(index, lane, expired, mirrored_seq)?;
         if first_unmirrored >= end_offset {
             return Ok(end_offset);
         }

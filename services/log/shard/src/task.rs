@@ -757,7 +757,7 @@ impl ShardTaskState {
         self.applied_seq_write_deadline = None;
         let sync_tx = self.sync_report_sender.clone();
         let mut entries = std::mem::take(&mut self.unsubmitted_entries);
-        if let doubt_start_seq @ Some(_) = self.task.replica.unwritten_doubt_start_seq() {
+        if let doubt_start_seq @ Some(_) = self.task.replica.doubt_start_seq_to_rewrite() {
             entries.insert(0, VolumeEntry::InDoubtStateChange { shard: self.task.shard, doubt_start_seq });
         }
         let log_points: Vec<Option<LogPoint>> = entries.iter().map(log_point_of).collect();

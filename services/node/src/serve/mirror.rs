@@ -48,7 +48,7 @@ impl MirrorTasks {
         let links = Links::new(
             node.local_node.clone(),
             link_config,
-            node.link_dialer.clone(),
+            node.catalog_and_link_dialer.clone(),
             Arc::new(SteadyClock::default()),
             node.peer_validator.clone(),
             remote_nodes_lookup(local_region.clone(), node.catalog.clone()),
@@ -61,7 +61,7 @@ impl MirrorTasks {
         let repairer = FrameRepairer::new(
             host.clone(),
             node.local_node.clone(),
-            node.link_dialer.clone(),
+            node.catalog_and_link_dialer.clone(),
             node.peer_validator.clone(),
             repair_sources(local_region.clone(), node.region.clone(), node.catalog.clone()),
             links.clone(),

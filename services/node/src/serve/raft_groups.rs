@@ -57,11 +57,11 @@ impl RaftGroups {
     ) -> Result<(Self, Node, RegionAgent), ServeError> {
         // A gRPC channel runs on the runtime that created it. The catalog's Raft group must therefore be the first to
         // create channels from this dialer, so that they run on the group's own runtime.
-        let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
+        let catalog_and_link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
         let on_fatal: FatalErrorHandler = Arc::new(|message| log_and_abort(message));
         let catalog_group = CatalogGroup::start(
             catalog_raft_config(&config, &local_node, data_dir),
-            link_dialer.clone(),
+            catalog_and_link_dialer.clone(),
             on_fatal.clone(),
         )
         .await?;
@@ -115,7 +115,7 @@ impl RaftGroups {
             }),
         );
         let mut tasks = JoinSet::new();
-        for dialer in [&link_dialer, &placement_dialer, &client_request_dialer] {
+        for dialer in [&catalog_and_link_dialer, &placement_dialer, &client_request_dialer] {
             tasks.spawn(dialer.clone().sync_addresses_with_catalog(catalog.clone()));
         }
         let started_at = clock.now();
@@ -132,7 +132,7 @@ impl RaftGroups {
             region,
             peer_validator,
             durable_marks,
-            link_dialer,
+            catalog_and_link_dialer,
             client_request_dialer,
             tls,
             token_verifier,

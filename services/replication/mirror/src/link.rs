@@ -180,9 +180,9 @@ struct MirroredShard {
 }
 
 impl MirroredShard {
-    /// Whether the source has reported its position. Always true on a follower, which needs no position because another
-    /// node mirrors the shard.
-    fn has_source_position(&self) -> bool {
+    /// Whether the wait for the source's position is over: the source has responded, or this node is a follower, which
+    /// needs no position because another node mirrors the shard.
+    fn is_position_wait_over(&self) -> bool {
         self.has_source_responded || self.mirror_state.is_follower
     }
 
@@ -683,7 +683,7 @@ impl LinkCore {
     /// Whether the connection is up and every shard is durable up to the position that the source reported.
     pub(crate) fn is_caught_up(&self) -> bool {
         self.is_connected
-            && self.shards.values().all(|shard| shard.has_source_position() && !shard.is_behind())
+            && self.shards.values().all(|shard| shard.is_position_wait_over() && !shard.is_behind())
     }
 
     /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
@@ -735,7 +735,7 @@ impl LinkCore {
             LinkState::Faulted
         } else if self.is_stalled && !self.credit.limit.is_paused {
             LinkState::Stalled
-        } else if self.is_connected && self.shards.values().all(MirroredShard::has_source_position) {
+        } else if self.is_connected && self.shards.values().all(MirroredShard::is_position_wait_over) {
             LinkState::Live
         } else {
             LinkState::Connecting

@@ -306,7 +306,7 @@ pub fn mirror_state(shard: ShardId, progress: &ReplicaProgress, is_past_incarnat
     // Report damage only if it cannot be repaired. A follower is repaired by its leader, and a node without frames may
     // not be a replica at all.
     let is_unrepairable =
-        progress.is_damaged && progress.followed_leader.is_none() && progress.appended_seq > Seq::ZERO;
+        progress.is_in_doubt && progress.followed_leader.is_none() && progress.appended_seq > Seq::ZERO;
     let damage_fault = is_unrepairable.then(|| ShardFault {
         shard,
         seq: progress.applied_seq.next(),

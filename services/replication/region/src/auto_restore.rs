@@ -211,8 +211,8 @@ pub async fn find_reachable_suspect(
     let state = catalog.state();
     let suspects: BTreeSet<NodeId> =
         suspects.into_iter().filter(|node| !state.is_node_removed(*node)).collect();
-    let witnesses = state.nodes().map(|row| row.id).filter(|node| !suspects.contains(node)).collect();
-    catalog.find_reachable_suspected_nodes(suspects, witnesses, timeout).await.into_iter().next()
+    let observers = state.nodes().map(|row| row.id).filter(|node| !suspects.contains(node)).collect();
+    catalog.find_reachable_suspected_nodes(suspects, observers, timeout).await.into_iter().next()
 }
 
 /// For each shard whose incarnation has ended or ends with this restore, computes the longest surviving log and which

@@ -51,7 +51,7 @@ impl Region {
         let local_replica = self.0.shard_host.get().and_then(|host| host.get(shard));
         // A mirror that has stopped with a fault is unhealthy, because it accepts no more frames.
         let is_healthy = |progress: ReplicaProgress| {
-            progress.fault.is_none() && (!progress.is_damaged || progress.leader_epoch.is_some())
+            progress.fault.is_none() && (!progress.is_in_doubt || progress.leader_epoch.is_some())
         };
         local_replica.is_some_and(|replica| row.members.len() == 1 || is_healthy(replica.progress()))
     }

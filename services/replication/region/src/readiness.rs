@@ -30,7 +30,7 @@ impl Region {
                 let wait_for_ready = progress_rx.wait_for(|progress| {
                     let is_following =
                         progress.followed_leader.is_some() && (progress.is_caught_up || !is_member);
-                    progress.accepts_writes || progress.is_damaged || is_following
+                    progress.accepts_writes || progress.is_in_doubt || is_following
                 });
                 // Stop waiting on a watch error too, because it means that the shard's task has ended and the node is
                 // stopping.

@@ -100,7 +100,7 @@ pub struct RunningImport {
     /// The time up to which all events committed in Kafka are copied. `None` until the import first catches up.
     caught_up_as_of: Option<Instant>,
     /// The time at which Kafka's end offsets last changed, and their current values.
-    end_offsets_and_change_time: (Instant, EndOffsets),
+    change_time_and_end_offsets: (Instant, EndOffsets),
     /// The last known end offsets, including those of deleted topics.
     last_known_end_offsets: EndOffsets,
     /// When the next poll of Kafka's metadata and offsets is due.
@@ -146,7 +146,7 @@ impl RunningImport {
             brokers_with_copy_tasks: BTreeSet::new(),
             catch_up_target: None,
             caught_up_as_of: None,
-            end_offsets_and_change_time: (now, EndOffsets::new()),
+            change_time_and_end_offsets: (now, EndOffsets::new()),
             last_known_end_offsets: EndOffsets::new(),
             next_poll_at: now,
             last_poll_at: now,
@@ -239,8 +239,8 @@ impl RunningImport {
         let end_offsets = context.kafka.list_offsets(&leaders, ListOffsetsTarget::End).await?;
         let stable_offsets = context.kafka.list_offsets(&leaders, ListOffsetsTarget::LastStable).await?;
         self.last_known_end_offsets.extend(end_offsets.clone());
-        if self.end_offsets_and_change_time.1 != end_offsets {
-            self.end_offsets_and_change_time = (now, end_offsets.clone());
+        if self.change_time_and_end_offsets.1 != end_offsets {
+            self.change_time_and_end_offsets = (now, end_offsets.clone());
         }
         // Update the catch-up target before syncing groups, so that group positions cover all events reported as
         // copied.
@@ -292,7 +292,7 @@ impl RunningImport {
         let phase_inputs = ImportPhaseInputs {
             time_lag: self.caught_up_as_of.map(|caught_up_at| now - caught_up_at),
             uncopied_offset_count: topics.iter().map(|topic| topic.uncopied_offset_count).sum(),
-            time_since_last_event: now - self.end_offsets_and_change_time.0,
+            time_since_last_event: now - self.change_time_and_end_offsets.0,
             has_consumers_on_kafka: group_statuses.iter().any(GroupStatus::blocks_publisher_switch),
         };
         let incomplete_topics = self.deleted_topics.iter().filter(|name| {

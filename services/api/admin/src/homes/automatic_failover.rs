@@ -17,14 +17,16 @@ use crate::admin::Admin;
 
 const REGION_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the region that takes over a stream. `accusers` are the regions and witnesses that cannot reach the stream's
-/// home, and must be a majority. `candidates` are the possible homes, in order of preference.
+/// Returns the region that takes over a stream. `voters_unable_to_reach` are the regions and witnesses that cannot
+/// reach the stream's home, and must be a majority. `candidates` are the possible homes, in order of preference.
 fn choose_next_home(
     voter_count: usize,
-    accusers: &BTreeSet<RegionId>,
+    voters_unable_to_reach: &BTreeSet<RegionId>,
     mut candidates: impl Iterator<Item = RegionId>,
 ) -> Option<RegionId> {
-    candidates.find(|candidate| accusers.contains(candidate)).filter(|_| accusers.len() > voter_count / 2)
+    candidates
+        .find(|candidate| voters_unable_to_reach.contains(candidate))
+        .filter(|_| voters_unable_to_reach.len() > voter_count / 2)
 }
 
 /// Probes each remote region that is the home of a stream with automatic failover, and fails over the streams of an
@@ -53,14 +55,14 @@ pub async fn run_automatic_failover(admin: Admin) {
         let unreachable: BTreeMap<RegionId, BTreeSet<RegionId>> = regions
             .into_iter()
             .zip(results)
-            .filter(|(_, accusers)| accusers.contains(&local_region))
+            .filter(|(_, voters_unable_to_reach)| voters_unable_to_reach.contains(&local_region))
             .collect();
         *admin.unreachable_home_regions().lock() = unreachable.keys().copied().collect();
-        for (region, accusers) in unreachable {
+        for (region, voters_unable_to_reach) in unreachable {
             let since = previous.get(&region).copied().unwrap_or(probed_at);
             unreachable_since.insert(region, since);
             if since.elapsed() >= REGION_UNREACHABLE_TIMEOUT {
-                Box::pin(take_over_homes(&admin, region, &accusers)).await;
+                Box::pin(take_over_homes(&admin, region, &voters_unable_to_reach)).await;
             }
         }
     }
@@ -81,7 +83,11 @@ async fn voters_unable_to_reach(admin: &Admin, region: RegionId, is_suspect: boo
         .collect()
 }
 
-async fn take_over_homes(admin: &Admin, failed_region: RegionId, accusers: &BTreeSet<RegionId>) {
+async fn take_over_homes(
+    admin: &Admin,
+    failed_region: RegionId,
+    voters_unable_to_reach: &BTreeSet<RegionId>,
+) {
     let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
     let voter_count = failover_voters(&catalog).count();
     let mut moves = Vec::new();
@@ -90,8 +96,11 @@ async fn take_over_homes(admin: &Admin, failed_region: RegionId, accusers: &BTre
             && home.automatic_failover
             && home.origin.region == failed_region
             && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
-            && choose_next_home(voter_count, accusers, possible_homes(&catalog, row).map(|region| region.id))
-                == Some(local_region)
+            && choose_next_home(
+                voter_count,
+                voters_unable_to_reach,
+                possible_homes(&catalog, row).map(|region| region.id),
+            ) == Some(local_region)
         {
             moves.push(move_and_wait(
                 admin,
@@ -116,9 +125,9 @@ mod tests {
 
     #[test]
     fn first_candidate_among_a_majority_takes_over() {
-        let successor = |voters, accusers: &[u16], candidates: &[u16]| {
-            let accusers = accusers.iter().copied().map(RegionId).collect();
-            choose_next_home(voters, &accusers, candidates.iter().copied().map(RegionId))
+        let successor = |voters, voters_unable_to_reach: &[u16], candidates: &[u16]| {
+            let voters_unable_to_reach = voters_unable_to_reach.iter().copied().map(RegionId).collect();
+            choose_next_home(voters, &voters_unable_to_reach, candidates.iter().copied().map(RegionId))
                 .map(|region| region.0)
         };
         assert_eq!(successor(3, &[2, 3], &[1, 2, 3]), Some(2));

@@ -43,7 +43,7 @@ fn update_shard_gauges(admin: &Admin) {
     let (mut damaged_shards, mut quarantined_frames, mut repaired_frames, mut stored_bytes) = (0, 0, 0, 0);
     for shard in admin.shard_host().all_shards() {
         let progress = shard.progress();
-        damaged_shards += i64::from(progress.is_damaged && !admin.is_placed_elsewhere(shard.id));
+        damaged_shards += i64::from(progress.is_in_doubt && !admin.is_placed_elsewhere(shard.id));
         stored_bytes += progress.totals.payload_bytes;
         let (shard_quarantined, shard_repaired) = shard.damaged_and_repaired_counts();
         quarantined_frames += shard_quarantined;

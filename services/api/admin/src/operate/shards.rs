@@ -35,7 +35,7 @@ impl Admin {
             local_shards.iter().filter(|(shard, _)| include_unplaced && placement.shard(**shard).is_none());
         shards.extend(unplaced_shards.map(|(shard, handle)| {
             let progress = handle.progress();
-            let damaged = progress.is_damaged;
+            let damaged = progress.is_in_doubt;
             let [appended, committed, applied] =
                 [progress.appended_seq, progress.committed_seq, progress.applied_seq].map(|seq| seq.0);
             let (origin, number) = (Some(shard.origin.into()), u32::from(shard.no.0));
@@ -128,11 +128,11 @@ fn shard_to_wire(
         appended: local_progress.map_or(0, |progress| progress.appended_seq.0),
         committed: local_progress.map_or(0, |progress| progress.committed_seq.0),
         applied: local_progress.map_or(0, |progress| progress.applied_seq.0),
-        damaged: local_progress.is_some_and(|progress| progress.is_damaged),
+        damaged: local_progress.is_some_and(|progress| progress.is_in_doubt),
         caught_up: Some(
             leader.is_some()
                 && leader == local_leader
-                && local_progress.is_some_and(|progress| progress.is_caught_up && !progress.is_damaged),
+                && local_progress.is_some_and(|progress| progress.is_caught_up && !progress.is_in_doubt),
         ),
     }
 }

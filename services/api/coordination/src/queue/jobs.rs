@@ -428,9 +428,9 @@ impl JobTable {
     }
 
     /// Sets a job's `is_in_ready_list` flag and returns the previous value.
-    pub fn set_in_ready_list(&mut self, position: &EventPosition, is_enqueued: bool) -> bool {
+    pub fn set_in_ready_list(&mut self, position: &EventPosition, is_in_ready_list: bool) -> bool {
         let entry = self.slot(position).and_then(|slot| self.entry_mut(slot));
-        entry.is_some_and(|entry| std::mem::replace(&mut entry.job.is_in_ready_list, is_enqueued))
+        entry.is_some_and(|entry| std::mem::replace(&mut entry.job.is_in_ready_list, is_in_ready_list))
     }
 
     /// Clears the `is_in_ready_list` flag of all jobs.

@@ -70,14 +70,14 @@ pub(crate) async fn find_contract_violations(
     };
     // Wait for the latest schemas only if the batch would be rejected. A report-only contract never makes a publisher
     // wait for the catalog.
-    let is_doubtful =
+    let may_be_wrongly_rejected =
         |violations: &BatchViolations| violations.is_batch_rejected && violations.schemas_may_be_outdated;
-    if !violations.as_deref().is_some_and(is_doubtful) {
+    if !violations.as_deref().is_some_and(may_be_wrongly_rejected) {
         return Ok(violations);
     }
     let sync_result = wait_for_latest_schemas(gateway).await;
     match (check_contract_on_blocking_thread(gateway, stream, batch).await?, sync_result) {
-        (Some(violations), Err(error)) if is_doubtful(&violations) => {
+        (Some(violations), Err(error)) if may_be_wrongly_rejected(&violations) => {
             let message = format!(
                 "cannot check the batch against the contract of stream {}: {}. However, {}. Try again; the batch was \
                  not stored",

@@ -67,7 +67,7 @@ impl Replica {
 
     /// Returns the first seq that this replica may have lost, if that seq must be recorded in the volume. The record is
     /// written again with every frame, so that one lost disk write cannot erase it.
-    pub fn unwritten_doubt_start_seq(&self) -> Option<Seq> {
+    pub fn doubt_start_seq_to_rewrite(&self) -> Option<Seq> {
         self.in_doubt_state
             .filter(|doubt| doubt.record_stage == DoubtRecordStage::Written)
             .map(|doubt| doubt.first_seq)

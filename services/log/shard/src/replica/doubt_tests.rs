@@ -209,7 +209,7 @@ impl SimCluster {
         match effect {
             ReplicaEffect::Append(frame) => {
                 node.log.push(frame.clone());
-                if let from @ Some(_) = node.replica.unwritten_doubt_start_seq() {
+                if let from @ Some(_) = node.replica.doubt_start_seq_to_rewrite() {
                     node.unsynced_entries.push(VolumeEntry::Doubt(from));
                 }
                 node.unsynced_entries.push(VolumeEntry::Frame(frame));

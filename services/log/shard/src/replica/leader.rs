@@ -442,21 +442,21 @@ impl Replica {
         }
     }
 
-    /// Responds to a follower's probe, and starts to feed the follower if the logs match at `last_common_point`.
+    /// Responds to a follower's probe, and starts to feed the follower if the logs match at `probed_point`.
     pub(super) fn on_log_match_probe(
         &mut self,
         node: NodeId,
         epoch: LeaderEpoch,
-        (probe_attempt, last_common_point, in_doubt): (u32, LogPoint, bool),
+        (probe_attempt, probed_point, in_doubt): (u32, LogPoint, bool),
         applied_point: Option<LogPoint>,
         out: &mut Vec<ReplicaEffect>,
     ) {
         let log_end_seq = self.log_end().seq;
         // Find the newest frame that both logs may have in common. Because epochs never decrease within a log, neither
         // the seq nor the epoch of that frame can exceed those of the probed point.
-        let candidate_match_point = match last_common_point.seq {
+        let candidate_match_point = match probed_point.seq {
             Seq::ZERO => Some(LogPoint::START),
-            seq => self.log.newest_log_point_up_to(seq, last_common_point.epoch).or(applied_point),
+            seq => self.log.newest_log_point_up_to(seq, probed_point.epoch).or(applied_point),
         };
         let leader = match &mut self.role {
             ReplicaRole::Leader(leader) if leader.epoch == epoch => leader,
@@ -470,7 +470,7 @@ impl Replica {
         }
         // Do not respond if the frame to compare with the follower's probe was trimmed or is unreadable.
         let Some(candidate_match_point) = candidate_match_point else { return };
-        if candidate_match_point != last_common_point {
+        if candidate_match_point != probed_point {
             let message =
                 ReplicaMessage::LogMismatch { epoch, probe_attempt, leader_point: candidate_match_point };
             return out.push(ReplicaEffect::Send { to: node, message });
@@ -483,11 +483,11 @@ impl Replica {
             message: ReplicaMessage::LogMatch {
                 epoch,
                 probe_attempt,
-                last_common_point,
+                last_common_point: probed_point,
                 leader_end_seq: Some(log_end_seq),
             },
         });
-        out.push(ReplicaEffect::StartFeeding { to: node, epoch, after_seq: last_common_point.seq });
+        out.push(ReplicaEffect::StartFeeding { to: node, epoch, after_seq: probed_point.seq });
         if has_pending_reads {
             out.push(ReplicaEffect::Send {
                 to: node,

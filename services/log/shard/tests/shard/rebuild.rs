@@ -166,7 +166,7 @@ fn prefixes_rebuild_the_same_index_as_whole_frames() {
         let expected = rebuild(SimNode { replays_whole_frames: true, ..write_random_volume(seed).0 });
         assert_eq!(progress, expected.1, "seed {seed}");
         assert!(rows == expected.0, "seed {seed}: the indexes differ");
-        damaged_count += progress.iter().filter(|shard| shard.is_damaged).count();
+        damaged_count += progress.iter().filter(|shard| shard.is_in_doubt).count();
         if seed.is_multiple_of(2) {
             let positions = progress.iter().map(|shard| (shard.applied_seq.0, shard.appended_seq.0));
             let written = logs.iter().map(|log| (log.applied_count as u64, log.frames.len() as u64));
@@ -186,5 +186,5 @@ fn starts_in_doubt_if_the_frame_before_a_checkpoint_is_corrupt() {
     drop(volume);
     flip_bit(&node, location, location.len - 1);
     let mirror = rebuild(node).1.pop().expect("the mirror");
-    assert_eq!((mirror.is_damaged, mirror.appended_seq), (true, Seq(1)));
+    assert_eq!((mirror.is_in_doubt, mirror.appended_seq), (true, Seq(1)));
 }

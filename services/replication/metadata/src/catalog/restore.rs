@@ -27,14 +27,14 @@ pub fn has_applied_recovery_targets(
 }
 
 impl Catalog {
-    /// Returns the shards that a node stores if it writes as `home_origin`: all shards that its region may store, of
+    /// Returns the shards that a node stores if it writes as `local_origin`: all shards that its region may store, of
     /// every region and incarnation. Later incarnations of the node's own region are excluded, because the node must
     /// restart to serve them.
-    pub fn servable_shards(&self, home_origin: Origin) -> Vec<ShardId> {
+    pub fn servable_shards(&self, local_origin: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins());
         let shards =
-            origins.filter(|origin| !home_origin.is_past(*origin)).flat_map(|origin| self.shards_of(origin));
-        shards.filter(|shard| self.may_store_shard(home_origin.region, shard.no)).collect()
+            origins.filter(|origin| !local_origin.is_past(*origin)).flat_map(|origin| self.shards_of(origin));
+        shards.filter(|shard| self.may_store_shard(local_origin.region, shard.no)).collect()
     }
 
     /// Returns the shards that can be mirrored from region `source`, each paired with whether its log has ended. The

@@ -111,7 +111,7 @@ fn check_min_regions(
 
 /// Checks that a stream can be restricted to `regions`. They must include its home. For each region that leaves, one of
 /// them must retain at least as much of the stream's history.
-fn check_stream_keeps_history(
+fn check_stream_keeps_home_and_history(
     catalog: &Catalog,
     stream: &StreamRow,
     regions: &RegionRestriction,
@@ -150,7 +150,7 @@ pub fn check_shard_set_keeps_history(
 ) -> Result<(), CatalogError> {
     let regions = active_regions_of_shard_set(catalog, set);
     let mut streams = catalog.streams().filter(|stream| stream.shard_set_shards == Some(set.shards));
-    streams.try_for_each(|stream| check_stream_keeps_history(catalog, stream, &regions, now))
+    streams.try_for_each(|stream| check_stream_keeps_home_and_history(catalog, stream, &regions, now))
 }
 
 fn store_shard_set(catalog: &mut Catalog, set: ShardSetRow) {
@@ -313,7 +313,7 @@ pub(super) fn update_stream_shard_set(
         }
     };
     check_min_regions(catalog, name, settings, &regions)?;
-    streams.iter().try_for_each(|row| check_stream_keeps_history(catalog, row, &regions, now))?;
+    streams.iter().try_for_each(|row| check_stream_keeps_home_and_history(catalog, row, &regions, now))?;
     let dead_letter_streams = || streams.iter().skip(1);
     dead_letter_streams()
         .try_for_each(|row| check_min_regions(catalog, row.name.as_str(), &row.settings, &regions))?;
@@ -377,7 +377,7 @@ pub(super) fn restrict_tenant(
         let requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
         let regions = resolve_stream_regions(catalog, name, requested, &allowed)?;
         check_min_regions(catalog, name, &stream.settings, &regions)?;
-        check_stream_keeps_history(catalog, stream, &regions, now)?;
+        check_stream_keeps_home_and_history(catalog, stream, &regions, now)?;
         if let Some(own_set) = own_set {
             sets.push(shard_set_with_active_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
         }

@@ -158,24 +158,23 @@ impl<M: StateMachine> RaftGroupHandle<M> {
         }
     }
 
-    /// Probes the nodes in `suspects` from this node and from each node in `witnesses` (any nodes that act as
-    /// observers). Returns a map from each reachable suspect to a node that reached it. A suspect counts as dead only
-    /// if no node reaches it.
+    /// Probes the nodes in `suspects` from this node and from each node in `observers`. Returns a map from each
+    /// reachable suspect to a node that reached it. A suspect counts as dead only if no node reaches it.
     pub async fn find_reachable_suspected_nodes(
         &self,
         suspects: BTreeSet<NodeId>,
-        witnesses: Vec<NodeId>,
+        observers: Vec<NodeId>,
         timeout: Duration,
     ) -> BTreeMap<NodeId, NodeId> {
         let task = self.run_on_runtime(move |shared| async move {
             let local_node = shared.config.node;
             let local_probe = async { (local_node, shared.find_reachable_nodes(&suspects, timeout).await) };
             let suspect_ids: Vec<u32> = suspects.iter().map(|node| node.0).collect();
-            let remote_probes = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
-                let response = shared.request_quorum_status(witness, suspect_ids.clone(), timeout);
+            let remote_probes = observers.into_iter().filter(|node| *node != local_node).map(|observer| {
+                let response = shared.request_quorum_status(observer, suspect_ids.clone(), timeout);
                 async move {
                     let reachable_nodes = response.await.map(|response| response.heard).unwrap_or_default();
-                    (witness, reachable_nodes.into_iter().map(NodeId).collect())
+                    (observer, reachable_nodes.into_iter().map(NodeId).collect())
                 }
             });
             let (local_probe, remote_probes) = tokio::join!(local_probe, join_all(remote_probes));

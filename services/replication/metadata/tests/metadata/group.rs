@@ -72,10 +72,10 @@ async fn node_is_alive_if_any_other_node_reaches_it() {
     wait_for_convergence(&nodes).await;
     let find_reachable = |suspected_nodes: &[u32]| {
         let suspected_nodes = suspected_nodes.iter().map(|id| NodeId(*id)).collect();
-        let witnesses = (1..=4).map(NodeId).collect();
+        let observers = (1..=4).map(NodeId).collect();
         let handle = nodes[0].handle();
         async move {
-            handle.find_reachable_suspected_nodes(suspected_nodes, witnesses, Duration::from_secs(5)).await
+            handle.find_reachable_suspected_nodes(suspected_nodes, observers, Duration::from_secs(5)).await
         }
     };
     assert!(find_reachable(&[1, 4]).await.contains_key(&NodeId(1)), "whoever asks is alive itself");

@@ -113,7 +113,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             let shard = process.host.get(local_shard(damaged_shard as u16)).expect("a shard");
             let progress = shard.progress();
             assert_eq!(
-                (progress.is_damaged, progress.accepts_writes),
+                (progress.is_in_doubt, progress.accepts_writes),
                 (!is_index_flushed, is_index_flushed),
                 "seed {seed}"
             );
@@ -308,7 +308,10 @@ fn shards_stay_writable_after_losing_applied_write() {
                     .unwrap_or_else(|e| panic!("seed {seed}: shard {shard_no}: {e}"));
             }
             let shard = process.host.get(local_shard(0)).expect("a shard");
-            assert!(!shard.progress().is_damaged && shard.damaged_and_repaired_counts().0 > 0, "seed {seed}");
+            assert!(
+                !shard.progress().is_in_doubt && shard.damaged_and_repaired_counts().0 > 0,
+                "seed {seed}"
+            );
         });
     }
 }
@@ -415,7 +418,7 @@ fn mirror_refetches_lost_log_end() {
             // with the lost ones.
             assert!(mirror_shard.progress().appended_seq == Seq(6), "{:?}", mirror_shard.progress());
             assert!(
-                !mirror_shard.progress().is_damaged
+                !mirror_shard.progress().is_in_doubt
                     && mirror_shard.progress().leader_epoch > Some(meridian_types::LeaderEpoch(1))
             );
             assert!(
@@ -452,7 +455,7 @@ fn mirror_refetches_lost_log_end() {
                 "{recovered_shard:?}"
             );
             let mirror_shard = process.host.get(MIRROR_SHARD).expect("a copy");
-            assert!(!mirror_shard.progress().is_damaged && mirror_shard.progress().appended_seq == Seq(20));
+            assert!(!mirror_shard.progress().is_in_doubt && mirror_shard.progress().appended_seq == Seq(20));
             process
         });
         drop(tokio_runtime);

@@ -189,7 +189,7 @@ impl NodeProcess {
             let mut progress_rx = shard.watch_progress();
             let mut disk_failed_rx = self.disk_failed.clone();
             tokio::select! {
-                result = progress_rx.wait_for(|p| p.accepts_writes || p.is_damaged) => {
+                result = progress_rx.wait_for(|p| p.accepts_writes || p.is_in_doubt) => {
                     result.expect("a task");
                 }
                 _ = disk_failed_rx.wait_for(|disk_failed_rx| *disk_failed_rx) => return false,

@@ -410,7 +410,7 @@ impl RegionModel {
         assert_eq!(new_batches.gap, None);
         let delivered_end_offset = self.delivered_offsets.entry(partition).or_insert(0);
         for (batch, first_new_index) in new_batches.batches {
-            assert_eq!(first_new_index.0, *delivered_end_offset, "no gap and no twin");
+            assert_eq!(first_new_index.0, *delivered_end_offset, "no gaps or duplicates");
             *delivered_end_offset = batch.next_offset().0;
         }
         true

@@ -271,7 +271,7 @@ fn acks_retry_with_original_offset_after_commit() {
     assert!(retry_ack.is_duplicate && retry_ack.base_offset == Offset(0));
     let late_retry_acks = acks_in(&fixture.step(ReplicaInput::Publish(build_publish(4, 2, Some((7, 4))))));
     assert!(late_retry_acks[0].1.is_duplicate && late_retry_acks[0].1.base_offset == Offset(4));
-    assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no twin");
+    assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no duplicate");
 }
 
 #[test]

@@ -175,7 +175,7 @@ impl SimShard {
             Some(QueuedWrite::Frame(frame)) => {
                 let (seq, chain_hash) = (frame.header.seq, frame.header.chain_hash);
                 self.durable_frames.push(frame);
-                assert_eq!(self.durable_frames.len() as u64, seq.0, "a log has no hole and no twin");
+                assert_eq!(self.durable_frames.len() as u64, seq.0, "no gaps or duplicates");
                 self.step(ReplicaInput::Flushed { seq, chain_hash }, now_ms, observations);
                 true
             }

@@ -14,7 +14,7 @@ pub(crate) mod holders;
 pub(crate) mod incarnations;
 pub(crate) mod link_limits;
 pub(crate) mod liveness;
-pub(crate) mod marks;
+pub(crate) mod log_positions;
 pub(crate) mod monotonic_hlc;
 pub(crate) mod one_writer;
 pub(crate) mod promises;
@@ -100,35 +100,35 @@ pub enum Invariant {
 impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::AckedFramesAreDurable => "durable ack",
-            Self::OneWriterPerEpoch => "one writer",
-            Self::ReplicasAgree => "same bytes",
-            Self::OnlyCommittedVisible => "only committed leaves",
-            Self::NoGapOrDuplicate => "no hole, no twin",
-            Self::ConsumedOnceInOrder => "no cursor ahead",
-            Self::MonotonicHlc => "time goes forward",
-            Self::OneOwnerAtATime => "one holder at a time",
-            Self::NoEventLost => "no event lost to a group",
-            Self::CommittedEventsWereHandled => "what is committed was handled",
-            Self::CompletedOrDeadLetteredOnce => "settled once",
+            Self::AckedFramesAreDurable => "durable acknowledgement",
+            Self::OneWriterPerEpoch => "single writer per epoch",
+            Self::ReplicasAgree => "identical bytes on all replicas",
+            Self::OnlyCommittedVisible => "only committed data is visible",
+            Self::NoGapOrDuplicate => "no gaps or duplicates",
+            Self::ConsumedOnceInOrder => "events are consumed once and in order",
+            Self::MonotonicHlc => "monotonic HLC",
+            Self::OneOwnerAtATime => "single owner at a time",
+            Self::NoEventLost => "groups and queues skip no events",
+            Self::CommittedEventsWereHandled => "committed offsets cover only handled events",
+            Self::CompletedOrDeadLetteredOnce => "events are completed or dead-lettered once",
             Self::LinearizableReads => "linearizable reads",
-            Self::RecoveryMatchesDisk => "what was stored last",
-            Self::LogPositionsInOrder => "marks in order",
-            Self::EpochPromisesHold => "promises hold",
-            Self::InDoubtUntilRepaired => "in doubt until it is made good",
-            Self::RetainedEventsStayReadable => "what is kept stays",
-            Self::StateRowsMatchLog => "rows are as the log says",
-            Self::SurvivorDataRetained => "what survives stays",
+            Self::RecoveryMatchesDisk => "recovered log matches the disk",
+            Self::LogPositionsInOrder => "log positions are in order",
+            Self::EpochPromisesHold => "epoch promises are durable and honoured",
+            Self::InDoubtUntilRepaired => "damaged logs stay in doubt until repaired",
+            Self::RetainedEventsStayReadable => "retained events stay readable",
+            Self::StateRowsMatchLog => "state rows match the log",
+            Self::SurvivorDataRetained => "restores preserve surviving data",
             Self::DataResidency => "data residency",
-            Self::ReadersAgreeOnOrder => "one order for all readers",
-            Self::EveryEventOrdered => "every event is ordered once",
-            Self::PlannedMoveIsComplete => "a planned move makes no event late",
-            Self::DecidedCutsOnMajority => "a majority stores the decided order",
-            Self::DrainLosesNothing => "a planned removal loses nothing",
-            Self::LinkPauseAndLimitHold => "pauses and limits hold",
-            Self::NoShardFaultWithoutDamage => "no fault without damage",
-            Self::Liveness => "gets well again",
-            Self::NoAssertionFails => "the cores' own checks",
+            Self::ReadersAgreeOnOrder => "all readers see the same order",
+            Self::EveryEventOrdered => "every event is ordered exactly once",
+            Self::PlannedMoveIsComplete => "planned moves produce no late events",
+            Self::DecidedCutsOnMajority => "decided cuts are stored on a majority",
+            Self::DrainLosesNothing => "planned region removals lose no events",
+            Self::LinkPauseAndLimitHold => "link pauses and rate limits are enforced",
+            Self::NoShardFaultWithoutDamage => "no shard faults without disk damage",
+            Self::Liveness => "liveness",
+            Self::NoAssertionFails => "no assertion failures",
         })
     }
 }

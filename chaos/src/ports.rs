@@ -25,6 +25,6 @@ pub fn reserve_free_ports(count: usize) -> Vec<u16> {
 fn reserve_port(port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
     let udp_port_lock =
-        UdpSocket::bind(address).and_then(|udp_port_lock| TcpListener::bind(address).map(|_| udp_port_lock));
+        UdpSocket::bind(address).and_then(|socket| TcpListener::bind(address).map(|_| socket));
     udp_port_lock.map(std::mem::forget).is_ok()
 }

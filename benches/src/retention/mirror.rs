@@ -155,12 +155,12 @@ async fn measure_case(bench: &BenchRunner<'_>, case: &BenchmarkCase) -> Result<C
         new_volume_file_count: 0,
         reused_volume_file_count: 0,
     };
-    for (files_before, files_after) in files_before.iter().zip(&files_after) {
-        let reused_file_count = files_after.files_reused.saturating_sub(files_before.files_reused);
+    for (before, after) in files_before.iter().zip(&files_after) {
+        let reused_file_count = after.files_reused.saturating_sub(before.files_reused);
         if reused_file_count == 0 {
             return Err(BenchError::other("a region wrote to no file that had been emptied before"));
         }
-        turn_result.new_volume_file_count += files_after.active_file_seq - files_before.active_file_seq;
+        turn_result.new_volume_file_count += after.active_file_seq - before.active_file_seq;
         turn_result.reused_volume_file_count += reused_file_count;
     }
     Ok(turn_result)

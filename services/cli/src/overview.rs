@@ -81,15 +81,13 @@ impl ClusterOverviewClient {
             (name.clone(), lag_results)
         });
         let responses = join_all(requests).await;
-        let is_rejection = |lag_results: &Result<_, _>| {
-            lag_results.as_ref().is_err_and(|error| client_exit_code(error) == CommandExitCode::Rejected)
+        let is_rejection = |result: &Result<_, _>| {
+            result.as_ref().is_err_and(|error| client_exit_code(error) == CommandExitCode::Rejected)
         };
         let is_rejected = responses.iter().any(|(_, lag_results)| lag_results.iter().any(is_rejection));
         let statuses = responses.into_iter().map(|(name, lag_results)| {
-            let lag_results = lag_results
-                .into_iter()
-                .map(|lag_results| lag_results.map_err(|error| error.to_string()))
-                .collect();
+            let lag_results =
+                lag_results.into_iter().map(|result| result.map_err(|error| error.to_string())).collect();
             let catalog_entry = WorldRegion { name: name.clone(), ..WorldRegion::default() };
             match merge_lag_reports(lag_results) {
                 Ok(lag) => {

@@ -530,7 +530,7 @@ pub fn shortens_retention(old_settings: &StreamSettings, new_settings: &StreamSe
     regions.chain([None]).any(|region| {
         let (old_settings, new_settings) =
             (region_limits(old_settings, region), region_limits(new_settings, region));
-        old_settings.iter().zip(new_settings).any(|(old_settings, new_settings)| new_settings < *old_settings)
+        old_settings.iter().zip(new_settings).any(|(old, new)| new < *old)
     })
 }
 

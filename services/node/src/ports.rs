@@ -19,7 +19,7 @@ pub fn check_port_free(port: u16) -> io::Result<()> {
 /// that node restarts.
 pub fn reserve_free_ports(count: usize) -> Option<Vec<u16>> {
     let last_port = ephemeral_range_start()
-        .map_or(MAX_CANDIDATE_PORT, |start_index| start_index.saturating_sub(1).min(MAX_CANDIDATE_PORT));
+        .map_or(MAX_CANDIDATE_PORT, |range_start| range_start.saturating_sub(1).min(MAX_CANDIDATE_PORT));
     let (first_port, last_port) = if last_port > MIN_CANDIDATE_PORT + 1000 {
         (MIN_CANDIDATE_PORT, last_port)
     } else {

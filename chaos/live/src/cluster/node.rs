@@ -187,7 +187,7 @@ impl Node {
     /// Returns the process's resident memory, or `None` if it is not running.
     pub fn resident_bytes(&self) -> Option<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.child.as_ref()?.id())).ok()?;
-        let rss_line = text.lines().find(|rss_line| rss_line.starts_with("VmRSS:"))?;
+        let rss_line = text.lines().find(|line| line.starts_with("VmRSS:"))?;
         rss_line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib << 10)
     }
 

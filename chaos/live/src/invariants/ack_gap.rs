@@ -74,7 +74,6 @@ pub fn longest_publisher_stall(
             longest_gap_micros = longest_gap_micros.max(elapsed_micros - previous_ack_time);
         }
     }
-    let ongoing_stall_micros =
-        last_ack_times.values().map(|last_ack_times| now.saturating_sub(*last_ack_times)).max();
+    let ongoing_stall_micros = last_ack_times.values().map(|acked_at| now.saturating_sub(*acked_at)).max();
     Duration::from_micros(longest_gap_micros.max(ongoing_stall_micros.unwrap_or_default()))
 }

@@ -23,8 +23,8 @@ pub(super) fn check_acked_events_durable(evidence: &ScenarioEvidence) -> Missing
         .events_by_region_and_lane
         .iter()
         .map(|(region, lanes)| {
-            let stored_events = lanes.iter().flat_map(|(lane, stored_events)| {
-                stored_events.iter().map(move |row| (row.id.as_str(), lane.as_str(), row.offset))
+            let stored_events = lanes.iter().flat_map(|(lane, rows)| {
+                rows.iter().map(move |row| (row.id.as_str(), lane.as_str(), row.offset))
             });
             (region.as_str(), stored_events.collect())
         })

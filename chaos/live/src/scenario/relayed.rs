@@ -37,11 +37,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             // Wait for events published from now on, because earlier events may have arrived without the relay.
             let first_event_numbers =
                 [harness.sent_event_count(&region_names[0]), harness.sent_event_count(&region_names[1])];
-            for (index, next_event_number) in first_event_numbers.into_iter().enumerate() {
+            for (index, first_number) in first_event_numbers.into_iter().enumerate() {
                 harness.wait_until_event_consumed(
                     &region_names[1 - index],
                     &region_names[index],
-                    next_event_number,
+                    first_number,
                     started + RELAY_START_TIMEOUT,
                 )?;
             }

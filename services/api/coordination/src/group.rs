@@ -321,7 +321,7 @@ impl Group {
             assignment_generation,
         };
         let previous_member = self.members.insert(member_id.clone(), member_entry);
-        if previous_member.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
+        if previous_member.is_none_or(|previous| previous.session_timeout != session_timeout) {
             self.generation = old_generation + 1;
         }
         // Release a revoked partition only if an up-to-date heartbeat omits it. A delayed heartbeat also omits

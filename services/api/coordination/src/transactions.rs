@@ -349,9 +349,8 @@ impl TransactionTable {
             stored.producer.is_some_and(|stored_producer| stored_producer.id == producer.id)
         };
         let existing_transaction = self.tenant_transactions(tenant).find(has_same_producer).cloned();
-        let will_get_marker = |existing_transaction: &StoredTransaction| {
-            existing_transaction.lanes.contains(&lane)
-                || self.is_ending(&(tenant, existing_transaction.id.clone()))
+        let will_get_marker = |transaction: &StoredTransaction| {
+            transaction.lanes.contains(&lane) || self.is_ending(&(tenant, transaction.id.clone()))
         };
         if existing_transaction.as_ref().is_some_and(will_get_marker) {
             return;

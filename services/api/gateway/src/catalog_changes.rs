@@ -106,8 +106,7 @@ impl Gateway {
     /// Counts a rejection by the stream or partition quota. The catalog enforces these two quotas but has no metrics.
     fn count_quota_rejection(&self, rejection: &CatalogError) {
         let quota_name = rejection.details.get("quota").map(String::as_str);
-        let quota_label =
-            ["streams", "partitions"].into_iter().find(|quota_label| quota_name == Some(quota_label));
+        let quota_label = ["streams", "partitions"].into_iter().find(|resource| quota_name == Some(resource));
         if let Some((subject, quota_label)) = rejection.details.get("subject").cloned().zip(quota_label) {
             self.metrics().quota_limited.get_or_create(&QuotaLabel { subject, quota: quota_label }).inc();
         }

@@ -15,22 +15,20 @@ const MIN_FORECAST_HISTORY_MS: u64 = 5_000;
 /// Returns the last error if every node failed.
 pub fn merge_lag_reports(node_report: Vec<Result<GetLagResponse, String>>) -> Result<GetLagResponse, String> {
     let (mut merged_links, mut last_error) = (None::<GetLagResponse>, String::new());
-    for node_report in node_report {
-        match (node_report, &mut merged_links) {
+    for report in node_report {
+        match (report, &mut merged_links) {
             (Err(error), _) => last_error = error,
-            (Ok(node_report), None) => merged_links = Some(node_report),
-            (Ok(node_report), Some(merged_links)) => {
+            (Ok(report), None) => merged_links = Some(report),
+            (Ok(report), Some(merged_links)) => {
                 // Take the outbound links and the data at risk (RPO) from the node whose report has the fewest unknown
                 // shards.
                 let count_unknown_shards =
-                    |node_report: &GetLagResponse| node_report.at_risk.unwrap_or_default().unknown_shards;
-                if count_unknown_shards(&node_report) < count_unknown_shards(merged_links) {
-                    (merged_links.outbound, merged_links.at_risk) =
-                        (node_report.outbound, node_report.at_risk);
+                    |report: &GetLagResponse| report.at_risk.unwrap_or_default().unknown_shards;
+                if count_unknown_shards(&report) < count_unknown_shards(merged_links) {
+                    (merged_links.outbound, merged_links.at_risk) = (report.outbound, report.at_risk);
                 }
-                merged_links.inbound = merge_links(
-                    std::mem::take(&mut merged_links.inbound).into_iter().chain(node_report.inbound),
-                );
+                merged_links.inbound =
+                    merge_links(std::mem::take(&mut merged_links.inbound).into_iter().chain(report.inbound));
             }
         }
     }

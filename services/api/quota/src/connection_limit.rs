@@ -9,17 +9,16 @@ use std::sync::{Arc, Weak};
 /// order that all nodes agree on.
 pub fn node_connection_limit(region_limit: u64, open_count: &[u64], node_index: usize) -> u64 {
     let local_count = open_count.get(node_index).copied().unwrap_or(0);
-    let total_connections = open_count
-        .iter()
-        .fold(0, |total_connections: u64, open_count| total_connections.saturating_add(*open_count));
+    let total_connections =
+        open_count.iter().fold(0, |total_connections: u64, count| total_connections.saturating_add(*count));
     if total_connections <= region_limit {
         return region_limit - (total_connections - local_count);
     }
     let mut nodes: Vec<(u64, usize)> = open_count.iter().copied().zip(0..).collect();
     nodes.sort_unstable();
     let mut remaining_connections = region_limit;
-    for (served_nodes, (open_count, node)) in nodes.iter().enumerate() {
-        let connection_share = (remaining_connections / (nodes.len() - served_nodes) as u64).min(*open_count);
+    for (served_nodes, (count, node)) in nodes.iter().enumerate() {
+        let connection_share = (remaining_connections / (nodes.len() - served_nodes) as u64).min(*count);
         if *node == node_index {
             return connection_share;
         }

@@ -29,7 +29,7 @@ pub async fn query_local_lane_index(
             let open_transactions =
                 reader.open_transactions()?.into_iter().filter(|(open_lane, _)| *open_lane == lane);
             let open_transactions: BTreeMap<ProducerId, Offset> = open_transactions
-                .map(|(_, open_transactions)| (open_transactions.producer, open_transactions.first_offset))
+                .map(|(_, transaction)| (transaction.producer, transaction.first_offset))
                 .collect();
             let mut producer_states: BTreeMap<_, _> =
                 reader.list_producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();

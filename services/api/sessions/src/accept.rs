@@ -23,7 +23,7 @@ impl AcceptedConnection {
         let extract_identity =
             |names: &CertificateInfo| names.principal().unwrap_or_else(|| names.to_string());
         let certificate_name =
-            connection.certificate().map(|certificate_name| extract_identity(certificate_name.info()));
+            connection.certificate().map(|certificate| extract_identity(certificate.info()));
         Some(Self { peer_addr: connection.remote_address()?, certificate_name, stream })
     }
 }

@@ -187,8 +187,8 @@ impl<'a> BillingAccount<'a> {
                 .history
                 .deleted_at()
                 .filter(|_| self.first_month <= month)
-                .map_or(("created", organisation_created_at(self.history)), |event_time| {
-                    ("deleted", event_time)
+                .map_or(("created", organisation_created_at(self.history)), |deleted_at| {
+                    ("deleted", deleted_at)
                 });
             return Err(billing_not_found_error(format!(
                 "organisation {} was {action} on {}, so it has no invoice for {month}",
@@ -199,7 +199,7 @@ impl<'a> BillingAccount<'a> {
         let watermarks =
             self.ledger.billing_history().regions().map(|(region, _)| self.ledger.watermark(region));
         let latest_known_time = watermarks
-            .chain(self.history.versions().last().map(|(event_time, _)| *event_time))
+            .chain(self.history.versions().last().map(|(changed_at, _)| *changed_at))
             .max()
             .unwrap_or_default();
         if month.start().0 > latest_known_time.0.saturating_add(MAX_DRAFT_LOOKAHEAD_MS) {

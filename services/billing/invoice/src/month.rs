@@ -41,9 +41,7 @@ pub(crate) fn price_invoice_lines(
                 }
             } else {
                 tenant_weights.extend(
-                    owed_by_tenant
-                        .iter()
-                        .map(|(tenant, owed_by_tenant)| (*tenant, owed_by_tenant.non_negative_weight())),
+                    owed_by_tenant.iter().map(|(tenant, owed)| (*tenant, owed.non_negative_weight())),
                 );
                 if tenant_weights.is_empty() {
                     tenant_weights.insert(NO_TENANT, 1);

@@ -164,8 +164,8 @@ impl RegionUsageAccounts {
         let reason =
             recording_times.time_override_reason.or((recording_times.window_start < self.sealed_through)
                 .then_some(recording_times.reason_if_window_sealed));
-        for (tenant, flow_totals) in sum_rows_by_key(flow_totals) {
-            let sums = UsageSums { counter_totals: flow_totals, ..UsageSums::default() };
+        for (tenant, totals) in sum_rows_by_key(flow_totals) {
+            let sums = UsageSums { counter_totals: totals, ..UsageSums::default() };
             sorted_list_entry_or_default(&mut self.tenants.entry(tenant).or_default().daily_sums, day)
                 .add(&sums);
             let Some(reason) = reason else {
@@ -178,7 +178,7 @@ impl RegionUsageAccounts {
                 continue;
             };
             for (meter, quantity) in
-                CounterMeter::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
+                CounterMeter::METERS.into_iter().zip(totals).filter(|(_, quantity)| *quantity > 0)
             {
                 self.record_adjustment(
                     build_adjustment(

@@ -470,9 +470,7 @@ impl UsageByStream {
                     let principal_ingress_bytes = principal_usage
                         .ingress_bytes
                         .checked_mul(month_usage.ingress_bytes)
-                        .map_or(principal_usage.ingress_bytes, |principal_ingress_bytes| {
-                            principal_ingress_bytes / gateway_ingress
-                        });
+                        .map_or(principal_usage.ingress_bytes, |product| product / gateway_ingress);
                     emit_row(
                         id,
                         name.clone(),

@@ -32,9 +32,8 @@ pub(super) async fn diagnose_idle_timeout(client: &Client, idle_time: Duration) 
 
 fn idle_timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> CommandFailure {
     let quota_message = quotas.iter().find_map(|status| {
-        let reached_limit_name = status.reached.iter().find(|reached_limit_name| {
-            LIMITS_THAT_THROTTLE_CONSUMERS.contains(&reached_limit_name.as_str())
-        })?;
+        let reached_limit_name =
+            status.reached.iter().find(|name| LIMITS_THAT_THROTTLE_CONSUMERS.contains(&name.as_str()))?;
         let v1::Quota { tenant, principal, .. } = status.quota.as_ref()?;
         let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
         Some(human::escape_control_chars(&format!("{subject} has reached its quota ({reached_limit_name})")))

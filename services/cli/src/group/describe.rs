@@ -175,7 +175,7 @@ impl GroupDetails {
             let next_offsets: Vec<String> = row
                 .next_offset_by_origin
                 .iter()
-                .map(|(region, next_offsets)| format!("{region} {}", human::format_count(*next_offsets)))
+                .map(|(region, offset)| format!("{region} {}", human::format_count(*offset)))
                 .collect();
             page.append_line(format_args!(
                 "{:>9}  {}{:>12} {:>12} {:>9}  {}",

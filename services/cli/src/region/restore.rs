@@ -310,12 +310,12 @@ fn find_longest_replica(
     });
     let longest_replica = applied_by_node.max().filter(|(through, _)| *through > 0);
     let node = longest_replica.map(|(_, node)| node.0);
-    let region = node.and_then(|node| topology.nodes.iter().find(|region_info| region_info.id == node));
+    let region = node.and_then(|node| topology.nodes.iter().find(|entry| entry.id == node));
     RecoverableShard {
         shard_number,
         recoverable_through_seq: longest_replica.map_or(0, |(through, _)| through),
         source_node: node,
-        source_region: region.map(|region_info| region_info.region.clone()),
+        source_region: region.map(|entry| entry.region.clone()),
     }
 }
 

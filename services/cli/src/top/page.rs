@@ -206,12 +206,12 @@ fn render_link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<Sty
             let is_this_link = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
             let cell_text =
                 overview.links.iter().find(is_this_link).map(render_link_cell).unwrap_or_default();
-            for (number, cell_text) in cell_text.into_iter().enumerate() {
+            for (number, line) in cell_text.into_iter().enumerate() {
                 if rows.len() == number {
                     rows.push(StyledLine::default());
                 }
-                rows[number] = std::mem::take(&mut rows[number])
-                    .append_at_column(cell_start_column(position), cell_text);
+                rows[number] =
+                    std::mem::take(&mut rows[number]).append_at_column(cell_start_column(position), line);
             }
         }
         lines.extend(rows);

@@ -93,10 +93,8 @@ impl CertificateInfo {
         let name_from_uri = self.uris.iter().find_map(|uri| {
             let (_, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
             let (principal_kind, name) = path.rsplit_once('/')?;
-            let principal_kind = principal_kind
-                .rsplit('/')
-                .next()
-                .filter(|principal_kind| matches!(*principal_kind, "service" | "user"))?;
+            let principal_kind =
+                principal_kind.rsplit('/').next().filter(|segment| matches!(*segment, "service" | "user"))?;
             (!name.is_empty()).then(|| format!("{principal_kind}:{name}"))
         });
         name_from_uri.or_else(|| self.common_name.clone())

@@ -205,11 +205,8 @@ impl VolumeCleaner {
         let (volume, dead_bytes_by_file) = (self.reader.volume(), self.reader.index().dead_bytes_by_file());
         let (active_file, write_position) = volume.write_position();
         let file_bytes = self.writer.file_bytes();
-        let live_bytes_in = |file: &u64| {
-            file_bytes.saturating_sub(
-                dead_bytes_by_file.get(file).map_or(0, |dead_bytes_by_file| dead_bytes_by_file.bytes),
-            )
-        };
+        let live_bytes_in =
+            |file: &u64| file_bytes.saturating_sub(dead_bytes_by_file.get(file).map_or(0, |dead| dead.bytes));
         let bytes_to_rewrite = self.files_to_compact.iter().map(live_bytes_in).sum();
         self.throttle.update(
             Instant::now(),
@@ -427,11 +424,8 @@ impl VolumeCleaner {
     /// file gains no space. A single file is therefore released only if it is overdue and the disk is not full.
     pub fn should_release_compacted_files(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
-        let is_overdue = |file| {
-            dead_bytes_by_file
-                .get(file)
-                .is_none_or(|dead_bytes_by_file| self.is_compaction_overdue(dead_bytes_by_file))
-        };
+        let is_overdue =
+            |file| dead_bytes_by_file.get(file).is_none_or(|dead| self.is_compaction_overdue(dead));
         self.last_write_round_by_compacted_file.len() > 1
             || (!self.writer.is_disk_full() && self.last_write_round_by_compacted_file.keys().any(is_overdue))
     }

@@ -27,9 +27,9 @@ impl CompactionThrottle {
     /// that compaction still has to rewrite.
     pub fn update(&mut self, now: Instant, written_bytes: u64, stored_bytes: u64, bytes_to_rewrite: u64) {
         let previous_sample = self.last_written_bytes_sample.replace((written_bytes, now));
-        let growth_bytes_per_sec = previous_sample.map_or(0.0, |(previous_sample, sampled_at)| {
+        let growth_bytes_per_sec = previous_sample.map_or(0.0, |(previous_bytes, sampled_at)| {
             let elapsed_secs = now.saturating_duration_since(sampled_at).as_secs_f64().max(0.001);
-            written_bytes.saturating_sub(previous_sample) as f64 / elapsed_secs
+            written_bytes.saturating_sub(previous_bytes) as f64 / elapsed_secs
         });
         let (bytes_to_rewrite, stored_bytes) = (bytes_to_rewrite as f64, (stored_bytes as f64).max(1.0));
         self.target_bytes_per_sec = (bytes_to_rewrite / TARGET_COMPACTION_DURATION_SECS).max(

@@ -100,7 +100,7 @@ impl DiskPressureHandler {
     pub fn space_shortfall_bytes(&mut self, live_bytes: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
         let dead_bytes: u64 =
-            self.reader.index().dead_bytes_by_file().into_values().map(|dead_bytes| dead_bytes.bytes).sum();
+            self.reader.index().dead_bytes_by_file().into_values().map(|dead| dead.bytes).sum();
         self.live_bytes = live_bytes;
         self.estimated_frame_bytes_per_file =
             scale_down_by_ratio(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());

@@ -63,9 +63,8 @@ impl RetentionClock {
         self.last_time_and_instant = Some((now, instant));
         index.put_metadata_row(MetadataRowKind::RetentionClock, &[], &now.0.to_be_bytes())?;
         if self.time_since_clock_jump != previously_distrusted_for {
-            let encoded_duration = self
-                .time_since_clock_jump
-                .map(|distrust_duration| duration_to_millis(distrust_duration).to_be_bytes().to_vec());
+            let encoded_duration =
+                self.time_since_clock_jump.map(|elapsed| duration_to_millis(elapsed).to_be_bytes().to_vec());
             index.put_metadata_row(
                 MetadataRowKind::RetentionClock,
                 TIME_SINCE_CLOCK_JUMP_KEY,

@@ -237,7 +237,7 @@ impl ShardCompactionPlan {
             }
             let last_producer = producers.last().filter(|_| producers.len() == PRODUCERS_PER_INDEX_READ);
             next_producer_id =
-                last_producer.and_then(|(last_producer, _)| last_producer.0.checked_add(1)).map(ProducerId);
+                last_producer.and_then(|(producer_id, _)| producer_id.0.checked_add(1)).map(ProducerId);
         }
         Ok(())
     }

@@ -315,11 +315,11 @@ impl NodeConfig {
             ("storage.file_bytes", storage.file_bytes.get(), MIN_VOLUME_FILE_BYTES),
             ("storage.max_round_bytes", storage.max_round_bytes.get(), MIN_WRITE_ROUND_BYTES),
         ];
-        for (key, value, minimum_sizes) in minimum_sizes {
-            if value < minimum_sizes {
-                let (value, minimum_sizes) = (super::ByteSize(value), super::ByteSize(minimum_sizes));
+        for (key, value, minimum) in minimum_sizes {
+            if value < minimum {
+                let (value, minimum) = (super::ByteSize(value), super::ByteSize(minimum));
                 return Err(
-                    self.setting_error(key, format!("{value} is too small; the minimum is {minimum_sizes}"))
+                    self.setting_error(key, format!("{value} is too small; the minimum is {minimum}"))
                 );
             }
         }

@@ -41,7 +41,7 @@ impl LinkCore {
             frames.drain(..duplicate_count);
         }
         let received_bytes = total_bytes(&frames);
-        let Some(last_seq) = frames.last().map(|last_seq| last_seq.header.last_seq()) else {
+        let Some(last_seq) = frames.last().map(|frame| frame.header.last_seq()) else {
             return self.grant_or_withdraw_credit(self.credit.target_share_bytes() / 8, now, effects);
         };
         match (&mut mirrored_shard.fetch_state, mirrored_shard.mirror_state.leader_epoch) {

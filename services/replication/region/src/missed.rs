@@ -284,7 +284,7 @@ impl GapRecorder {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
         region.0.broadcast(&Word::Gaps(gaps::gaps_to_wire(&gaps)));
         let update_task = tokio::task::spawn_blocking(move || {
-            let local_region = region.0.local_origin().map(|local_region| local_region.region);
+            let local_region = region.0.local_origin().map(|origin| origin.region);
             let is_obsolete = |gap: &Gap| {
                 local_region.is_some_and(|local_region| {
                     GapStatus::evaluate(gap, &state, local_region, now) == GapStatus::NoLongerRelevant

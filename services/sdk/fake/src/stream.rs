@@ -197,7 +197,7 @@ impl Stream {
         let original_position = batch_info.producer.and_then(|producer| {
             let mut recent_batches = log.sessions.get(&producer.id)?.recent_batches.iter();
             recent_batches
-                .find(|(first_position, ..)| *first_position == producer.base_sequence)
+                .find(|(base_sequence, ..)| *base_sequence == producer.base_sequence)
                 .map(|(_, base, hlc)| (*base, *hlc))
         });
         if original_position.is_none() && request.partitions > 0 && request.partitions < partitions {

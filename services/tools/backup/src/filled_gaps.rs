@@ -99,9 +99,9 @@ async fn find_unreadable_range_end(
 pub(crate) fn overlaps_backed_up_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier_entry.lanes.iter().find(|entry| entry.lane == lane) else { return false };
-    let known_gaps = earlier_entry.gaps.iter().filter(|known_gaps| known_gaps.lane == lane);
-    let first_backed_up_offset = known_gaps.fold(gap.first, |offset, known_gaps| {
-        if known_gaps.first_offset <= offset { offset.max(known_gaps.next_offset) } else { offset }
+    let known_gaps = earlier_entry.gaps.iter().filter(|known| known.lane == lane);
+    let first_backed_up_offset = known_gaps.fold(gap.first, |offset, known| {
+        if known.first_offset <= offset { offset.max(known.next_offset) } else { offset }
     });
     first_backed_up_offset < gap.next.min(entry.end_position.next_offset)
 }

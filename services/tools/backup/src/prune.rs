@@ -178,7 +178,7 @@ pub async fn plan_prune(
     };
     let packs_to_remove: Vec<_> = stored_packs
         .into_iter()
-        .flat_map(|(stream, packs_to_remove)| packs_to_remove.into_iter().map(move |pack| (stream, pack)))
+        .flat_map(|(stream, packs)| packs.into_iter().map(move |pack| (stream, pack)))
         .filter(|(stream, pack)| {
             is_from_finished_backup(pack)
                 && !needed_packs.contains(&(*stream, pack.backup_number, pack.blake3.clone()))

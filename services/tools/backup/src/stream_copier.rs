@@ -396,9 +396,9 @@ impl<'a> StreamCopier<'a> {
             self.flush_pack().await?;
         }
         self.wait_for_write().await?;
-        let lanes = self.positions.0.iter().map(|(&lane, &next_offset_to_copy)| LaneEntry {
+        let lanes = self.positions.0.iter().map(|(&lane, &position)| LaneEntry {
             lane,
-            end_position: next_offset_to_copy,
+            end_position: position,
             first_offset: self.lane_start_offsets.start_after_gaps(lane, &self.gaps),
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
@@ -406,11 +406,8 @@ impl<'a> StreamCopier<'a> {
         // A range that was deferred because of an open transaction may have been read since, if the transaction ended
         // while other lanes were read. Keep only the parts that are still unread.
         deferred_ranges.retain_mut(|gap| {
-            let next_offset_to_copy = self
-                .positions
-                .0
-                .get(&gap.lane)
-                .map_or(Offset::ZERO, |next_offset_to_copy| next_offset_to_copy.next_offset);
+            let next_offset_to_copy =
+                self.positions.0.get(&gap.lane).map_or(Offset::ZERO, |position| position.next_offset);
             gap.first_offset = gap.first_offset.max(next_offset_to_copy);
             gap.first_offset < gap.next_offset
         });

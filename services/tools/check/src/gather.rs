@@ -137,13 +137,8 @@ async fn fetch_diagnostics(
     let response = admin.examine(request).await?;
     let response_received_ms = SystemClock.now().0;
     let node_condition = response.condition.as_ref();
-    let clock = node_condition.map(|node_condition| {
-        ClockReading::new(
-            sent_at_ms,
-            node_condition.asked_at_ms,
-            node_condition.answered_at_ms,
-            response_received_ms,
-        )
+    let clock = node_condition.map(|condition| {
+        ClockReading::new(sent_at_ms, condition.asked_at_ms, condition.answered_at_ms, response_received_ms)
     });
     Ok((response, clock))
 }

@@ -287,8 +287,8 @@ async fn stop_nodes(handles: Vec<&NodeHandle>) {
             stop_reply_receivers.push(stop_reply);
         }
     }
-    for stop_reply in stop_reply_receivers {
-        let _ = stop_reply.await;
+    for receiver in stop_reply_receivers {
+        let _ = receiver.await;
     }
 }
 

@@ -459,7 +459,7 @@ impl ClusterPlan {
             ),
         ];
         if let Some((key, found, planned_config)) =
-            immutable_settings.into_iter().find(|(_, found, planned_config)| found != planned_config)
+            immutable_settings.into_iter().find(|(_, found, planned)| found != planned)
         {
             return Err(DevError::ConfigMismatch { file, key, found, expected: planned_config });
         }

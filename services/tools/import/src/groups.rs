@@ -250,10 +250,8 @@ impl GroupPositionSyncer {
             name: group.to_owned(),
             record: JournalledGroupState { created_at_ms, imported_offsets: offsets, has_moved_to_meridian },
         };
-        let journal_record = journal
-            .state()
-            .stream(first_lane.stream)
-            .and_then(|journal_record| journal_record.groups.get(group).cloned());
+        let journal_record =
+            journal.state().stream(first_lane.stream).and_then(|stream| stream.groups.get(group).cloned());
         let journal_record =
             journal_record.filter(|journal_record| !is_new && journal_record.created_at_ms == created_at_ms);
         let (had_moved, imported_offsets) = journal_record
@@ -336,7 +334,7 @@ fn were_offsets_changed_outside_import(
         if imported_offsets.iter().any(|(partition, _)| *partition == lane.partition) {
             !imported_offsets.contains(&(lane.partition, *next_offset))
         } else {
-            desired_positions.get(lane).is_some_and(|(desired_positions, _)| desired_positions < next_offset)
+            desired_positions.get(lane).is_some_and(|(desired_offset, _)| desired_offset < next_offset)
         }
     })
 }

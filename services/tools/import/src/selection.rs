@@ -16,7 +16,7 @@ impl FromStr for NamePattern {
     fn from_str(text: &str) -> Result<Self, String> {
         let anchored_regex = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
         anchored_regex
-            .map(|anchored_regex| Self(anchored_regex, text.to_owned()))
+            .map(|regex| Self(regex, text.to_owned()))
             .map_err(|error| format!("invalid regular expression ({error}); use .* to match any characters"))
     }
 }

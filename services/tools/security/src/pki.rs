@@ -176,9 +176,8 @@ impl CaDirArgs {
     /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new certificates'
     /// validity.
     fn print_renewal_notes(&self, issued_certificates: &[CertificateIssueOutcome]) {
-        let replaced_serials = issued_certificates
-            .iter()
-            .filter_map(|issued_certificates| issued_certificates.replaced_certificate.as_ref());
+        let replaced_serials =
+            issued_certificates.iter().filter_map(|issued| issued.replaced_certificate.as_ref());
         let replaced_serials: Vec<String> = replaced_serials.map(CertificateInfo::serial_text).collect();
         if !replaced_serials.is_empty() {
             let dir = match self.dir.as_path() == Path::new(DEFAULT_CA_DIR) {
@@ -191,9 +190,7 @@ impl CaDirArgs {
                 replaced_serials.join(" ")
             );
         }
-        if let Some(expiry) =
-            issued_certificates.iter().find_map(|issued_certificates| issued_certificates.expiry_capped_by_ca)
-        {
+        if let Some(expiry) = issued_certificates.iter().find_map(|issued| issued.expiry_capped_by_ca) {
             eprintln!(
                 "the new certificates are valid only until {}, because the CA expires then",
                 timestamp::format_utc(unix_millis(expiry))
@@ -375,7 +372,7 @@ fn tls_section_toml() -> Result<String, CommandFailure> {
     let default_toml = to_toml(&TlsSection::default())?;
     let non_default_lines = configured_toml
         .lines()
-        .filter(|line| !default_toml.lines().any(|default_toml| default_toml == *line));
+        .filter(|line| !default_toml.lines().any(|default_line| default_line == *line));
     Ok(non_default_lines.map(|line| format!("{line}\n")).collect())
 }
 

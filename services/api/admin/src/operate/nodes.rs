@@ -389,13 +389,10 @@ fn merge_past_incarnations(
     mut past_incarnations: Vec<PastIncarnation>,
     surveyed_incarnations: Vec<PastIncarnation>,
 ) -> Vec<PastIncarnation> {
-    for surveyed_incarnations in surveyed_incarnations {
-        match past_incarnations
-            .iter_mut()
-            .find(|past_incarnations| past_incarnations.origin == surveyed_incarnations.origin)
-        {
-            Some(past_incarnations) => past_incarnations.merge(&surveyed_incarnations),
-            None => past_incarnations.push(surveyed_incarnations),
+    for surveyed in surveyed_incarnations {
+        match past_incarnations.iter_mut().find(|known| known.origin == surveyed.origin) {
+            Some(known) => known.merge(&surveyed),
+            None => past_incarnations.push(surveyed),
         }
     }
     past_incarnations

@@ -232,18 +232,17 @@ impl Admin {
         let disk_full_at_ms = match age_and_size_limits {
             Some((max_age_ms, max_lane_bytes)) => {
                 let oldest_received_at =
-                    lane_retention.iter().filter_map(|lane_retention| lane_retention.oldest_event_time).min();
+                    lane_retention.iter().filter_map(|effect| effect.oldest_event_time).min();
                 let usage = disk_forecast::StreamSizeAndRetention {
                     bytes_per_node: lane_retention
                         .iter()
-                        .map(|lane_retention| lane_retention.stored_range.retained_bytes)
+                        .map(|effect| effect.stored_range.retained_bytes)
                         .sum(),
                     oldest_event_age_ms: oldest_received_at
                         .map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
                     max_age_ms,
-                    max_bytes: max_lane_bytes.map(|age_and_size_limits| {
-                        age_and_size_limits.saturating_mul(lane_retention.len() as u64)
-                    }),
+                    max_bytes: max_lane_bytes
+                        .map(|lane_bytes| lane_bytes.saturating_mul(lane_retention.len() as u64)),
                 };
                 forecast_disk_full_time(self, usage, &row, now).await
             }
@@ -341,12 +340,12 @@ impl Admin {
         now: Timestamp,
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
         let local_origin = self.shard_host().local_origin();
-        let lanes_dropping_events = lane_retention.iter().filter(|lane_retention| {
-            lane_retention.new_start_offset > lane_retention.stored_range.start_offset
-                && lane_retention.stored_range.lane.origin == local_origin
+        let lanes_dropping_events = lane_retention.iter().filter(|effect| {
+            effect.new_start_offset > effect.stored_range.start_offset
+                && effect.stored_range.lane.origin == local_origin
         });
         let shards: BTreeSet<ShardId> = lanes_dropping_events
-            .filter_map(|lane_retention| self.reads().shard_of(lane_retention.stored_range.lane))
+            .filter_map(|effect| self.reads().shard_of(effect.stored_range.lane))
             .collect();
         let mut lagging_regions_by_shard = BTreeMap::new();
         for shard in shards {

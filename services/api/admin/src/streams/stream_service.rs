@@ -289,8 +289,7 @@ fn first_page_of_streams(
     let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageCapacity::new(page_size));
     for stream in streams {
         if !budget.try_reserve(&stream) {
-            let last_stream_name =
-                page.streams.last().and_then(|last_stream_name| last_stream_name.name.as_ref());
+            let last_stream_name = page.streams.last().and_then(|stream| stream.name.as_ref());
             page.next_page_token = last_stream_name.map(|name| name.stream.clone()).unwrap_or_default();
             break;
         }

@@ -468,11 +468,7 @@ impl ConsumerGroup {
         if let Some(static_member_id) =
             static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member_id)
         {
-            if self
-                .members
-                .get(&static_member_id)
-                .is_some_and(|static_member_id| static_member_id.epoch != STATIC_LEAVE_EPOCH)
-            {
+            if self.members.get(&static_member_id).is_some_and(|member| member.epoch != STATIC_LEAVE_EPOCH) {
                 return Err(ResponseError::UnreleasedInstanceId);
             }
             let previous_member = self.members.remove(&static_member_id);

@@ -386,9 +386,9 @@ impl DeadLetterState {
         };
         // Load the older row format, which has one dead-letter count for all streams. That count is assigned to the
         // newest stream.
-        for redrive_cursor in stored.driven.iter().filter_map(|bytes| Cursor::from_bytes(bytes).ok()) {
-            let stream = redrive_cursor.stream;
-            dead_letters.stream_mut(stream).redrive_cursor = redrive_cursor;
+        for cursor in stored.driven.iter().filter_map(|bytes| Cursor::from_bytes(bytes).ok()) {
+            let stream = cursor.stream;
+            dead_letters.stream_mut(stream).redrive_cursor = cursor;
         }
         let newest_stream =
             dead_letters.streams.keys().next_back().copied().max(Some(StreamId(stored.stream_id)));

@@ -86,7 +86,7 @@ impl From<AuthError> for ApiError {
 /// Returns the API key or access token in a call's metadata, if there is one.
 fn bearer_credential(headers: &HeaderMap) -> Result<Option<&str>, AuthError> {
     let Some(value) = headers.get(AUTHORIZATION) else { return Ok(None) };
-    let scheme_and_token = value.to_str().ok().and_then(|scheme_and_token| scheme_and_token.split_once(' '));
+    let scheme_and_token = value.to_str().ok().and_then(|text| text.split_once(' '));
     let key = scheme_and_token
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         .map(|(_, key)| key.trim());

@@ -83,7 +83,7 @@ impl GroupRequestContext<'_> {
         let (stream, queue, dead_letters) = (&self.stream_name, &self.id.name, settings.dead_letters);
         let tenant = stream_row
             .and_then(|stream_row| catalog.tenant(stream_row.tenant))
-            .map_or("?", |stream_row| stream_row.name.as_str());
+            .map_or("?", |tenant| tenant.name.as_str());
         let message = format!(
             "cannot create queue {queue}: its dead-letter stream {dead_letters} would expose events to a \
              principal that has a grant on a matching name prefix but may not read stream {stream}. Use \

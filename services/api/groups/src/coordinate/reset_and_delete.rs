@@ -84,7 +84,7 @@ impl GroupRequestContext<'_> {
         let (previous_cursor, ticket) = {
             let mut state = self.state()?;
             let queue_cursor =
-                state.queue_state.as_ref().map(|queue_cursor| queue_cursor.queue.settled_cursor());
+                state.queue_state.as_ref().map(|queue_state| queue_state.queue.settled_cursor());
             if let Some(group) = state.group.as_ref().filter(|_| dry_run) {
                 return Ok(queue_cursor.unwrap_or_else(|| group.resume_cursor(|_| true)));
             }

@@ -53,7 +53,7 @@ impl QueueHandle {
                 .collect()
         });
         let mut letter_by_event: BTreeMap<EventPosition, EventPosition> =
-            letter_by_event.map(|(letter_by_event, _)| letter_by_event).unwrap_or_default();
+            letter_by_event.map(|(letters, _)| letters).unwrap_or_default();
         letter_by_event
             .retain(|_, letter| self.manager.catalog().state().stream(letter.lane.stream).is_some());
         let letter_positions: Vec<EventPosition> = letter_by_event.values().copied().collect();

@@ -229,9 +229,9 @@ async fn measure_groups(
         .await;
     caches.clear();
     let mut all_groups = Vec::new();
-    for (stream, cache, measured_groups) in results {
+    for (stream, cache, groups) in results {
         caches.insert(stream, cache);
-        all_groups.extend(measured_groups);
+        all_groups.extend(groups);
     }
     all_groups
 }

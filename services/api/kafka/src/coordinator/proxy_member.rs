@@ -148,9 +148,7 @@ impl ProxyMember {
         };
         let response = caller.call_rpc(request).await?;
         let assigned_partitions = &response.partitions;
-        if !session.has_native_members
-            && assigned_partitions.iter().any(|assigned_partitions| assigned_partitions.give_up)
-        {
+        if !session.has_native_members && assigned_partitions.iter().any(|assignment| assignment.give_up) {
             session.has_native_members = true;
             let (group, stream) = (&self.group_name, &self.stream_name);
             tracing::warn!(%group, %stream, "a consumer group has both Kafka clients and Meridian clients: the Meridian clients get no \
@@ -158,10 +156,8 @@ impl ProxyMember {
         }
         // Keep every assigned partition, even one that a member using Meridian's own protocol wants, because the Kafka
         // members read all partitions.
-        let partition_epochs: BTreeMap<u32, u64> = assigned_partitions
-            .iter()
-            .map(|assigned_partitions| (assigned_partitions.partition, assigned_partitions.epoch))
-            .collect();
+        let partition_epochs: BTreeMap<u32, u64> =
+            assigned_partitions.iter().map(|assignment| (assignment.partition, assignment.epoch)).collect();
         session.generation = response.generation;
         session.held_partitions = partition_epochs
             .iter()

@@ -154,11 +154,8 @@ async fn delete_lane_offsets<C: Caller>(
     }
     let remaining_positions =
         committed_positions.into_iter().filter(|(lane, _)| !lanes_to_delete.contains(lane));
-    let offsets_by_lane: BTreeMap<Lane, (Offset, String)> = remaining_positions
-        .map(|(lane, committed_positions)| {
-            (lane, (Offset(committed_positions.next), committed_positions.note))
-        })
-        .collect();
+    let offsets_by_lane: BTreeMap<Lane, (Offset, String)> =
+        remaining_positions.map(|(lane, position)| (lane, (Offset(position.next), position.note))).collect();
     // Individual offsets cannot be deleted. Instead, reset the whole group to the offsets that remain, and commit
     // those offsets again. As in Kafka, the group still exists if no offsets remain.
     let mut cursor = Cursor::start(stream.id);

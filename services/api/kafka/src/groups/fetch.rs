@@ -193,10 +193,8 @@ async fn fetch_offsets<C: Caller>(
             .await
             .map_err(|error| error_codes::to_kafka_group_error(&error));
     };
-    let topics = requested_topics
-        .iter()
-        .map(|requested_topics| find::topic_by_name(caller, &requested_topics.name))
-        .collect();
+    let topics =
+        requested_topics.iter().map(|requested| find::topic_by_name(caller, &requested.name)).collect();
     let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
     let stream_topics = topics.iter().flatten().filter(|topic| !topic.is_internal());
     let streams: BTreeMap<StreamId, &Arc<StreamView>> =
@@ -214,7 +212,7 @@ async fn fetch_offsets<C: Caller>(
         }
         offsets_by_stream.insert(stream, group);
     }
-    let offsets = requested_topics.into_iter().zip(&topics).map(|(requested_topics, topic)| {
+    let offsets = requested_topics.into_iter().zip(&topics).map(|(requested, topic)| {
         let topic_and_offsets = topic.as_ref().map(|topic| (topic, &offsets_by_stream[&topic.stream().id]));
         let offset_of_partition = |partition| match topic_and_offsets {
             Ok((topic, Ok(_)))
@@ -241,8 +239,8 @@ async fn fetch_offsets<C: Caller>(
             Err(_) => PartitionOffset::without_committed_offset(partition, 0),
         };
         TopicOffsets {
-            name: requested_topics.name,
-            partitions: requested_topics.partitions.into_iter().map(offset_of_partition).collect(),
+            name: requested.name,
+            partitions: requested.partitions.into_iter().map(offset_of_partition).collect(),
         }
     });
     Ok(offsets.collect())

@@ -50,9 +50,8 @@ pub(crate) async fn list_groups<C: Caller>(
         Ok(listings) => listings,
         Err(error) => return ListGroupsResponse::default().with_error_code(error.code()),
     };
-    let matches_filter = |matching_listings: &[StrBytes], value: &str| {
-        matching_listings.is_empty()
-            || matching_listings.iter().any(|matching_listings| matching_listings.eq_ignore_ascii_case(value))
+    let matches_filter = |filter: &[StrBytes], value: &str| {
+        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
     };
     let matching_listings = listings.into_iter().filter(|(_, listing)| {
         matches_filter(&request.states_filter, listing.state)

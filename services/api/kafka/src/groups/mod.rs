@@ -56,9 +56,7 @@ fn copy_to_arc_str(text: &str) -> Arc<str> {
 fn partitions_by_topic<'a>(
     assigned_partitions: impl Iterator<Item = &'a TopicPartition>,
 ) -> BTreeMap<Uuid, Vec<i32>> {
-    group_by_topic(
-        assigned_partitions.map(|assigned_partitions| (*assigned_partitions, assigned_partitions.partition)),
-    )
+    group_by_topic(assigned_partitions.map(|assignment| (*assignment, assignment.partition)))
 }
 
 /// Groups per-partition values by topic id.

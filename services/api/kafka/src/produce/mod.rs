@@ -104,12 +104,11 @@ async fn handle_produce<C: Caller>(caller: &C, request: ProduceRequest) -> Optio
     }
     // Start every write now, in order, by polling it once, because `join_all` may yield before it has polled them all.
     // `unconstrained` stops tokio's cooperative task budget from deferring the last writes of a long list.
-    for write_outcome in &mut partition_writes {
-        let _ = futures::poll!(unconstrained(write_outcome));
+    for write in &mut partition_writes {
+        let _ = futures::poll!(unconstrained(write));
     }
     join_all(&mut partition_writes).await;
-    let mut write_outcome =
-        partition_writes.iter_mut().filter_map(|write_outcome| Pin::new(write_outcome).take_output());
+    let mut write_outcome = partition_writes.iter_mut().filter_map(|write| Pin::new(write).take_output());
     let responses = topics.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().zip(write_outcome.by_ref()).map(partition_response).collect();
         TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)

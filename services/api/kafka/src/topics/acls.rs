@@ -128,7 +128,7 @@ async fn create_all_acls<C: Caller>(caller: &C, creations: &[AclCreation]) -> Cr
         creations.iter().map(|acl| create_acl(caller, acl, creations, &tenant)).collect(),
     )
     .await;
-    let results = create_result.into_iter().map(|create_result| match create_result {
+    let results = create_result.into_iter().map(|result| match result {
         Ok(()) => AclCreationResult::default().with_error_message(None),
         Err(rejection) => AclCreationResult::default()
             .with_error_code(rejection.code())

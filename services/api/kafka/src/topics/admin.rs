@@ -61,8 +61,8 @@ async fn create_all_topics<C: Caller>(caller: &C, request: CreateTopicsRequest) 
         request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect(),
     )
     .await;
-    let topic_results = request.topics.iter().zip(create_result).map(|(topic, create_result)| {
-        create_result
+    let topic_results = request.topics.iter().zip(create_result).map(|(topic, result)| {
+        result
             .unwrap_or_else(|rejection| {
                 CreatableTopicResult::default()
                     .with_error_code(rejection.controller_error_code())
@@ -204,8 +204,7 @@ fn stream_settings(
 
 /// Validates a partition count.
 fn check_partition_count(partitions: i32) -> Result<u32, TopicError> {
-    let valid_count =
-        u32::try_from(partitions).ok().filter(|valid_count| (1..=limits::PARTITIONS).contains(valid_count));
+    let valid_count = u32::try_from(partitions).ok().filter(|count| (1..=limits::PARTITIONS).contains(count));
     valid_count.ok_or_else(|| {
         let message = format!("a topic must have 1 to {} partitions, not {partitions}", limits::PARTITIONS);
         TopicError::new(ResponseError::InvalidPartitions, message)
@@ -246,9 +245,9 @@ async fn add_partitions_to_all_topics<C: Caller>(
 ) -> CreatePartitionsResponse {
     let add_outcome =
         request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
-    let results = request.topics.iter().zip(join_with_concurrency_limit(add_outcome).await).map(
-        |(topic, add_outcome)| {
-            let (error, message) = add_outcome.map_or_else(
+    let results =
+        request.topics.iter().zip(join_with_concurrency_limit(add_outcome).await).map(|(topic, outcome)| {
+            let (error, message) = outcome.map_or_else(
                 |rejection| (rejection.controller_error_code(), rejection.into_message()),
                 |()| (0, None),
             );
@@ -256,8 +255,7 @@ async fn add_partitions_to_all_topics<C: Caller>(
                 .with_name(topic.name.clone())
                 .with_error_code(error)
                 .with_error_message(message)
-        },
-    );
+        });
     CreatePartitionsResponse::default().with_results(results.collect())
 }
 
@@ -324,19 +322,16 @@ async fn delete_requested_topics<C: Caller>(
         topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect(),
     )
     .await;
-    let results =
-        topics.into_iter().zip(delete_results).map(
-            |(requested_topic, delete_results)| match delete_results {
-                Ok(topic) => DeletableTopicResult::default()
-                    .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
-                    .with_topic_id(topic.id()),
-                Err(rejection) => DeletableTopicResult::default()
-                    .with_name(requested_topic.name)
-                    .with_topic_id(requested_topic.topic_id)
-                    .with_error_code(rejection.controller_error_code())
-                    .with_error_message(rejection.into_message()),
-            },
-        );
+    let results = topics.into_iter().zip(delete_results).map(|(requested_topic, result)| match result {
+        Ok(topic) => DeletableTopicResult::default()
+            .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
+            .with_topic_id(topic.id()),
+        Err(rejection) => DeletableTopicResult::default()
+            .with_name(requested_topic.name)
+            .with_topic_id(requested_topic.topic_id)
+            .with_error_code(rejection.controller_error_code())
+            .with_error_message(rejection.into_message()),
+    });
     DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
@@ -384,9 +379,9 @@ async fn trim_all_topics<C: Caller>(caller: &C, request: DeleteRecordsRequest) -
     let trim_result =
         join_with_concurrency_limit(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect())
             .await;
-    let results = request.topics.into_iter().zip(trim_result).map(|(topic, trim_result)| {
+    let results = request.topics.into_iter().zip(trim_result).map(|(topic, result)| {
         let low_watermarks =
-            trim_result.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
+            result.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
         let partitions = topic.partitions.iter().zip(low_watermarks).map(|(entry, low_watermark)| {
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(entry.partition_index)
@@ -431,7 +426,7 @@ async fn trim_topic<C: Caller>(
             u64::try_from(entry.offset).ok().map(Offset)
         };
         let low_watermark = requested_topic
-            .filter(|requested_topic| *requested_topic <= end_offset)
+            .filter(|offset| *offset <= end_offset)
             .ok_or(ResponseError::OffsetOutOfRange)?
             .max(start_offset);
         if low_watermark > start_offset {

@@ -233,11 +233,10 @@ async fn apply_config_alterations<C: Caller>(
             .collect(),
     )
     .await;
-    let results =
-        alterations.into_iter().zip(alter_results).map(|(alteration, alter_results)| match alter_results {
-            Ok(()) => (alteration, 0, None),
-            Err(rejection) => (alteration, rejection.controller_error_code(), rejection.into_message()),
-        });
+    let results = alterations.into_iter().zip(alter_results).map(|(alteration, result)| match result {
+        Ok(()) => (alteration, 0, None),
+        Err(rejection) => (alteration, rejection.controller_error_code(), rejection.into_message()),
+    });
     results.collect()
 }
 

@@ -68,14 +68,14 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
                 .collect(),
         )
         .await;
-        for (requested_topics, lookup_result) in requested_topics.into_iter().zip(lookup_result) {
-            topics.push(match lookup_result {
+        for (requested, lookup) in requested_topics.into_iter().zip(lookup_result) {
+            topics.push(match lookup {
                 Ok(topic) => topic_metadata(&topic, &cluster)
                     .with_topic_authorized_operations(permissions.allowed_topic_operations(&topic).await),
                 Err(error) => MetadataResponseTopic::default()
                     .with_error_code(error.code())
-                    .with_name(requested_topics.name)
-                    .with_topic_id(requested_topics.topic_id),
+                    .with_name(requested.name)
+                    .with_topic_id(requested.topic_id),
             });
         }
     }

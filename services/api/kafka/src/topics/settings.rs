@@ -293,7 +293,7 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues 
         let Some(effective_limit) = effective_limit else { continue };
         // If the requested retention was raised to the minimum, report the value that the client requested, not the
         // raised value.
-        let requested_limit = configs.get(name).and_then(|requested_limit| requested_limit.parse().ok());
+        let requested_limit = configs.get(name).and_then(|value| value.parse().ok());
         let effective_limit = requested_limit
             .filter(|requested_limit| clamp_retention(name, *requested_limit) == effective_limit)
             .unwrap_or(effective_limit);

@@ -68,11 +68,8 @@ impl TextStyle {
                 width += self.estimate_width([*c]);
                 width > max_width
             });
-            let line_end = overflowing_char.map_or(text.len(), |(overflowing_char, c)| {
-                text[..overflowing_char + c.len_utf8()]
-                    .rfind(' ')
-                    .unwrap_or(overflowing_char)
-                    .max(first_char.len_utf8())
+            let line_end = overflowing_char.map_or(text.len(), |(index, c)| {
+                text[..index + c.len_utf8()].rfind(' ').unwrap_or(index).max(first_char.len_utf8())
             });
             lines.push(text[..line_end].to_owned());
             text = text[line_end..].trim_ascii_start();

@@ -80,8 +80,7 @@ impl UsageMeteringService {
         });
         let mut sync_rx = self.ledger_state().last_sync.subscribe();
         // This cannot fail, because `self` owns the sender.
-        let sync_result =
-            sync_rx.wait_for(|sync_result| sync_result.satisfied_sync_requests >= request_id).await;
-        sync_result.map(|sync_result| sync_result.clone()).unwrap_or_default()
+        let sync_result = sync_rx.wait_for(|state| state.satisfied_sync_requests >= request_id).await;
+        sync_result.map(|state| state.clone()).unwrap_or_default()
     }
 }

@@ -64,8 +64,8 @@ impl<'a> LedgerReader<'a> {
     pub async fn run(meter: &'a UsageMeteringService, context: &'a MeteringContext) {
         let ledger_state = meter.ledger_state();
         let mut request_rx = ledger_state.sync_request_count.subscribe();
-        let _ = tokio::time::timeout(LEDGER_PRELOAD_DELAY, request_rx.wait_for(|request_id| *request_id > 0))
-            .await;
+        let _ =
+            tokio::time::timeout(LEDGER_PRELOAD_DELAY, request_rx.wait_for(|requested| *requested > 0)).await;
         let Ok(mut reader) = Self::load(meter, context).await else { return };
         loop {
             let request_id = *request_rx.borrow_and_update();

@@ -93,7 +93,7 @@ impl RealDisk {
             None
         };
         let write_timer =
-            io_modes.map(|io_modes| WriteTimer { io_mode_state: io_modes, unsynced_write: Mutex::default() });
+            io_modes.map(|state| WriteTimer { io_mode_state: state, unsynced_write: Mutex::default() });
         Ok(Arc::new(RealFile {
             data_dir: Arc::clone(&self.data_dir),
             path,
@@ -364,10 +364,8 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
-        let usable_direct_writer = self
-            .direct_writer
-            .as_ref()
-            .filter(|usable_direct_writer| usable_direct_writer.can_write(bytes, byte_offset));
+        let usable_direct_writer =
+            self.direct_writer.as_ref().filter(|writer| writer.can_write(bytes, byte_offset));
         let mut io_mode = IoMode::Direct;
         let _write_guards =
             self.write_timer.as_ref().filter(|_| usable_direct_writer.is_some()).map(|timer| {
@@ -382,7 +380,7 @@ impl DiskFile for RealFile {
             });
         let usable_direct_writer = usable_direct_writer
             .filter(|_| io_mode == IoMode::Direct)
-            .and_then(|usable_direct_writer| usable_direct_writer.write(bytes, byte_offset));
+            .and_then(|writer| writer.write(bytes, byte_offset));
         usable_direct_writer.unwrap_or_else(|| self.file.write_all_at(bytes, byte_offset))
     }
 

@@ -269,7 +269,7 @@ impl Volume {
             files: recovery_outcome.files,
             file_pool: Arc::new(pool),
             write_position: recovery_outcome.next_write_position,
-            next_file_number: file_numbers.last().map_or(1, |last_seq| last_seq + 1),
+            next_file_number: file_numbers.last().map_or(1, |last_number| last_number + 1),
             next_round_number: recovery_outcome.next_round_number,
             last_round_empty: recovery_outcome.last_round_empty,
             reserve_borrow_state,

@@ -114,7 +114,7 @@ impl Catalog {
     }
 
     pub(super) fn require_tenant(&self, name: &TenantName) -> Result<TenantId, CatalogError> {
-        let tenant_id = self.tenant_by_name(name).map(|tenant_id| tenant_id.id);
+        let tenant_id = self.tenant_by_name(name).map(|tenant| tenant.id);
         tenant_id.ok_or_else(|| {
             let message =
                 format!("tenant {name} does not exist; create it with `meridian tenant create {name}`");

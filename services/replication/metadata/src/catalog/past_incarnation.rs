@@ -119,8 +119,8 @@ impl PastIncarnation {
         let previous = self.align_shards_with(previous);
         for (node, seqs) in &previous.shard_seqs_by_node {
             let current_seqs = self.shard_seqs_by_node.entry(*node).or_insert_with(|| seqs.clone());
-            for (current_seqs, previous) in current_seqs.iter_mut().zip(seqs) {
-                *current_seqs = (*current_seqs).max(*previous);
+            for (current, previous) in current_seqs.iter_mut().zip(seqs) {
+                *current = (*current).max(*previous);
             }
         }
     }
@@ -153,11 +153,7 @@ impl From<&PastIncarnation> for v1::PastShards {
         let highest_seqs: Vec<u64> =
             past.shard_numbers().filter_map(|no| past.highest_seq(no.0)).map(|seq| seq.0).collect();
         let to_seq_deficits = |seqs: &[Seq]| -> Vec<u64> {
-            highest_seqs
-                .iter()
-                .zip(seqs)
-                .map(|(highest_seqs, seq)| highest_seqs.saturating_sub(seq.0))
-                .collect()
+            highest_seqs.iter().zip(seqs).map(|(highest, seq)| highest.saturating_sub(seq.0)).collect()
         };
         let wire_holders = past
             .shard_seqs_by_node
@@ -203,12 +199,12 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
                  with an entry in `through`",
             ));
         }
-        let to_seqs = |to_seq_deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
-            let to_seq_deficits = to_seq_deficits.into_iter().chain(std::iter::repeat(default_deficit));
+        let to_seqs = |deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
+            let deficits = deficits.into_iter().chain(std::iter::repeat(default_deficit));
             wire.through
                 .iter()
-                .zip(to_seq_deficits)
-                .map(|(highest_seqs, to_seq_deficits)| Seq(highest_seqs.saturating_sub(to_seq_deficits)))
+                .zip(deficits)
+                .map(|(highest, deficit)| Seq(highest.saturating_sub(deficit)))
                 .collect()
         };
         let highest_seqs_in_other_regions = to_seqs(wire.elsewhere_lacks, 0);

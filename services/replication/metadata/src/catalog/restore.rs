@@ -21,9 +21,9 @@ pub fn has_applied_recovery_targets(
     required_seqs: &[(ShardId, Seq)],
     applied: impl Fn(ShardId) -> Option<Seq>,
 ) -> bool {
-    required_seqs.iter().all(|(required_seqs, required_seq)| {
-        applied(*required_seqs).is_some_and(|applied| applied >= *required_seq)
-    })
+    required_seqs
+        .iter()
+        .all(|(shard, required_seq)| applied(*shard).is_some_and(|applied| applied >= *required_seq))
 }
 
 impl Catalog {

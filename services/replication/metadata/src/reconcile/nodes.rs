@@ -82,7 +82,7 @@ pub fn check_node_removal_loses_no_data(
     placement: &Placement,
     node: NodeId,
 ) -> ChangeOutcome {
-    let held_shards = holders.iter().filter(|(_, held_shards)| held_shards.contains_key(&node));
+    let held_shards = holders.iter().filter(|(_, holder_nodes)| holder_nodes.contains_key(&node));
     let unplaced_count = held_shards.filter(|(shard, _)| placement.shard(**shard).is_none()).count();
     if unplaced_count == 0 || placement.is_node_removed(node) {
         return Ok(());

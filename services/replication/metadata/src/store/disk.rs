@@ -104,7 +104,7 @@ impl RaftGroupFiles {
         run_blocking(|| {
             let mut writer = self.lock_writer_state();
             let first_deleted_index = last_kept_id.map_or(0, |id| id.index + 1);
-            if writer.last_log_id.is_none_or(|new_last_id| new_last_id.index < first_deleted_index) {
+            if writer.last_log_id.is_none_or(|last_id| last_id.index < first_deleted_index) {
                 return Ok(());
             }
             let new_last_id = last_kept_id.max(writer.last_purged_id);

@@ -49,7 +49,7 @@ pub fn plan_restore_for_lost_voters(
             let original_nodes =
                 catalog.nodes().filter(|node| node.region == region_row.id && node.replaced_node.is_none());
             let original_ids: BTreeSet<NodeId> = original_nodes.map(|node| node.id).collect();
-            Some(original_ids).filter(|original_ids| original_ids.is_subset(&lost_nodes))?
+            Some(original_ids).filter(|ids| ids.is_subset(&lost_nodes))?
         }
     };
     Some(RestoreRegion {

@@ -519,9 +519,7 @@ impl Member {
     fn mark_last_event_processed(&mut self) {
         let Some(lane) = self.last_delivered_lane.take() else { return };
         let owned_partition = self.owned_partitions.get_mut(&lane.partition);
-        if let Some(offsets) =
-            owned_partition.and_then(|owned_partition| owned_partition.offsets.get_mut(&lane.origin))
-        {
+        if let Some(offsets) = owned_partition.and_then(|partition| partition.offsets.get_mut(&lane.origin)) {
             offsets.processed_end_offset = offsets.delivered_end_offset;
         }
     }

@@ -198,9 +198,9 @@ impl<E> WorkerCore<E> {
         let receive_at = (self.free_capacity() > 0 && !self.is_receiving).then_some(self.next_receive_at);
         let settle_at = self.can_settle().then_some(self.next_settle_at);
         let stop_grace_deadline = self.stopped_at.map(|at| at + STOP_GRACE_PERIOD).filter(|at| *at > now);
-        let lease_deadlines = self.leases.values().flat_map(|lease_deadlines| {
-            let extend_at = (!lease_deadlines.is_extending).then(|| lease_deadlines.extension_due_at());
-            [extend_at, lease_deadlines.handler_deadline]
+        let lease_deadlines = self.leases.values().flat_map(|lease| {
+            let extend_at = (!lease.is_extending).then(|| lease.extension_due_at());
+            [extend_at, lease.handler_deadline]
         });
         let deadlines = lease_deadlines.chain([receive_at, settle_at, stop_grace_deadline]).flatten();
         deadlines.min().unwrap_or(now + IDLE_SLEEP_DURATION)

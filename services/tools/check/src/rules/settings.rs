@@ -83,7 +83,7 @@ fn check_placement_settings(facts: &ClusterDiagnostics, region: &str) -> Option<
         .nodes_in_service(region)
         .filter_map(|node| Some((node.topology_entry.id, &node.settings()?.placement)));
     let (first_node_id, placement) = nodes.next()?;
-    let differing_node = nodes.find(|(_, differing_node)| *differing_node != placement);
+    let differing_node = nodes.find(|(_, other)| *other != placement);
     let (verdict, message) = match differing_node {
         None => (Verdict::Ok, "all nodes have the same [placement] settings".to_owned()),
         Some((differing_node, _)) => {

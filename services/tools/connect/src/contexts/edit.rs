@@ -96,24 +96,16 @@ fn rename_context(file: &mut DocumentMut, name: &str, new_name: &str) {
 fn remove_context(file: &mut DocumentMut, name: &str) {
     let removed_item = contexts_table(file).and_then(|contexts| contexts.remove(name));
     if let Some(Item::Table(table)) = removed_item {
-        let leading_comments = table
-            .decor()
-            .prefix()
-            .and_then(|leading_comments| leading_comments.as_str())
-            .unwrap_or_default()
-            .to_owned();
+        let leading_comments =
+            table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
         keep_detached_comments(file, &leading_comments, table.position().unwrap_or(isize::MAX));
     }
 }
 
 fn remove_current_context(file: &mut DocumentMut) {
     if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT_CONTEXT_KEY) {
-        let leading_comments = key
-            .leaf_decor()
-            .prefix()
-            .and_then(|leading_comments| leading_comments.as_str())
-            .unwrap_or_default()
-            .to_owned();
+        let leading_comments =
+            key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
         keep_detached_comments(file, &leading_comments, isize::MIN);
     }
 }
@@ -135,11 +127,8 @@ fn keep_detached_comments(file: &mut DocumentMut, leading_comments: &str, positi
         .min_by_key(|table| table.position());
     match next_table {
         Some(next_table) => {
-            let leading_comments = next_table
-                .decor()
-                .prefix()
-                .and_then(|leading_comments| leading_comments.as_str())
-                .unwrap_or_default();
+            let leading_comments =
+                next_table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
             let leading_comments = format!("{detached_comments}{leading_comments}");
             next_table.decor_mut().set_prefix(leading_comments);
         }

@@ -86,13 +86,12 @@ impl KafkaClient {
                 .with_timestamp(sentinel_timestamp)
         };
         let mut requests = Vec::new();
-        for (leader, topic_partitions) in partitions_by_leader {
-            let topics =
-                topic_partitions.chunk_by(|previous, next| previous.topic == next.topic).map(|item| {
-                    ListOffsetsTopic::default()
-                        .with_name(item[0].topic_name())
-                        .with_partitions(item.iter().map(to_request_partition).collect())
-                });
+        for (leader, partitions) in partitions_by_leader {
+            let topics = partitions.chunk_by(|previous, next| previous.topic == next.topic).map(|item| {
+                ListOffsetsTopic::default()
+                    .with_name(item[0].topic_name())
+                    .with_partitions(item.iter().map(to_request_partition).collect())
+            });
             let request = ListOffsetsRequest::default()
                 .with_replica_id(BrokerId(-1))
                 .with_isolation_level(if spec == ListOffsetsTarget::LastStable { READ_COMMITTED } else { 0 })

@@ -202,11 +202,8 @@ impl Subscription {
             && (self.order_state.is_none() || self.current_order_range.is_some())
             && !self.home_state.as_ref().is_some_and(may_be_late)
             && self.response_cache.should_share_responses();
-        let cache_key = self
-            .format
-            .shareable_response_encoding()
-            .filter(|_| is_shared)
-            .map(|cache_key| (lane, cache_key));
+        let cache_key =
+            self.format.shareable_response_encoding().filter(|_| is_shared).map(|encoding| (lane, encoding));
         let mut selections = selections.into_iter();
         loop {
             if let Some(cache_key) = cache_key {
@@ -252,7 +249,7 @@ impl Subscription {
             }
             let shared_entry = cache_key
                 .filter(|_| first == batch.base_offset)
-                .map(|cache_key| (cache_key, (first, batch.next_offset())));
+                .map(|key_prefix| (key_prefix, (first, batch.next_offset())));
             if shared_entry.is_some() {
                 self.response_packer.begin_shared_responses();
             }

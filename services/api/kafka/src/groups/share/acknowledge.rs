@@ -128,13 +128,13 @@ pub(super) async fn settle_acknowledgements<C: Caller>(
         share_session.set_lease_duration(shortest_lease);
     }
     let (mut state, now) = (share_session.state.lock(), Instant::now());
-    for ((position, (lease, outcome)), settle_result) in positions.iter().zip(&outcomes).zip(settle_result) {
-        if matches!((&settle_result, outcome), (Ok(true), Outcome::ExtendMs(_))) {
+    for ((position, (lease, outcome)), result) in positions.iter().zip(&outcomes).zip(settle_result) {
+        if matches!((&result, outcome), (Ok(true), Outcome::ExtendMs(_))) {
             state.on_renewed(position, lease, now);
-        } else if settle_result.is_ok() {
+        } else if result.is_ok() {
             state.remove_settled_lease(position, lease);
         }
-        let ack_error = match settle_result {
+        let ack_error = match result {
             Ok(true) => continue,
             Ok(false) => lease_lost_error(position.0),
             // Clients retry the acknowledgement after REQUEST_TIMED_OUT, but give up after a leader error.

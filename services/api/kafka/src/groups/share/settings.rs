@@ -118,15 +118,10 @@ pub(super) async fn initial_queue_settings<C: Caller>(
         return Ok(catalog_preset);
     }
     let placeholder_settings = match get_queue(caller, SHARE_GROUP_STATE_STREAM, name).await {
-        Ok(placeholder_settings) => {
-            placeholder_settings.and_then(|placeholder_settings| placeholder_settings.queue)
-        }
+        Ok(placeholder_settings) => placeholder_settings.and_then(|group| group.queue),
         Err(error) if error.reason.is_passing() => return Err(error),
         Err(_) => None,
     };
     // Do not inherit the dead-letter stream, because each queue has its own.
-    Ok(placeholder_settings.map(|placeholder_settings| v1::QueueSettings {
-        dead_letters: String::new(),
-        ..placeholder_settings
-    }))
+    Ok(placeholder_settings.map(|settings| v1::QueueSettings { dead_letters: String::new(), ..settings }))
 }

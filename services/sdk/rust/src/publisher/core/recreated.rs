@@ -82,10 +82,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
             if self.partitions[index].mark_all_not_stored() {
                 continue;
             }
-            let rejection_error = |stored_status| PublishError::Refused {
-                error: recreated.error.clone(),
-                stored: stored_status,
-            };
+            let rejection_error = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
             let earlier_error = Arc::new(rejection_error(Stored::Unknown));
             let dropped_batches = self.partitions[index].drop_all(now);
             for (position, DiscardedBatch { waiters, event_count, send_attempts }) in

@@ -106,7 +106,7 @@ impl BatchBuilder {
             .filter(|time| *time <= MAX_TIMESTAMP_MS)
             .ok_or(BatchError::Record {
                 index: event_index,
-                fault: RecordFault::TimestampOutOfRange(i128::from(event.timestamp.0)),
+                fault: RecordFault::Timestamp(i128::from(event.timestamp.0)),
             })?;
         if event.headers.len() > self.limits.max_headers_per_event {
             let (headers, limit) = (event.headers.len(), self.limits.max_headers_per_event);

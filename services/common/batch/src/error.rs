@@ -189,41 +189,41 @@ impl BatchError {
 pub enum RecordFault {
     /// The record ends in the middle of a field.
     #[error("truncated in its {0}")]
-    Truncated(&'static str),
+    CutShort(&'static str),
     /// A variable-length integer is unterminated or overflows.
     #[error("the record is corrupt: the {0} is too large for its varint field")]
-    InvalidVarint(&'static str),
+    Varint(&'static str),
     /// A length or count is below the field's minimum.
     #[error("invalid {field}: {length}")]
-    NegativeLength {
+    Negative {
         /// The name of the record field that is invalid.
         field: &'static str,
         /// The invalid length or count.
         length: i32,
     },
     /// A length extends past the end of the record or batch.
-    #[error("the record is corrupt: the {field} is {length} bytes, but only {remaining_bytes} bytes remain")]
-    LengthExceedsRemaining {
+    #[error("the record is corrupt: the {field} is {length} bytes, but only {left} bytes remain")]
+    Beyond {
         /// The name of the record field whose declared length is too large.
         field: &'static str,
         /// The declared length, in bytes.
         length: usize,
         /// The number of bytes that remain in the record or batch.
-        remaining_bytes: usize,
+        left: usize,
     },
     /// Extra bytes follow the record's last field.
     #[error("the event has {0} extra bytes after its last field")]
-    TrailingBytes(usize),
+    Tail(usize),
     /// The record has attributes, although Kafka defines none.
     #[error("unknown record attributes {0:#04x}")]
-    UnknownAttributes(u8),
+    Attributes(u8),
     /// The offset delta does not match the record's position in the batch.
     #[error("invalid offset delta {0}: the events of a batch must have offset deltas 0, 1, 2 and so on")]
-    InvalidOffsetDelta(i32),
+    OffsetDelta(i32),
     /// A header key is not valid UTF-8.
     #[error("a header's key is not UTF-8")]
-    HeaderKeyNotUtf8,
+    HeaderKey,
     /// The timestamp is out of range.
     #[error("invalid timestamp {0}: expected milliseconds since 1970, from 0 to {MAX_TIMESTAMP_MS}")]
-    TimestampOutOfRange(i128),
+    Timestamp(i128),
 }

@@ -37,7 +37,7 @@ pub fn decode_kafka_broker_batch(bytes: &Bytes, limits: &BatchLimits) -> Result<
         })?;
         let offset_delta = record.offset_delta;
         if offset_delta <= previous_delta || offset_delta > view.last_offset_delta() {
-            return Err(BatchError::Record { index, fault: RecordFault::InvalidOffsetDelta(offset_delta) });
+            return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(offset_delta) });
         }
         previous_delta = offset_delta;
         let timestamp = Timestamp(log_append_time.unwrap_or(record.timestamp).unsigned_abs());

@@ -53,17 +53,17 @@ impl<'a> RecordReader<'a> {
 
         let attributes = field_reader.read_byte("attributes").map_err(record_error)?;
         if attributes != 0 {
-            return Err(record_error(RecordFault::UnknownAttributes(attributes)));
+            return Err(record_error(RecordFault::Attributes(attributes)));
         }
         let timestamp = match field_reader.read_timestamp(self.base_timestamp) {
-            Err(RecordFault::TimestampOutOfRange(time)) if self.is_from_kafka_broker => {
+            Err(RecordFault::Timestamp(time)) if self.is_from_kafka_broker => {
                 time.clamp(0, MAX_TIMESTAMP_MS.into()) as i64
             }
             timestamp => timestamp.map_err(record_error)?,
         };
         let offset_delta = field_reader.read_varint("offset delta").map_err(record_error)?;
         if u32::try_from(offset_delta) != Ok(index) && !self.is_from_kafka_broker {
-            return Err(record_error(RecordFault::InvalidOffsetDelta(offset_delta)));
+            return Err(record_error(RecordFault::OffsetDelta(offset_delta)));
         }
         let key = field_reader.read_nullable_bytes("key length").map_err(record_error)?;
         let value = field_reader.read_nullable_bytes("value length").map_err(record_error)?;
@@ -80,14 +80,14 @@ impl<'a> RecordReader<'a> {
         for _ in 0..header_count {
             let record_len = field_reader.read_length("length of a header's key").map_err(record_error)?;
             let key = field_reader.take("length of a header's key", record_len).map_err(record_error)?;
-            let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKeyNotUtf8))?;
+            let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
             let value =
                 field_reader.read_nullable_bytes("length of a header's value").map_err(record_error)?;
             event_bytes += key.len() + value.map_or(0, <[u8]>::len);
             on_header(key, value);
         }
         if !field_reader.0.is_empty() {
-            return Err(record_error(RecordFault::TrailingBytes(field_reader.0.len())));
+            return Err(record_error(RecordFault::Tail(field_reader.0.len())));
         }
         if event_bytes > limits.max_event_bytes {
             return Err(BatchError::EventTooLarge {
@@ -107,7 +107,7 @@ struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {
     fn read_byte(&mut self, field: &'static str) -> Result<u8, RecordFault> {
-        let (&byte, rest) = self.0.split_first().ok_or(RecordFault::Truncated(field))?;
+        let (&byte, rest) = self.0.split_first().ok_or(RecordFault::CutShort(field))?;
         self.0 = rest;
         Ok(byte)
     }
@@ -122,22 +122,19 @@ impl<'a> FieldReader<'a> {
         base_timestamp
             .checked_add(timestamp_delta)
             .filter(|time| (0..=MAX_TIMESTAMP_MS).contains(time))
-            .ok_or(RecordFault::TimestampOutOfRange(i128::from(base_timestamp) + i128::from(timestamp_delta)))
+            .ok_or(RecordFault::Timestamp(i128::from(base_timestamp) + i128::from(timestamp_delta)))
     }
 
     /// Reads a length or count that must not be null.
     fn read_length(&mut self, field: &'static str) -> Result<usize, RecordFault> {
         let length = self.read_varint(field)?;
-        usize::try_from(length).map_err(|_| RecordFault::NegativeLength { field, length })
+        usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })
     }
 
     fn take(&mut self, field: &'static str, length: usize) -> Result<&'a [u8], RecordFault> {
         let remaining_bytes = self.0.len();
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or(RecordFault::LengthExceedsRemaining {
-            field,
-            length,
-            remaining_bytes,
-        })?;
+        let (bytes, rest) =
+            self.0.split_at_checked(length).ok_or(RecordFault::Beyond { field, length, remaining_bytes })?;
         self.0 = rest;
         Ok(bytes)
     }
@@ -147,8 +144,7 @@ impl<'a> FieldReader<'a> {
         match self.read_varint(field)? {
             -1 => Ok(None),
             length => {
-                let length =
-                    usize::try_from(length).map_err(|_| RecordFault::NegativeLength { field, length })?;
+                let length = usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })?;
                 self.take(field, length).map(Some)
             }
         }
@@ -157,7 +153,7 @@ impl<'a> FieldReader<'a> {
 
 fn to_record_fault(error: VarintError, field: &'static str) -> RecordFault {
     match error {
-        VarintError::Truncated => RecordFault::Truncated(field),
-        VarintError::Overflow => RecordFault::InvalidVarint(field),
+        VarintError::Truncated => RecordFault::CutShort(field),
+        VarintError::Overflow => RecordFault::Varint(field),
     }
 }

@@ -80,7 +80,7 @@ fn rejects_wrong_record_counts() {
         );
     }
     // Test batch headers that declare the wrong event count: one too many, a million too many, and one too few.
-    let truncation_error = |index| BatchError::Record { index, fault: RecordFault::Truncated("length") };
+    let truncation_error = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
     assert_eq!(expect_rejected(&raw_batch(0, 2, &MINIMAL_RECORD)), truncation_error(1));
     assert_eq!(expect_rejected(&raw_batch(0, max_events as i32, &MINIMAL_RECORD)), truncation_error(1));
     let second_record = [12, 0, 0, 2, 1, 1, 0];
@@ -111,18 +111,12 @@ fn rejects_invalid_offsets() {
             BatchError::BaseOffset(base)
         );
     }
-    assert_eq!(
-        expect_record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])),
-        RecordFault::InvalidOffsetDelta(1)
-    );
-    assert_eq!(
-        expect_record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])),
-        RecordFault::InvalidOffsetDelta(-1)
-    );
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
     let duplicate_delta_batch = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
     assert_eq!(
         expect_rejected(&duplicate_delta_batch),
-        BatchError::Record { index: 1, fault: RecordFault::InvalidOffsetDelta(0) }
+        BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) }
     );
 }
 
@@ -179,81 +173,72 @@ fn rejects_invalid_timestamps() {
             BatchError::MaxTimestamp { stored: max, computed: 0 }
         );
     }
-    assert_eq!(
-        expect_record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])),
-        RecordFault::TimestampOutOfRange(-1)
-    );
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
     let mut huge_timestamp_record = vec![0, 0xfe];
     huge_timestamp_record.extend([0xff; 8]);
     huge_timestamp_record.extend([1, 0, 1, 1, 0]);
     assert_eq!(
         expect_record_fault(&length_prefixed(&huge_timestamp_record)),
-        RecordFault::TimestampOutOfRange(i128::from(i64::MAX))
+        RecordFault::Timestamp(i128::from(i64::MAX))
     );
 }
 
 #[test]
 fn rejects_invalid_record_field_lengths() {
-    use RecordFault::{InvalidVarint, LengthExceedsRemaining, NegativeLength, TrailingBytes, Truncated};
-    assert_eq!(expect_record_fault(&[]), Truncated("length"));
-    assert_eq!(expect_record_fault(&[1]), NegativeLength { field: "length", length: -1 });
-    assert_eq!(expect_record_fault(&[0]), Truncated("attributes"));
-    assert_eq!(
-        expect_record_fault(&[14, 0, 0, 0, 1, 1, 0]),
-        LengthExceedsRemaining { field: "length", length: 7, remaining_bytes: 6 }
-    );
+    use RecordFault::{Beyond, CutShort, Negative, Tail, Varint};
+    assert_eq!(expect_record_fault(&[]), CutShort("length"));
+    assert_eq!(expect_record_fault(&[1]), Negative { field: "length", length: -1 });
+    assert_eq!(expect_record_fault(&[0]), CutShort("attributes"));
+    assert_eq!(expect_record_fault(&[14, 0, 0, 0, 1, 1, 0]), Beyond { field: "length", length: 7, left: 6 });
     assert_eq!(
         expect_record_fault(&[0xfe, 0xff, 0xff, 0xff, 0x0f]),
-        LengthExceedsRemaining { field: "length", length: i32::MAX as usize, remaining_bytes: 0 }
+        Beyond { field: "length", length: i32::MAX as usize, left: 0 }
     );
     assert_eq!(
         expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]),
-        NegativeLength { field: "length", length: i32::MIN }
+        Negative { field: "length", length: i32::MIN }
     );
-    assert_eq!(expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), InvalidVarint("length"));
-    assert_eq!(expect_record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), InvalidVarint("length"));
+    assert_eq!(expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
+    assert_eq!(expect_record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
     // Test a record length that ends before the last field, and one that leaves a trailing byte.
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), Truncated("count of headers"));
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), TrailingBytes(1));
-    assert_eq!(expect_record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::UnknownAttributes(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])),
-        NegativeLength { field: "key length", length: -2 }
+        Negative { field: "key length", length: -2 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])),
-        NegativeLength { field: "value length", length: -3 }
+        Negative { field: "value length", length: -3 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])),
-        LengthExceedsRemaining { field: "key length", length: 4, remaining_bytes: 2 }
+        Beyond { field: "key length", length: 4, left: 2 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])),
-        NegativeLength { field: "count of headers", length: -1 }
+        Negative { field: "count of headers", length: -1 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 4])),
-        Truncated("length of a header's key")
+        CutShort("length of a header's key")
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 1, 1])),
-        NegativeLength { field: "length of a header's key", length: -1 }
+        Negative { field: "length of a header's key", length: -1 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, b'h', 3])),
-        NegativeLength { field: "length of a header's value", length: -2 }
+        Negative { field: "length of a header's value", length: -2 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])),
-        RecordFault::HeaderKeyNotUtf8
+        RecordFault::HeaderKey
     );
     let mut unterminated_varint_record = vec![0];
     unterminated_varint_record.extend([0xff; 12]);
-    assert_eq!(
-        expect_record_fault(&length_prefixed(&unterminated_varint_record)),
-        InvalidVarint("timestamp delta")
-    );
+    assert_eq!(expect_record_fault(&length_prefixed(&unterminated_varint_record)), Varint("timestamp delta"));
 }
 
 #[test]

@@ -4,4 +4,4 @@
 #[path = "../harness.rs"]
 mod harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| harness::round_trip(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| harness::check_round_trip(data));

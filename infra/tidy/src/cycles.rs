@@ -116,7 +116,8 @@ pub fn check_cycles(cycles: &[ImportCycle], known_cyclic_modules: &[&str]) -> Ve
     let is_still_cyclic = |module: &str| cycles.iter().any(|cycle| cycle.modules.contains(module));
     for module in known_cyclic_modules.iter().filter(|module| !is_still_cyclic(module)) {
         let message =
-            "is no longer in a cycle: remove it from KNOWN_CYCLES in infra/tidy/src/cycles.rs".to_owned();
+            "is no longer in a cycle: remove it from KNOWN_CYCLIC_MODULES in infra/tidy/src/cycles.rs"
+                .to_owned();
         violations.push(Violation { location: (*module).to_owned(), message });
     }
     violations

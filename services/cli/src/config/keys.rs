@@ -153,7 +153,9 @@ fn config_type_name(schema: &Value) -> String {
         (_, Some("integer")) => "number".to_owned(),
         (_, Some("string")) => "text".to_owned(),
         (_, Some("array")) => format!("list of {}", self::config_type_name(&schema["items"])),
-        (_, Some("object")) => format!("table of {}", self::config_type_name(&schema["additionalProperties"])),
+        (_, Some("object")) => {
+            format!("table of {}", self::config_type_name(&schema["additionalProperties"]))
+        }
         (_, other) => other.unwrap_or("?").to_owned(),
     }
 }

@@ -78,7 +78,7 @@ mod tests {
         assert_eq!(
             FEATURE_LEVEL_BY_RELEASE.last().map(|(release, _)| *release),
             release,
-            "add it to FEATURE_LEVELS"
+            "add it to FEATURE_LEVEL_BY_RELEASE"
         );
     }
 }

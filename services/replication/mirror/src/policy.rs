@@ -32,7 +32,7 @@ pub trait LinkPolicy: Send + Sync + 'static {
 
     fn priority(&self, shard: ShardNo) -> Priority;
 
-    /// Returns the value for [`LinkControls::recovery_targets`](crate::Controls::recovery_targets).
+    /// Returns the value for [`LinkControls::recovery_targets`](crate::LinkControls::recovery_targets).
     fn recovery_target_seqs(&self) -> BTreeMap<ShardId, Seq>;
 
     /// Returns the other regions from which this region, while it joins, may copy the history of `origin`.

@@ -107,19 +107,16 @@ pub async fn execute_restore(
         }
     }
     if let Some(access) = &plan.manifest.access_control {
-        for (stream_name, description) in &access.service_account_descriptions {
-            admin.create_service_account(stream_name, description).await?;
+        for (account, description) in &access.service_account_descriptions {
+            admin.create_service_account(account, description).await?;
         }
         // Keep existing home tenants, because changing one would move running clients to another tenant.
         let home_tenants =
             if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
-        let has_home_tenant =
-            |stream_name: &str| home_tenants.iter().any(|home| home.principal == stream_name);
+        let has_home_tenant = |account: &str| home_tenants.iter().any(|home| home.principal == account);
         // Restore home tenants before grants. Otherwise the order of the grants would determine each principal's
         // automatic home tenant.
-        for (principal, home) in
-            access.home_tenants.iter().filter(|(stream_name, _)| !has_home_tenant(stream_name))
-        {
+        for (principal, home) in access.home_tenants.iter().filter(|(account, _)| !has_home_tenant(account)) {
             let (principal, tenant) = (principal.clone(), home.tenant.clone());
             admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.is_automatic }).await?;
         }
@@ -373,7 +370,7 @@ async fn publish_missing_events(
     let end_cursor = client.latest(&stream.name).await?.cursor;
     let stored_events = end_cursor
         .lanes()
-        .map(|(_, next_batch)| next_batch.0)
+        .map(|(_, offset)| offset.0)
         .sum::<u64>()
         .saturating_sub(stream.existing_events.deleted_event_count);
     if stored_events != stream.event_count {

@@ -187,7 +187,7 @@ struct InputEventJson<'a> {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a header object")]
 struct InputHeaderJson<'a> {
     name: String,
     #[serde(borrow, default, deserialize_with = "deserialize_raw_json")]

@@ -7,7 +7,7 @@ use meridian_wire::v1::usage_frame::Frame;
 use crate::fixtures::*;
 
 /// Builds a ledger from 20 simulated hours, starting on 1 March. In each of the first six hours, region `us` reports
-/// 100 bytes at the gateway and 100 bytes in the log. `inject` alters the usage frames of the sixth hour.
+/// 100 bytes at the gateway and 100 bytes in the log. `inject_fault` alters the usage frames of the sixth hour.
 fn run_with_fault(
     inject_fault: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {

@@ -117,7 +117,7 @@ fn format_1_matches_fixture() {
     if std::env::var_os("MERIDIAN_GOLDEN").is_some_and(|value| value == "write") {
         std::fs::write(path, &text).unwrap();
     }
-    assert_eq!(text, std::fs::read_to_string(path).unwrap(), "increment SNAPSHOT_FORMAT");
+    assert_eq!(text, std::fs::read_to_string(path).unwrap(), "increment SNAPSHOT_FORMAT_VERSION");
 }
 
 #[test]

@@ -181,7 +181,7 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
             );
         }
         assert!(
-            fixture.event_log().contains("SetAside") && fixture.event_log().contains("not that one"),
+            fixture.event_log().contains("RecordsRejected") && fixture.event_log().contains("not that one"),
             "{}",
             fixture.event_log()
         );

@@ -158,7 +158,8 @@ impl Volume {
         let bytes_in_flight = self.bytes_in_flight();
         let position = self.write_position.as_mut().expect("the volume has room for the round");
         if let Some(previous) = self.rounds_in_flight.back_mut() {
-            let other_descriptor = position.second_descriptor.as_mut().expect("`can_overlap` opened it");
+            let other_descriptor =
+                position.second_descriptor.as_mut().expect("`can_start_overlapping_round` opened it");
             std::mem::swap(&mut position.file, other_descriptor);
             (previous.overlapped_another_round, round.overlapped_another_round) = (true, true);
             builder.set_overlaps_previous_round(true);

@@ -189,8 +189,24 @@ pub(super) async fn render_metrics(
     metrics.encode()
 }
 
+/// Returns the status of the catalog's Raft group. Scripts may parse the text, so its keys are those of release 0.2.
 async fn get_raft_status(State(admin): State<AdminListenerState>) -> impl IntoResponse {
-    format!("{:?}\n", admin.catalog.status())
+    let status = admin.catalog.status();
+    let text = std::fmt::from_fn(|f| {
+        f.debug_struct("Status")
+            .field("node", &status.node)
+            .field("role", &status.role)
+            .field("leader", &status.leader)
+            .field("term", &status.term)
+            .field("last_index", &status.last_log_index)
+            .field("applied_index", &status.applied_index)
+            .field("snapshot_index", &status.snapshot_index)
+            .field("voters", &status.voters)
+            .field("learners", &status.learners)
+            .field("is_changing", &status.is_joint_consensus)
+            .finish()
+    });
+    format!("{text}\n")
 }
 
 async fn stop_catalog_raft(State(admin): State<AdminListenerState>) -> impl IntoResponse {

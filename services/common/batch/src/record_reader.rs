@@ -134,7 +134,7 @@ impl<'a> FieldReader<'a> {
     fn take(&mut self, field: &'static str, length: usize) -> Result<&'a [u8], RecordFault> {
         let left = self.0.len();
         let (bytes, rest) =
-            self.0.split_at_checked(length).ok_or(RecordFault::Beyond { field, length, remaining_bytes })?;
+            self.0.split_at_checked(length).ok_or(RecordFault::Beyond { field, length, left })?;
         self.0 = rest;
         Ok(bytes)
     }

@@ -1,4 +1,5 @@
-//! Runs loads against running servers, and measures them.
+//! The measurement steps that benchmarks share: warming up a running cluster, sending a publish load and timing a
+//! catch-up.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Runs the selected benchmarks. The cases of each benchmark take turns, and a failed trial affects no other.
+//! Runs the selected benchmarks, alternating between the cases of each benchmark. A failed trial does not affect other
+//! trials.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Reproducible random seeds, and test output that bypasses capture.
+//! Gives tests reproducible random seeds, and prints messages that the test runner does not capture.
 
 use std::io::Write as _;
 

@@ -1,4 +1,5 @@
-//! Measures a gateway's rate-limit check against the same check under a mutex. All threads share one limiter.
+//! Measures how long a gateway's rate-limit check takes when many threads share one limiter. The baseline is the same
+//! check under a mutex.
 
 use std::hint::black_box;
 use std::sync::Mutex;

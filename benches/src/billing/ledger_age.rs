@@ -1,4 +1,4 @@
-//! Measures how a ledger's start-up time and memory depend on the cluster's age, after one month and after ten.
+//! Measures the billing ledger's start-up time and memory after one month of usage, and after ten months.
 //!
 //! The workload is that of the rating benchmark, with 1,000 tenants that are invoiced every month. Start-up is the time
 //! to load the snapshot file. Memory is the estimate that a node adds to its memory bound. The baseline is a ledger

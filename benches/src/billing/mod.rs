@@ -1,6 +1,6 @@
 //! Measures the overhead of metering and quotas, and how accurately quotas are enforced.
 //!
-//! Variants that are compared are always measured in alternation.
+//! A comparison alternates between the runs of its two variants.
 
 mod decision;
 mod ledger_age;

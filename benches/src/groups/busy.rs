@@ -1,4 +1,5 @@
-//! Checks that a work queue can keep more workers busy than its stream has partitions, however its events were batched.
+//! Checks that a work queue can keep more workers busy than its stream has partitions, regardless of how the events
+//! were batched.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,5 @@
-//! Compares ack latency with 10,000 idle groups and 100,000 idle streams against ten of each.
+//! Measures whether idle consumer groups and streams slow down publishing. Compares the ack latency of a node with
+//! 10,000 groups and 100,000 streams against a node with ten of each.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::{GroupOptions, StartFrom};

@@ -1,4 +1,4 @@
-//! Measures the bytes that the flight data takes on a link with and without compression, when it is published
+//! Measures how much bandwidth link compression saves. The events are records of airline flights, published
 //! uncompressed.
 
 use meridian_sdk::v1::LinkUpdate;

@@ -1,5 +1,5 @@
-//! Compares a joining region's catch-up rate with that of a region that was down, and measures what the join does to
-//! the source's publish latency.
+//! Measures how fast a joining region copies existing events, compared with a region that catches up after an outage.
+//! Also measures the effect on publish latency in the source region.
 //!
 //! Each case has its own cluster, in which one destination node copies a backlog from one source node. Meanwhile, the
 //! source receives a fixed-rate load. The destination would normally have its own machine, so it gets only idle CPU

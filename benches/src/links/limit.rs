@@ -1,5 +1,5 @@
-//! Compares a link's bandwidth limit with the rate at which three nodes store a backlog: undisturbed, across reconnects
-//! and through a relay.
+//! Checks that a link between regions keeps to its bandwidth limit. Measures how fast three nodes mirror a backlog in
+//! three cases: a stable connection, repeated reconnects and a relay.
 
 use std::time::{Duration, Instant};
 

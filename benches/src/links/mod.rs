@@ -1,4 +1,5 @@
-//! Measures how fast a region joins, and how well links keep their bandwidth limit, prioritise and compress.
+//! Benchmarks the links between regions: bandwidth limits, stream priorities, compression and how fast a new region
+//! joins.
 //!
 //! Bytes are counted outside the links, by a proxy or in the destination's lanes. Every benchmark ends by verifying that
 //! the regions store the same events.

@@ -1,5 +1,5 @@
-//! Measures the lag of a high-priority stream behind a backlog, on a link that is saturated first by its bandwidth
-//! limit and then by a slow network.
+//! Measures the replication lag of a high-priority stream while another stream's backlog saturates the link. The
+//! bottleneck is first the link's bandwidth limit, and then a slow network.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Measures how long a home stream and an ordered stream deliver nothing after their home is killed or paused.
+//! Measures the failover time of home streams and ordered streams: how long delivery stops after the home region is
+//! killed or paused.
 //!
 //! The clients of the two other regions stay connected. Each of these regions publishes an event right after the signal,
 //! and the failover is complete when both have read both events.

@@ -1,5 +1,5 @@
-//! Compares the CPU time, disk writes and link traffic of idle ordered streams with those of as many ordinary streams.
-//! Each stream has had one event, which was also read.
+//! Measures the cost of idle ordered streams: CPU time, disk writes and link traffic. The baseline is the same number
+//! of ordinary streams. One event is published to each stream and read before the measurement.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Renders the table of targets, and the table of each benchmark.
+//! Renders the tables of the benchmark report: a summary of the performance targets, and one results table per
+//! benchmark.
 
 use super::evaluation::{BenchmarkTrials, TargetEvaluation, metric_label, min_and_max, ratio};
 use crate::plan::{Benchmark, BenchmarkCase, Metric, Workload};

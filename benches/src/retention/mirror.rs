@@ -1,5 +1,6 @@
-//! Runs the `mirror-batched` benchmark with both regions writing to recycled files. Runs alternate between Meridian and
-//! JetStream, with the same retention.
+//! Compares the mirroring throughput of Meridian and JetStream while retention deletes old events. Runs the
+//! `mirror-batched` benchmark on each system in turn, with the same retention. Both Meridian regions write to recycled
+//! volume files: files that retention has emptied for reuse.
 //!
 //! A node keeps recycled files only while it continues to fill files, and deletes them seconds after it stops. The
 //! benchmark therefore publishes at full speed, then publishes slowly until enough recycled files are available. The

@@ -1,4 +1,5 @@
-//! Measures the cost of retention, compared with the raw disk, with the same node without retention, or with JetStream.
+//! Benchmarks the cost of retention. Depending on the benchmark, the baseline is the raw disk, the same node without
+//! retention, or JetStream.
 //!
 //! The benchmarks count only events that were stored, and stop every cluster that they start.
 

@@ -1,4 +1,5 @@
-//! Writes ten times the retention size to a volume and measures its final size, write amplification and throughput.
+//! Benchmarks size-based retention. Publishes ten times the retention limit, and measures the volume's final size,
+//! write amplification and throughput.
 
 use std::time::{Duration, Instant};
 

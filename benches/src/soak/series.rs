@@ -1,4 +1,5 @@
-//! Compares the soak test's early and late samples of resource use and latency, and draws them as a chart.
+//! Detects leaks and slowdowns in the soak test, by comparing early and late samples of resource use and latency. Also
+//! draws the samples as a chart.
 
 use plotters::prelude::*;
 

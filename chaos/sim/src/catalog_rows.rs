@@ -1,4 +1,4 @@
-//! Region IDs and node rows, as the simulated catalog stores them.
+//! Builds the region IDs, region names and node rows of the simulated catalog.
 
 use meridian_metadata::catalog::{MAX_FEATURE_LEVEL, NodeRow};
 use meridian_types::{NodeId, RegionId, RegionName};

@@ -1,4 +1,5 @@
-//! Counts how often each fault and each branch of the cores occurred, to show what a run exercised.
+//! Coverage counters for a simulation run: how often each fault was injected, and how often each branch of the
+//! production state machines ran.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! One shard in one simulated process: the production replica, plus the state that the shard task keeps around it.
+//! The state of one shard on a simulated node: the production replica state machine, plus the data that the production
+//! shard task would hold.
 
 use std::collections::{BTreeMap, VecDeque};
 

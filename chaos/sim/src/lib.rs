@@ -1,8 +1,9 @@
-//! A deterministic simulation that injects faults into Meridian's pure cores and checks their invariants.
+//! A deterministic simulation that injects faults into Meridian's cores (its I/O-free state machines) and checks their
+//! invariants.
 //!
-//! A seed produces a trace, coverage counts and the violated invariant, if any. The cores are the production state
-//! machines; all their inputs derive from the seed. A run must not read a clock or start a thread, and a checker must
-//! not ask a core for anything that it should track independently.
+//! A seed produces a trace, coverage counts and the violated invariant, if any. The cores are production code, and all
+//! their inputs derive from the seed. A run must not read a clock or start a thread, and a checker must not ask a core
+//! for anything that it should track independently.
 
 mod catalog_rows;
 pub mod check;

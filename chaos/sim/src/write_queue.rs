@@ -1,4 +1,5 @@
-//! A process's queue of volume writes. Follows the ordering of the production volume writer, without its threads.
+//! The queue of pending volume writes on a simulated node. It orders writes as the production volume writer does, but
+//! uses no threads.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Limits the size of a crate, and the number of files over which a type is spread.
+//! Checks two limits on code size: the lines in a crate, and the number of files with `impl` blocks for one type.
 
 use std::collections::{BTreeMap, BTreeSet};
 

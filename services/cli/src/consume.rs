@@ -1,4 +1,5 @@
-//! Implements `meridian consume`, which reads the events of all regions from one region.
+//! Implements `meridian consume`, which prints a stream's events. It connects to one region, and reads the events that
+//! were published in any region.
 
 mod idle_timeout;
 mod member;

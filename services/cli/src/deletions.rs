@@ -1,5 +1,5 @@
-//! Implements `meridian stream list --deleted`, `recover` and `forget`. They handle stray events, which a disconnected
-//! region accepted before it learnt that the stream was deleted.
+//! Implements `meridian stream list --deleted`, `recover` and `forget`. These commands handle stray events: events that
+//! a disconnected region accepted for a stream that another region had already deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Sends the same query to several regions. Once one has responded, unreachable regions are not waited for.
+//! Sends a CLI command's query to several regions concurrently. After the first response, the other regions get only a
+//! short time to respond.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Fetches the overview of all regions from one node. Version 0.1.0 does not support that request, so the fallback is
-//! to query every node and merge the responses.
+//! Fetches the cluster overview, the status of all regions, from one node. Version 0.1.0 does not support that request,
+//! so the fallback is to query every node and merge the responses.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Implements `meridian stream move`, and the options and output of the other stream commands for home streams
-//! and ordered streams.
+//! Command-line support for home streams and ordered streams. Implements `meridian stream move`, and the home options
+//! and output of the other `stream` commands.
 
 use std::time::Duration;
 

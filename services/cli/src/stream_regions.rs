@@ -1,5 +1,5 @@
-//! The `stream create` and `stream update` options that choose a stream's regions and priority. Also finds dead-letter
-//! streams that remain in a region after the region is removed from the stream.
+//! The `stream create` and `stream update` options that choose a stream's regions and priority. Also finds the
+//! dead-letter streams that are left behind in a region when a stream stops using that region.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Implements `meridian transaction`, which handles Kafka transactions that block readers because their region is
-//! unreachable.
+//! Implements `meridian transaction`, which lists and skips stalled Kafka transactions. Such a transaction blocks
+//! readers because the region that started it is unreachable.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Implements `meridian verify`, which checks that the regions of a stream store the same bytes, and that other regions
-//! store none.
+//! Implements `meridian verify`, which checks that all regions that store a stream have identical data. For a
+//! restricted stream, it also checks that the excluded regions store none of the data.
 
 mod excluded;
 

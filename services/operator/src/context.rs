@@ -1,4 +1,4 @@
-//! State that all controllers share, and their access to Kubernetes events.
+//! State that the operator's controllers share, and a helper that publishes Kubernetes events.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Runs the controllers only while this process holds the Lease. The rules are in `lease.rs`.
+//! Leader election among operator processes. The controllers run only while this process holds the Kubernetes Lease.
+//! The rules are in `lease.rs`.
 
 use std::cell::Cell;
 use std::error::Error;

@@ -1,8 +1,9 @@
 //! The rules of leader election with a Kubernetes Lease, free of I/O.
 //!
-//! Clocks of different machines are never compared. A candidate takes over once it has seen the same record for the lease's
-//! duration on its own clock. The holder stops `LEASE_RENEW_DEADLINE` after it *sent* its last successful write, which is before any
-//! candidate can have seen that write. The difference between the two is the margin for requests that are still in flight.
+//! Clocks of different machines are never compared. A candidate takes over once it has seen the Lease unchanged for the
+//! lease duration, on its own clock. The holder stops `LEASE_RENEW_DEADLINE` after it *sent* its last successful write,
+//! and no candidate can have seen that write before it was sent. The lease duration minus that deadline is the margin
+//! for requests that are still in flight.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The specification from which a live cluster is started.
+//! The settings of a chaos test cluster, such as its regions, nodes and kind of disk.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Measures how long a publisher's lane went without an ack. The result is reported but is not an invariant.
+//! Measures the longest time that a publisher waited for an ack on one lane. The result is reported but is not an
+//! invariant.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Checks the incarnation that a region restore ended: it must keep every event that a surviving node had, and must
-//! acknowledge no new events.
+//! Checks that restoring a region closes its old incarnation safely. The old incarnation must keep every event that a
+//! surviving node had, and must acknowledge no new events.
 
 use super::{AcceptedLoss, ScenarioEvidence};
 use crate::record::HistoryEntryKind;

@@ -1,4 +1,5 @@
-//! Reads the final state: waits until all replicas and mirrors agree, then reads every lane in every region.
+//! Reads the events that the cluster stores at the end of a scenario, for the invariant checks. Waits until all
+//! replicas and mirrors agree, then reads every lane in every region.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

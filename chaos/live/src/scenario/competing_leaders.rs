@@ -1,4 +1,4 @@
-//! Fault 14: two nodes compete for one epoch. At most one node may lead a shard in any epoch.
+//! Tests that a shard has at most one leader per epoch, even if two nodes compete for that epoch (fault 14).
 //!
 //! A leader is paused until it is declared dead, and the placement driver is paused in the middle of the election.
 //! Another driver takes over the unfinished election, and then both paused nodes resume their work. This scenario

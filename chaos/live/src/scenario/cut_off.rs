@@ -1,6 +1,6 @@
-//! Fault 2: in a region of three nodes, node A loses power before syncing events that B and C acknowledged. Meanwhile B
-//! is paused and C is isolated. A must not become leader on its own. Once B or C returns, there must be a single log
-//! history with all acknowledged events.
+//! Tests that a node that lost acknowledged events cannot become leader on its own (fault 2). In a region of three
+//! nodes, node A loses power before syncing events that B and C acknowledged. Meanwhile B is paused and C is isolated.
+//! Once B or C returns, there must be a single log history with all acknowledged events.
 
 use std::time::Duration;
 

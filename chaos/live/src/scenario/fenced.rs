@@ -1,5 +1,5 @@
-//! Fault 38: a leader is fenced but one of its followers is not. The leader must not use that follower to form a
-//! majority and acknowledge events.
+//! Tests that a fenced leader stops acknowledging events (fault 38). One follower has missed the fence, and the leader
+//! must not use that follower to form a majority.
 //!
 //! Follower F cannot reach placement driver D, and leader L is paused until D declares L dead. When L resumes,
 //! placement has a majority again: L and D promise a new epoch, while F still follows L in the old epoch.

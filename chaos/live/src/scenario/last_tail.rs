@@ -1,9 +1,9 @@
-//! Fault 3: two of three replicas are down, and the remaining node has lost acknowledged events because its disk
-//! ignored syncs.
+//! Tests a region whose only running replica has lost acknowledged events (fault 3). Two of three nodes are down, and
+//! the third node's disk ignored syncs.
 //!
-//! That node's shards must be unavailable, and nothing may be truncated in its region or in the mirror. Once the other
-//! replicas return, there must be one history with all acknowledged events. One returning replica is enough, unless the
-//! remaining node has detected its loss.
+//! The third node's shards must be unavailable, and nothing may be truncated in its region or in the mirror. Once the
+//! other replicas return, there must be one history with all acknowledged events. One returning replica is enough,
+//! unless the third node has detected its loss.
 
 use std::time::Duration;
 

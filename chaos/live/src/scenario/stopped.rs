@@ -1,5 +1,6 @@
-//! Fault 11: the leader is paused for 30 s and then resumes. Other nodes must take over. The old leader must not
-//! acknowledge, without the other replicas, any request that it received before or during the pause.
+//! Tests failover when a leader's process is paused for 30 s and then resumes (fault 11). Other nodes must take over.
+//! The old leader may have received requests before or during the pause, and must not acknowledge them without the
+//! other replicas.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Checks that a planned departure loses nothing. When a region finishes leaving the cluster or a stream, another
-//! region has every event that it committed, and it commits no more.
+//! Checks that the planned removal of a region, from the cluster or from a stream, loses no events. Once the removal
+//! finishes, another region must have every event that the removed region committed, and the removed region must commit
+//! no more.
 
 use std::collections::BTreeSet;
 

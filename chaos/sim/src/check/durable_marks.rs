@@ -1,5 +1,6 @@
-//! Checks the durable mark (how far a mirror has durably stored a shard) that a link's source reports. The mark must
-//! come from the mirror's newest leader epoch, and must not decrease within that epoch (docs/internals/mirroring.md).
+//! Checks that a link's source reports a mirror's progress correctly. The progress is the durable mark: how far the
+//! mirror has durably stored a shard. The mark must come from the mirror's newest leader epoch, and must not decrease
+//! within that epoch (docs/internals/mirroring.md).
 
 use std::collections::BTreeMap;
 

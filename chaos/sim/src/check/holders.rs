@@ -1,5 +1,6 @@
-//! Checks the ownership rules of invariant 9 (docs/internals/invariants.md). An event, or a key in a key-ordered queue,
-//! is leased to one worker at a time. Only a partition's latest owner commits a position for that partition.
+//! Checks exclusive ownership in work queues and consumer groups (invariant 9 in docs/internals/invariants.md). An
+//! event, or a key in a key-ordered queue, is leased to one worker at a time. Only a partition's latest owner commits a
+//! position for that partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Checks region restores (fault 22 in docs/internals/invariants.md). A frame that any surviving node applied in a past
-//! incarnation must not be lost, and the next incarnation must not store a batch again after learning that the batch is
-//! already stored.
+//! Checks that restoring a region neither loses nor duplicates events (fault 22 in docs/internals/invariants.md). Every
+//! frame that a surviving node applied before the restore must be kept. The new incarnation must not store a batch that
+//! it knows an earlier incarnation stored.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Checks that all nodes of a region together receive no more from an origin than the link's bandwidth limit allows,
-//! whatever connections and relays they use.
+//! Checks that links keep to their bandwidth limits. A limit covers the total that a region's nodes receive from one
+//! origin, over all connections and relays.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The reference log: every frame that an origin's leaders have committed. Frames are never removed from it.
+//! The reference log, against which the simulation's checkers compare replicas. It records every frame that an origin's
+//! leaders have committed, and never removes one.
 
 use std::collections::BTreeMap;
 

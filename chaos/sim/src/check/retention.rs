@@ -1,5 +1,5 @@
-//! Checks retention: no replica lacks an event that every region still retains, and checkpoints describe deleted frames
-//! correctly.
+//! Checks that retention deletes no event too early. No replica may lack an event that the retention policies of all
+//! regions still keep, and checkpoints must describe the deleted frames correctly.
 
 use std::collections::BTreeMap;
 

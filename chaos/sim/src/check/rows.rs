@@ -1,4 +1,5 @@
-//! Checks the key-value rows stored in logs, such as those of consumer groups.
+//! Checks that replicas store the correct state rows: the keys and values in a shard's log, such as consumer group
+//! positions.
 //!
 //! Each replica has the latest value of each key up to its applied seq. A replica that skipped deleted frames may
 //! temporarily lack a row that a later frame rewrites.

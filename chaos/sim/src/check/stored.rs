@@ -1,5 +1,5 @@
-//! Checks that a recovered log matches the last state written: the log has every synced frame, and no frame that was
-//! truncated. This covers fault 35.
+//! Checks that a shard's log is recovered correctly after a crash (fault 35). The log must have every synced frame, and
+//! no frame that was truncated.
 
 use std::collections::BTreeSet;
 

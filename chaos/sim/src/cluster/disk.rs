@@ -1,4 +1,4 @@
-//! Simulates the volume writer's rounds and index flushes.
+//! Simulates a node's disk writes: writing and syncing queued entries to the volume, and flushing the index.
 
 use meridian_shard::{LogPoint, ReplicaInput};
 use meridian_storage::{VolumeEntry, WriteError};

@@ -1,4 +1,4 @@
-//! Defines the labels under which the simulation counts its coverage of replica roles, inputs and effects.
+//! Names the replica roles, inputs and effects that the simulation counts in its coverage report.
 
 use meridian_driver as driver;
 use meridian_metadata::placement::PlacementChange;

@@ -1,4 +1,5 @@
-//! Simulates a crash while two write rounds are in flight.
+//! Simulates a node that crashes while two rounds of volume writes (each one write and one fsync) are in progress at
+//! once.
 
 use std::collections::BTreeMap;
 

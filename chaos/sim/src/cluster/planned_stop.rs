@@ -1,5 +1,6 @@
-//! Simulates planned stops, in the order of `meridian_region`'s handover: a node announces that it is stopping, waits
-//! for other nodes to lead its shards, transfers the placement group's leadership, drains its clients and exits.
+//! Simulates the graceful shutdown of a node, with the same steps as `meridian_region`'s handover. The node announces
+//! that it is stopping, waits for other nodes to lead its shards, transfers the placement group's leadership, drains
+//! its clients and exits.
 //!
 //! Publishes are not paused, so the elections also race with batches in flight. The exit is a kill, after which the
 //! node restarts.

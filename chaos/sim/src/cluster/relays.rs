@@ -1,5 +1,5 @@
-//! Simulates connections that do not lead from a mirror to the origin: relays, and rogue mirrors, which fetch a
-//! restricted shard whether or not their region may store it.
+//! Simulates relays, through which a mirror fetches an origin's events from a third region. Also tests data residency
+//! with rogue mirrors, which request a restricted shard even if their region may not store it.
 
 use meridian_mirror::{ConnectionId, ConnectionsInput, FeedInput};
 use meridian_storage::ChainHash;

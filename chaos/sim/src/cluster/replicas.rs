@@ -1,4 +1,5 @@
-//! Steps replicas and executes their effects, as the production shard task does.
+//! Runs the simulated shard replicas. Passes each input to the replica's state machine and executes the resulting
+//! effects, as the production shard task does.
 
 use meridian_driver as driver;
 use meridian_metadata::placement::ElectedLeader;

@@ -1,4 +1,5 @@
-//! Writes random key-value rows to logs, and checks them on the replicas that applied them.
+//! Tests the replication of state rows in the simulation. Writes random keys and values to shard logs, and checks them
+//! on the replicas that applied them.
 
 use bytes::Bytes;
 use meridian_metadata::catalog::ShardWriteKind;

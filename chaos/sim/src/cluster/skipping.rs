@@ -1,5 +1,5 @@
-//! Simulates a replica that skips to a checkpoint because its source has deleted the frames that the replica needs. The
-//! simulation uses the production code to buffer frames during the skip. A shard does nothing else while it writes a
+//! Simulates how a replica catches up when its source has already deleted the frames that it needs. The replica skips
+//! to a checkpoint, and production code buffers frames meanwhile. A shard does nothing else while it writes a
 //! checkpoint, so the write is a single simulation event.
 
 use meridian_shard::checkpoint_queue::{CheckpointQueueItem, FrameSource};

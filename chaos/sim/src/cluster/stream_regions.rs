@@ -1,4 +1,4 @@
-//! Simulates a stream that is restricted to some regions, and changes to those regions.
+//! Simulates data residency: restricts a stream to some regions, and changes that set of regions during the run.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! Models a coordinator's log. State rows wait in the same `StateRowBacklog` that production code uses, and frames commit
-//! one at a time. A response is released once the changes that it reports are committed.
+//! Models the log in which the coordinator of a consumer group or work queue stores its state. State rows wait in the
+//! production `StateRowBacklog`, and frames commit one at a time. A response is sent only after the changes that it
+//! reports are committed.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,7 +1,7 @@
-//! Simulates a consumer group and a work queue on one stream, using the production cores. Members, workers, the network
-//! and coordinator changes derive from the seed.
+//! Simulates a consumer group and a work queue on one stream, using the production state machines. The seed determines
+//! the behaviour of members, workers and the network, and when the coordinator changes.
 //!
-//! The cores run on a model log that stores whole frames in order and may lose an uncommitted tail. The rest of the
+//! The state machines run on a model log that stores whole frames in order and may lose an uncommitted tail. The main
 //! simulation verifies that a shard's log behaves this way. Times are in milliseconds.
 
 mod environment;

@@ -1,4 +1,4 @@
-//! Simulates the moves of a home stream, using the production catalog and `StreamHome`.
+//! Simulates moving a home stream's home between regions, using the production catalog and `StreamHome`.
 //!
 //! The rest is a model. A lane is only its end offset, because the main simulation verifies that mirrors are prefixes
 //! of their lanes. Each step runs one random action, so any message can be delayed for any time.

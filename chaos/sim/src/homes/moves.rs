@@ -1,5 +1,5 @@
-//! Models how a home stream's home moves: the old home stops accepting writes, and the new home finishes the move
-//! (`admin/homes`). Checks that a planned move leaves no event behind.
+//! Models the steps that move a home stream to another region (`admin/homes`): the old home stops accepting writes, and
+//! the new home finishes the move. Checks that a planned move leaves no event behind.
 
 use std::collections::BTreeSet;
 

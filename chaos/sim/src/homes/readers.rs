@@ -1,4 +1,5 @@
-//! Models the readers of a home stream as `gateway/subscribe` serves them, and checks that they agree on its order.
+//! Simulates the readers of a home stream, and checks that all receive its events in the same order. The model follows
+//! `gateway/subscribe`.
 
 use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Offset, Origin, Partition};

@@ -1,5 +1,5 @@
-//! Models how each node reads and writes an ordered stream's order records (`api/sequencer`), and checks each cut that
-//! a node considers decided.
+//! Simulates how nodes agree on the order of an ordered stream's events. Each node reads and writes cuts and votes, as
+//! `api/sequencer` does. Every cut that a node considers decided is checked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

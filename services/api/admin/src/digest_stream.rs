@@ -1,4 +1,5 @@
-//! Streams the progress and the result of a digest request to its caller.
+//! Streams the response of `DigestLanes`, which hashes lanes so that regions can be compared. Sends progress updates,
+//! then the digests.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Tracks which other regions store the events that this region is missing, and can therefore serve those events to
+//! Caches which other regions store the events that this region is missing. Those regions can serve the events to
 //! readers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Tracks advertised addresses that were probed and do not reach their node.
+//! Remembers which of the nodes' advertised addresses failed a reachability check.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Packs state rows (key-value records of group state) into frames while the rows wait to be appended to a shard's log.
+//! Buffers changes to group state until they are appended to a shard's log. The changes are state rows (key-value
+//! records), which this module packs into frames.
 //!
 //! A node may crash between any two frames. Frames therefore end only between state changes, and a row overwrites an
 //! earlier row with the same key only if both are in the same frame. As an exception, a change that is too large for

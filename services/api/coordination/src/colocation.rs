@@ -1,5 +1,5 @@
-//! Keeps each key with one member after a partition increase. Partitions that may hold the same key are assigned to one
-//! member until the group has committed past the increase.
+//! Preserves key order in a consumer group after partitions are added. Partitions that may hold the same key are
+//! assigned to one member, until the group has committed all events from before the increase.
 //!
 //! A key's partition is its hash modulo the partition count. The key's old and new partition numbers are therefore
 //! congruent modulo the greatest common divisor of the old and new counts. Congruent partitions are assigned as one

@@ -1,4 +1,4 @@
-//! Encodes and decodes the rows in which a shard's log stores groups. Performs no I/O.
+//! The storage format of groups: encodes and decodes their state rows in a shard's log. Performs no I/O.
 //!
 //! A key is kind u8 ‖ tenant u32 ‖ group name ‖ 0 ‖ stream u64, followed by partition u32 in a positions row. All integers
 //! are big-endian. The kinds are:

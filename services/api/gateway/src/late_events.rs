@@ -1,5 +1,5 @@
-//! Prepares the late events of a home stream for gRPC and Kafka readers: adds a header that marks them as late, and
-//! identifies transactional batches, which count as aborted.
+//! Prepares a home stream's late events for delivery to gRPC and Kafka readers. Adds a header that marks each event as
+//! late. Also identifies late transactional batches, which count as aborted.
 
 use bytes::Bytes;
 use meridian_batch::{BatchView, Header, add_header_to_events};

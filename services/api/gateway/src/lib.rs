@@ -1,4 +1,4 @@
-//! Admits clients and serves their publishes and subscriptions.
+//! The gateway crate, which authenticates clients and serves their publishes and subscriptions.
 //!
 //! [`Gateway`] authenticates and authorizes every call, writes the audit log and enforces quotas. The group, session and
 //! administrative services are separate crates that build on it. This crate opens no files, and rejects a batch only

@@ -1,5 +1,5 @@
-//! Reads the state of a consumer group or work queue from this region's replicas and mirrors of the logs, page by page,
-//! without involving the coordinator.
+//! Exports the state of a consumer group or work queue for a backup, page by page. Reads this region's replicas and
+//! mirrors of the shard logs, without involving the coordinator.
 //!
 //! A queue keeps running during the export. The export reads the queue's settled events first, then its dead letters,
 //! then its jobs, so that a job whose state changes between two pages is restored as unfinished.

@@ -1,4 +1,5 @@
-//! Looks up a group in the logs of this region, of its past incarnations, and of the regions that share a global group.
+//! Finds the stored state of a group. Searches the shard logs of this region, of its past incarnations and, for a
+//! global group, of the other regions.
 //!
 //! If several logs have the group, the highest term wins. Ties go to the region with the lower id, then to the later
 //! incarnation.

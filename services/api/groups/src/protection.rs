@@ -1,5 +1,5 @@
-//! Rejects the deletion of a stream that has a protected group or queue in any region, because deleting a stream also
-//! deletes its groups and queues.
+//! Prevents the deletion of a stream while one of its groups or queues, in any region, has deletion protection.
+//! Deleting the stream would also delete them.
 //!
 //! The groups are read from this region's mirrors of the logs, so the check works while another region is down. The
 //! check misses a protection set in another region until the setting has been replicated.

@@ -1,4 +1,5 @@
-//! Remembers which clients were notified of a gap, or of a stalled or skipped transaction.
+//! Reports gaps, and stalled or skipped transactions, to Kafka consumers. Remembers which clients were already
+//! notified.
 //!
 //! Kafka's logs have no gaps in the middle, and its only way to report missing offsets is OFFSET_OUT_OF_RANGE. After
 //! that error, a consumer with `auto.offset.reset=earliest` would go back to the start of the partition, read up to the

@@ -1,4 +1,5 @@
-//! The context of a request: the caller, the state of the caller's connection, and the state shared by the whole node.
+//! Defines the context that each Kafka request handler receives: the caller, the connection's state and the node's
+//! shared state.
 //!
 //! The state types are defined in `fetch_sessions` and `coordinator` and are created with `Default`. Those modules must
 //! not import this one, to avoid an import cycle.

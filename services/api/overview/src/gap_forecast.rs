@@ -1,5 +1,5 @@
-//! Forecasts when a paused or bandwidth-limited link starts to lose events, because the origin deletes them before the
-//! link has mirrored them.
+//! Forecasts when a paused or bandwidth-limited mirroring link will start to lose events. An event is lost to the link
+//! if the origin deletes the event before it is mirrored.
 //!
 //! The forecast is the earliest time at the current publish rate. It assumes that all events go to one lane of the
 //! stream, and that they do not compress.

@@ -1,4 +1,5 @@
-//! The last 24 hours of a region's status, sampled by the region itself and included in its reports.
+//! Keeps 24 hours of status history for a region. Each region samples its own status, and includes the samples in its
+//! status reports.
 //!
 //! The last hour has a sample every ten seconds. Older samples are merged into one per five minutes. A merged sample
 //! has the time of the newest sample that it replaces, so a receiver only ever needs the samples after its own newest

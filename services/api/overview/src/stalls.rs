@@ -1,5 +1,5 @@
-//! Tracks lanes stalled by a transaction whose origin is unreachable, and the outcome of skipped transactions. Performs
-//! no I/O.
+//! Tracks lanes that are blocked by an open transaction of an unreachable region. If the transaction is skipped to
+//! unblock its lane, also tracks the transaction's final outcome. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Computes how far each other region is behind this node's replicas, from the log positions that those regions last
-//! reported as durable. This also works while they are unreachable.
+//! Computes each other region's mirroring backlog for the shards on this node. The backlog starts at the log position
+//! that the region last reported as durable, so it is known even while the region is unreachable.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The node's components and readiness, which every API service needs.
+//! Defines what all API services of a node share: handles to the node's components, and whether the node is ready or
+//! draining.
 //!
 //! Each service dereferences to the [`NodeContext`], and holds any other dependencies in its own fields.
 

@@ -1,4 +1,4 @@
-//! Tracks the progress of a digest whose parts are computed on several nodes.
+//! Tracks the progress of computing lane digests for `meridian verify`, when the work is split across several nodes.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Computes digests of lane ranges on any of the region's nodes, and reports progress meanwhile.
+//! Computes the digests (hashes of lane ranges) that `meridian verify` compares. The work runs on the region's nodes
+//! that store the lanes, and reports its progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

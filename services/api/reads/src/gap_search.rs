@@ -1,5 +1,5 @@
-//! Finds the gaps that a read of a lane runs into, and chooses the region from which to fetch each gap's events.
-//! Performs no I/O.
+//! Decides how a read of a lane fills gaps (events that this region lacks). Finds each gap, and chooses another region
+//! from which to fetch its events. Performs no I/O.
 
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};

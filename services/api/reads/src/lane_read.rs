@@ -1,4 +1,4 @@
-//! Defines the batches that a lane read returns, and reserves memory for them.
+//! Defines the result of reading a lane, and reserves memory for the batches in that result.
 
 use bytes::Bytes;
 use meridian_batch::{BatchError, BatchView, clear_transactional_flag};

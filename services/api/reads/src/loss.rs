@@ -1,4 +1,4 @@
-//! Computes how much of a shard would be lost if this region were destroyed. Performs no I/O.
+//! Computes a shard's data at risk: the events that would be lost if this region were destroyed. Performs no I/O.
 //!
 //! Each other region reports a durable mark, the log position up to which that region has stored the shard. Marks
 //! arrive only when a region connects, so a node that has just started may not know how much of its existing log is

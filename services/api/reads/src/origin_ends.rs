@@ -1,5 +1,5 @@
-//! Fetches a stream's lane end offsets from their origin region, so that readers can tell an idle lane from a lagging
-//! mirror after a partition increase.
+//! Asks an origin region for the end offsets of a stream's lanes. Readers need these offsets to keep each key's events
+//! in order after partitions are added: the offsets show whether a lane is idle or its mirror is lagging.
 //!
 //! The origin returns confirmed end offsets: if a batch has already been read in this region, the end offsets cover
 //! every event that was acknowledged before that batch. A third region forwards the call if the origin is not directly

@@ -1,5 +1,5 @@
-//! The data that a node collects for the cluster overview: about itself, about its region, and the status reports of
-//! all regions.
+//! Holds a node's in-memory data for the cluster overview: data about the node and its region, and the last status
+//! report of every region.
 
 use std::collections::BTreeMap;
 

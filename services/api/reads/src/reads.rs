@@ -1,4 +1,5 @@
-//! Defines [`ReadRouter`], the state of the read service. Its methods are in the other modules of this crate.
+//! Defines [`ReadRouter`], which sends each read to a node that stores the data. Its read methods are in the other
+//! modules of this crate.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Finds the offsets of a stream that other regions store, for events that this region deleted early or never received.
+//! Finds which other regions can supply the events that this region deleted early or never received, and at which
+//! offsets.
 //!
 //! Nodes that were recently unreachable are skipped, so that they do not delay readers.
 

@@ -1,5 +1,5 @@
-//! Records when this region's shards received their frames. A steady clock is used, so that event ages do not jump when
-//! the system clock is corrected.
+//! Records when this region's shards received their frames, to estimate the age of events that are not yet mirrored.
+//! The times come from a steady clock, so ages do not jump when the system clock is corrected.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! Counts this region's events that no other region stores, even though another region reports their frames as durable.
-//! This happens when a region was added with `--from`: it stores checkpoints instead of the older events.
+//! Counts the data at risk that exists because another region was added with `--from`. Such a region skips this
+//! region's older events, but still reports their log positions as durable. A skipped event is at risk if no other
+//! region stores it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Tracks the position of a search, and decides when it ends. Performs no I/O.
+//! Tracks how far an event search has scanned its stream, and decides when the search ends. Performs no I/O.
 //!
 //! The cursor never moves past the end that the stream had when the search started, or past a match that has not been
 //! sent.

@@ -1,5 +1,6 @@
-//! Reads, caches and searches an ordered stream's decided cuts. Lane offsets never decrease from one cut to the next,
-//! so any position can be found by binary search.
+//! Reads, caches and searches an ordered stream's decided cuts. A cut is a point in the stream's order, given as one
+//! offset per lane. These offsets never decrease from one cut to the next, so any position can be found by binary
+//! search.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

@@ -1,5 +1,6 @@
-//! Runs the order protocol of ordered streams on a node, and looks up their order for readers
-//! (docs/internals/ordered-streams.md). The protocol's decisions are in `meridian-order`.
+//! The sequencer, which gives the events of an ordered stream the same order in every region. This crate runs the
+//! ordering protocol on a node, and looks up the order for readers. The protocol's logic is in `meridian-order`. See
+//! docs/internals/ordered-streams.md.
 
 mod cut_log;
 mod follower;

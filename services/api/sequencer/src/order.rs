@@ -1,4 +1,4 @@
-//! Defines [`StreamOrder`], through which readers look up the order of one stream.
+//! Defines [`StreamOrder`], through which readers look up the order of events in one ordered stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Lets the cleaner delete an ordered stream's order records (cuts and votes), once this region has deleted the events
-//! that they order.
+//! Retention for the records that store an ordered stream's order (cuts and votes). A record can be deleted once this
+//! region has deleted the events that the record orders.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Watches all shards that can hold ordered streams, and wakes the streams whose lanes or homes change. One watcher per
-//! node replaces a task per stream, so an idle stream costs nothing.
+//! Wakes an ordered stream's sequencer task when the stream's lanes or home region change. One watcher per node covers
+//! all shards that can hold ordered streams, so an idle stream needs no task of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Accepts connections for other protocols and performs their TLS handshakes.
+//! Accepts connections for non-gRPC protocols, such as Kafka, and performs their TLS handshakes.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Forwards the Kafka listener's reads and writes of stored group membership to the leader of the group's shard.
+//! Loads and saves the member list of a Kafka consumer group. Each request is forwarded to the leader of the shard that
+//! stores the group.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Looks up offsets and producers in a lane, or in a view that combines a partition's lanes. Any node in the region
-//! that stores the lane can answer.
+//! Looks up offsets and producers for a protocol session, such as a Kafka client's. A lookup covers one lane, or a
+//! partition's lanes combined into one (a *view*). Any node in the region that stores the lane can answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 

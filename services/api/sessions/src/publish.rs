@@ -1,4 +1,4 @@
-//! Publishes a protocol session's batches in order.
+//! Publishes batches, in order, for the client of a protocol session, such as a Kafka producer.
 
 use std::time::Duration;
 

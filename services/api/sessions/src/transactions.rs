@@ -1,5 +1,5 @@
-//! Authorizes and forwards a protocol session's transaction requests. The client must be allowed to publish to the
-//! transaction's lanes and to consume as its groups.
+//! Authorizes and forwards the transaction requests of a non-gRPC client, such as a Kafka producer. The client needs
+//! permission to publish to the transaction's lanes, and to consume as the transaction's consumer groups.
 
 use meridian_access::Resource;
 use meridian_coordination::transactions::MAX_TRANSACTIONAL_ID_BYTES;

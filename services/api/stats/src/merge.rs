@@ -1,4 +1,4 @@
-//! Merges the reports of all nodes into the statistics of one tenant.
+//! Merges the stream and group statistics that each node reports into the statistics of one tenant.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,5 @@
-//! Implements NodeStatsService, through which the nodes of any region read this node's samples.
+//! Implements `NodeStatsService`, through which other nodes, in any region, read this node's stream and group
+//! statistics.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,4 @@
-//! Resamples the time series of several nodes onto one grid of time intervals. The nodes' samples can cover different
+//! Aligns the statistics histories of several nodes to the same time intervals. The nodes' samples can cover different
 //! durations, because a node that is short of memory lowers its resolution.
 
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! A sparse time series whose resolution decreases with age.
+//! The time series that stores the history of a stream's or group's statistics. Older samples are kept at a lower
+//! resolution.
 //!
 //! Time is counted in slots of ten seconds. Slots are grouped into cells, which are aligned to the clock and get wider
 //! with age. A series has about one bucket per cell, and none for a cell without samples. Buckets are sorted and never

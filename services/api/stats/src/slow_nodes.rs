@@ -1,4 +1,5 @@
-//! Tracks the nodes that recently delayed a query and then failed. Queries skip them until a probe succeeds.
+//! Keeps unresponsive nodes from delaying statistics queries. A node that was slow and then failed is skipped until a
+//! health probe succeeds.
 
 use std::collections::HashMap;
 use std::time::Duration;

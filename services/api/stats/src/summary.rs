@@ -1,5 +1,5 @@
-//! Keeps fixed-size traffic totals for a stream, from which its rates and 24-hour growth are computed. The totals are
-//! independent of the stream's time series, which may be dropped to save memory.
+//! Computes a stream's traffic rates and 24-hour growth from a small, fixed-size set of totals. The totals are kept
+//! apart from the stream's time series, which may be dropped to save memory.
 
 use meridian_gateway::gateway::stream_counts::TrafficSample;
 

@@ -1,4 +1,4 @@
-//! Message size limits and byte budget costs for each kind of call.
+//! Defines, for each kind of gRPC call, the maximum request size and the memory that a request must reserve.
 
 use meridian_metadata::catalog::MAX_RATE_CARD_BYTES;
 use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES};

@@ -1,4 +1,4 @@
-//! Splits lists into pages that fit a client's message limit.
+//! Splits the response of a list RPC into pages that fit the client's message size limit.
 
 use meridian_wire::Message;
 

@@ -1,5 +1,5 @@
-//! A response body that can be dropped before it is fully sent, for HTTP/1.1 clients such as browsers. The HTTP server
-//! would keep an unread body indefinitely, so resetting the call drops the unsent part to free its memory.
+//! Frees the memory of a response that an HTTP/1.1 client, such as a browser, has stopped reading. The HTTP server
+//! would keep the unread body indefinitely, so this wrapper drops the body when the call is reset.
 
 use std::convert::Infallible;
 use std::pin::Pin;

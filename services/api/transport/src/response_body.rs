@@ -1,5 +1,5 @@
-//! Passes response bodies to HTTP/2 as small copies, so that a client that stops reading does not keep whole batches in
-//! memory. Each copy keeps its request's concurrency slot reserved.
+//! Limits the memory held by a client that stops reading its responses. A response is copied to HTTP/2 in small pieces,
+//! so the send buffer does not keep whole batches alive. Each piece keeps its request's concurrency slot reserved.
 
 use std::pin::Pin;
 use std::sync::Arc;

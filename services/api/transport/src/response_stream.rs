@@ -1,4 +1,5 @@
-//! A response stream that yields queued responses and then a status, and that resets calls whose clients do not read.
+//! The response queue of a streaming gRPC call. The client receives the queued responses and then the final status. If
+//! the client stops reading, the call is reset.
 
 use std::convert::Infallible;
 use std::time::Duration;

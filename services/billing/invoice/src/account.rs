@@ -1,4 +1,5 @@
-//! A view of the ledger for one organisation: its months, rate cards, tenants, usage and invoices.
+//! Gives invoicing code one organisation's billing data from the ledger: its months, rate cards, tenants, usage and
+//! invoices.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Code shared by invoices and credit notes: line numbers, totals and the digest.
+//! Code shared by invoices and credit notes: numbers their lines, sums their totals and computes their hash.
 
 use std::collections::BTreeMap;
 

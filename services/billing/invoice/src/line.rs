@@ -1,5 +1,5 @@
-//! The numeric form of an invoice line, and its conversion to and from the wire form. Invoice digests cover the text
-//! that this module generates, so the wording of that text must never change.
+//! Converts invoice lines between their protobuf form and a parsed form used for calculations. The wording of the
+//! generated text must never change, because the hash of a sealed invoice covers that text.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

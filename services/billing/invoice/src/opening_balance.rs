@@ -1,7 +1,7 @@
-//! An organisation's opening balance in a cluster restored from a backup: the totals that the original cluster invoiced
-//! to the organisation.
+//! Computes an organisation's opening balance for a cluster that is restored from a backup. The balance holds the
+//! totals that the original cluster had already invoiced.
 //!
-//! The totals exclude credit notes, as the totals of a cluster that was never restored do.
+//! The totals exclude credit notes, so that credited amounts are not billed again.
 
 use meridian_rating::{ChargeItem, Currency, InvoicedMonthCharges, PreviouslyInvoicedTotals};
 use meridian_wire::{ApiError, Reason, v1};

@@ -1,7 +1,8 @@
-//! Computes what earlier months carry into an invoice: credits used, commitment spend and adjustments.
+//! Computes the amounts that an invoice carries over from earlier months: credits already used, spending towards a
+//! commitment, and adjustments.
 //!
-//! Each month is re-rated with the usage known now and compared with everything invoiced for it. The invoices therefore
-//! sum to the same total regardless of when months are sealed or how late usage arrives.
+//! Each earlier month is priced again with the usage known now, and compared with everything invoiced for that month.
+//! The invoices therefore sum to the same total regardless of when months are sealed or how late usage arrives.
 
 use std::collections::BTreeMap;
 

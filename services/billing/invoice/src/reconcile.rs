@@ -1,4 +1,5 @@
-//! The `invoices` reconciliation check, which compares a month's logged usage with what was invoiced for it.
+//! Checks that invoices match the recorded usage, by comparing a month's usage in the ledger with the usage invoiced
+//! for that month. This is the `invoices` check of reconciliation.
 
 use std::collections::BTreeMap;
 

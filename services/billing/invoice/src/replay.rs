@@ -1,4 +1,4 @@
-//! Recomputes a sealed invoice and reports how the result differs.
+//! Verifies a sealed invoice by recomputing it from the ledger, and reports any differences.
 
 use meridian_ledger::Ledger;
 use meridian_types::Timestamp;

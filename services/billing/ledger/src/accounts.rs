@@ -1,4 +1,5 @@
-//! A region's usage by tenant. Daily totals are kept forever, and totals per usage window until that window is sealed.
+//! Tracks a region's usage per tenant. Daily totals are kept forever. The totals of a usage window are kept until that
+//! window is sealed.
 //!
 //! A window is never reported twice: usage that arrives for a sealed window becomes an adjustment.
 

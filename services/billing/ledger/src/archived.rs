@@ -1,4 +1,4 @@
-//! A typed reference to a value in the ledger's archive.
+//! A typed reference to a rarely read value that the ledger has moved from memory to its archive file.
 
 use std::io;
 use std::marker::PhantomData;

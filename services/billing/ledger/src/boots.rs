@@ -1,4 +1,5 @@
-//! Tracks which usage reports of a region's nodes have been counted and which are missing.
+//! Detects missing usage reports. Each node numbers its reports, and this module tracks which numbers the ledger has
+//! counted for each boot (run) of a node.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Discrepancies that reconciliation finds between usage counts. A stored discrepancy contains only IDs, which are
-//! resolved to names at query time.
+//! Defines the discrepancies that billing reconciliation finds when two sources count the same usage differently. A
+//! stored discrepancy contains only IDs, which are resolved to names at query time.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! The events that the ledger emits while applying frames. Every reader of the stream sees the same events.
+//! Defines the notifications that the ledger emits as it applies usage frames, such as a sealed window or invoice.
+//! Every reader of `system/usage` gets the same notifications.
 
 use std::fmt;
 use std::sync::Arc;

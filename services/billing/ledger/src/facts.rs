@@ -1,5 +1,5 @@
-//! The history of billing facts: the numbered records in which the catalog reports changes to regions, tenants,
-//! streams, organisations, rate cards and invoices. They are applied in number order, whichever lane delivers them.
+//! Keeps the ledger's history of regions, tenants, streams, organisations, rate cards and invoices. The catalog reports
+//! each change as a numbered *fact*. Facts are applied in number order, whichever lane delivers them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,5 @@
-//! Compares the ingress bytes that gateways counted for a stream with the bytes in the stream's log.
+//! Cross-checks metered ingress: compares the bytes that gateways counted for a stream with the bytes in the stream's
+//! log.
 //!
 //! Gateways and shards report at different times, so their counts are compared in periodic rounds. Bytes that one side
 //! has reported in a round must be reported by the other side by the next round. The next round starts only when all

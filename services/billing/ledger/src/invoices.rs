@@ -1,4 +1,4 @@
-//! A sealed invoice or credit note in the billing history, either in memory or in the archive.
+//! Stores a sealed invoice or credit note for the ledger, either in memory or in the ledger's archive file.
 
 use std::io;
 use std::sync::Arc;

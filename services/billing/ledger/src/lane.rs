@@ -1,5 +1,5 @@
-//! A region's metering state for one lane: the end offset, appended bytes and stored bytes from the lane's usage
-//! readings.
+//! Tracks the metered usage of one lane in one region: the lane's end offset, appended bytes and stored bytes, as its
+//! shard reported them.
 
 use meridian_types::{Incarnation, Offset, Seq, ShardNo, Timestamp};
 use meridian_wire::v1;

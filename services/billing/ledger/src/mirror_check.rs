@@ -1,4 +1,5 @@
-//! Compares a region's mirrored lanes with the usage readings taken in their origin regions.
+//! Cross-checks the metered usage of mirrors: compares each mirrored lane's counters with the counters that its origin
+//! region reported.
 //!
 //! The check runs on demand and uses the end offsets and byte totals of the mirror and the origin, so it does not
 //! depend on the order in which usage frames were applied. A lagging mirror is not a discrepancy, because the missing

@@ -1,4 +1,4 @@
-//! Sums one usage frame's usage by tenant, before it is added to the tenants' accounts.
+//! Adds up the usage in one usage frame per tenant, so that the sums can be added to the tenants' totals in the ledger.
 
 use std::ops::AddAssign;
 

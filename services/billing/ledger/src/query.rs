@@ -1,4 +1,5 @@
-//! Answers usage queries by resolving ids to names and organisations, and summing rows with the same name.
+//! Answers usage queries from the ledger. Resolves ids to names and organisations, and sums the rows that have the same
+//! name.
 //!
 //! Visibility is checked for each tenant and day: the result includes only the usage that the caller may see.
 

@@ -1,7 +1,9 @@
-//! Turns a shard leader's lane readings into usage frames, and decides when to scan the shard's lanes for new readings.
+//! Meters a shard's usage on the shard's leader. Decides when to scan the usage counters of the shard's lanes, and
+//! turns the counters into usage frames.
 //!
 //! The caller publishes the frames in order, retrying each until it is stored. A caller that abandons a frame must
-//! create a new [`ShardUsageScanner`]. Only the last frame of a scan sets `through_ms`.
+//! create a new [`ShardUsageScanner`]. Only the last frame of a scan sets `through_ms`, the time up to which all lanes
+//! are reported.
 
 use std::collections::HashMap;
 

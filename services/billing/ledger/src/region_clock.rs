@@ -1,4 +1,5 @@
-//! Derives a region's current time only from the timestamps in its usage frames.
+//! Tracks a region's current time for the usage ledger. The time comes only from the timestamps in the region's usage
+//! frames, never from the local clock.
 
 use meridian_types::Timestamp;
 

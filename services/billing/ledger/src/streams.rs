@@ -1,5 +1,5 @@
-//! A region's usage by stream: lane end offsets and sizes, stream lifetimes, and monthly totals by principal. Every
-//! change is also added to the tenant's totals.
+//! Tracks a region's usage per stream: lane end offsets and sizes, stream lifetimes, and monthly totals per principal.
+//! A stream's usage is also added to its tenant's totals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,4 @@
-//! Time constants and limits in milliseconds, and calculations on metering windows.
+//! Time helpers for the usage ledger: constants and limits in milliseconds, and calculations on usage windows.
 
 use meridian_rating::Day;
 use meridian_types::Timestamp;

@@ -1,4 +1,5 @@
-//! Exact arithmetic: lossless decimal parsing, and products whose intermediate results exceed 128 bits.
+//! Exact arithmetic for prices and charges: parses decimals without rounding, and computes products whose intermediate
+//! results exceed 128 bits.
 
 use std::fmt;
 use std::str::FromStr;

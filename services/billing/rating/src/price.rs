@@ -1,4 +1,5 @@
-//! Defines the pricing models, and computes what a part of a month's usage costs at a given price.
+//! Defines a rate card's pricing models, such as tiered prices, and computes the cost of the usage on a range of days
+//! within a month.
 
 use crate::calendar::Month;
 use crate::exact::{FixedPoint, UnroundedMoneySum};

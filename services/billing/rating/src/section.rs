@@ -1,4 +1,5 @@
-//! Reads a TOML table key by key. Numbers are parsed from their original text, and every error has a line number.
+//! Reads one TOML table of a rate card file, key by key. Numbers are parsed from their original text, and every error
+//! has a line number.
 
 use std::fmt::Display;
 use std::str::FromStr;

@@ -1,5 +1,6 @@
-//! Reads the billing history (tenant names, organisations and invoices) from all lanes before any usage is exported.
-//! One region's usage may belong to a tenant that is named only in another region's lane.
+//! Loads the billing history (tenant names, organisations and invoices) before a sink exports any usage. All lanes of
+//! `system/usage` are read, because one region's usage may belong to a tenant that is named only in another region's
+//! lane.
 
 use std::collections::BTreeMap;
 

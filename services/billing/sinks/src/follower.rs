@@ -1,6 +1,8 @@
-//! Follows `system/usage` for one sink. Each export pass reads up to where the stream ended when the pass started.
+//! Runs one sink's export loop, which reads `system/usage` and sends the resulting records. Each pass of the loop stops
+//! at the end that the stream had when the pass started.
 //!
-//! Each sink has its own ledger, which pauses while its receiver is down, so the backlog exists only in the stream.
+//! Each sink builds its own ledger, and stops reading while its destination is down. The backlog therefore stays in the
+//! stream, not in memory.
 
 use std::collections::BTreeSet;
 

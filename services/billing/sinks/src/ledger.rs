@@ -1,4 +1,4 @@
-//! Builds a usage ledger on the client by reading `system/usage`.
+//! Builds a usage ledger in a client process, by reading `system/usage` from the cluster.
 
 use std::collections::BTreeMap;
 

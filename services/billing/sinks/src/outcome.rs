@@ -1,4 +1,4 @@
-//! The outcomes of offering records to a receiver.
+//! Defines whether a sink can export a record, and the ways in which delivery to the external service can fail.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A sink's export position in the usage stream. Every earlier record was accepted, skipped or saved for a later retry.
+//! Tracks how far a sink has exported `system/usage`. Every record before this position was accepted, skipped or saved
+//! for a later retry.
 
 use meridian_types::{Offset, Origin};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,5 @@
-//! Dispatches to a sink's receiver, which is an HTTP service or PostgreSQL.
+//! A common interface to a sink's *receiver*, the HTTP service or PostgreSQL database to which the sink exports
+//! records.
 
 use meridian_types::Timestamp;
 

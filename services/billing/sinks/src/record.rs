@@ -1,5 +1,5 @@
-//! The data that sinks export. Ledger entries contain IDs, and become records when the IDs are resolved to names.
-//! Performs no I/O.
+//! Defines the usage and invoice records that sinks export. A record is built from a ledger entry by resolving the
+//! entry's IDs to names. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

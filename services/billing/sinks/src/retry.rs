@@ -1,4 +1,5 @@
-//! Retry backoff for sinks, and `SinkEvent`, which a running sink reports to its caller.
+//! Retries a sink's failed exports with backoff. Also defines `SinkEvent`, the notifications that a running sink sends
+//! to its caller.
 
 use std::time::Duration;
 

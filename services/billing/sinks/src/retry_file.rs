@@ -1,5 +1,5 @@
-//! Stores records for a later retry in JSON Lines files next to the state file. One file holds rejected records, and
-//! another the usage of tenants that have no organisation yet.
+//! Saves the records that a sink must retry later, in JSON Lines files next to the sinks' state file. One file holds
+//! rejected records. Another holds the usage of tenants that have no organisation yet.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};

@@ -1,4 +1,5 @@
-//! Reads usage frames in chunks, one lane at a time, so that nothing stays open or accumulates while a sink is down.
+//! Reads `system/usage` from the cluster for the sinks. Reads one chunk of one lane at a time, so no subscription stays
+//! open and no frames accumulate while a sink is down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

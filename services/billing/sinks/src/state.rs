@@ -1,5 +1,5 @@
-//! The state file, which holds each sink's position and status. It is replaced atomically and locked by one run at a
-//! time.
+//! Saves each sink's export position and status in a state file. The file is replaced atomically, and locked so that
+//! only one process uses it at a time.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Explains why `--until-caught-up` timed out without events: either a quota was reached, or the region has no
-//! majority.
+//! Builds the error shown when `meridian consume --until-caught-up` times out waiting for events. The error names a
+//! likely cause: a quota was reached, or too many of the region's nodes are down.
 
 use std::time::Duration;
 

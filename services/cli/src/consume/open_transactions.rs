@@ -1,5 +1,5 @@
-//! Reports open transactions that block a read up to an end offset. The wait can take minutes and would otherwise look
-//! like unresponsive nodes.
+//! Tells the user when `meridian consume` is waiting for an open transaction to finish. The wait can take minutes, and
+//! would otherwise look as if the nodes were unresponsive.
 
 use std::time::Duration;
 

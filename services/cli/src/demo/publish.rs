@@ -1,4 +1,4 @@
-//! Runs one publisher per region, all concurrently.
+//! Publishes the events of `meridian demo`, with one concurrent publisher per region.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Formats the queue-specific part of a group: its settings and event counts.
+//! Formats a work queue's settings and event counts for CLI output.
 
 use std::time::Duration;
 

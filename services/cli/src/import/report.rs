@@ -1,4 +1,5 @@
-//! Prints the status of an import: switch-over readiness on stdout, and progress on stderr.
+//! Prints the status of `meridian import`. Whether clients can switch over to Meridian goes to stdout, and progress
+//! goes to stderr.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Tracks the outcome of published events and builds the summary.
+//! Counts the acknowledged and failed events of `meridian publish`, and builds the command's summary.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! A line of coloured text segments whose width excludes colour codes.
+//! One line of coloured text in `meridian top`. Colour codes do not count towards the line's width.
 
 use meridian_terminal::colour::Severity;
 

@@ -1,5 +1,5 @@
-//! Confirms that the regions which must not store a restricted stream hold none of it. Every node is asked for the
-//! contents of its own disk.
+//! Checks data residency for `meridian verify`: a restricted stream must have no data in the regions that it excludes.
+//! Each node of those regions reports what is on its own disk.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! A single grant: its text form, and the resources on which each role can be granted.
+//! Defines a grant, which gives a role on a resource. Includes the text form of a grant, and the rules for which roles
+//! can be granted on which resources.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,5 +1,5 @@
-//! The index of all grants, and the access decisions that follow from them. A decision takes only a few lookups
-//! however many grants exist.
+//! Decides whether a request is allowed, using an index of all grants. A decision takes only a few lookups, regardless
+//! of the number of grants.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Reads batches as a Kafka broker stores them, for importing. They may have offset gaps from compaction, belong to
-//! transactions, and have broker-assigned or missing timestamps.
+//! Decodes batches that are imported from a Kafka broker. Unlike Meridian's own batches, they may have offset gaps from
+//! compaction, and broker-assigned or missing timestamps. They may also belong to transactions.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_types::checksum::crc32c;

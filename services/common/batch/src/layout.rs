@@ -29,7 +29,7 @@
 //! | --- | --- | --- |
 //! | length | varint | the bytes that follow it, exactly |
 //! | attributes | i8 | 0 |
-//! | timestampDelta | varlong | baseTimestamp + delta is between 0 and [`MAX_TIMESTAMP_POSITION`](crate::MAX_TIMESTAMP_MS) |
+//! | timestampDelta | varlong | baseTimestamp + delta is between 0 and [`MAX_TIMESTAMP_MS`](crate::MAX_TIMESTAMP_MS) |
 //! | offsetDelta | varint | 0, 1, 2, … in order |
 //! | keyLength, key | varint, bytes | null is allowed |
 //! | valueLength, value | varint, bytes | null is allowed |

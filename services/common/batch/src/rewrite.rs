@@ -1,4 +1,5 @@
-//! Rewrites a stored batch for delivery. The result covers the same offsets.
+//! Rewrites a stored batch before delivery, either to add a header to each event or to remove all events. The new batch
+//! covers the same offsets.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! Finds the events in a stored batch whose trace context is sampled.
+//! Finds the events in a stored batch that are sampled for distributed tracing.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,5 @@
-//! Defines the stages that a batch passes through from publisher to subscribers, and the tracer to which they are
-//! reported.
+//! Defines the stages of a batch for distributed tracing, from publish to delivery, and the tracer to which each stage
+//! is reported.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

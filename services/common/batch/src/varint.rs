@@ -1,4 +1,5 @@
-//! Zigzag LEB128, as in protobuf's `sint32` and `sint64`, and in Kafka's records.
+//! Encodes and decodes the variable-length integers in Kafka records. The encoding is zigzag LEB128, as in protobuf's
+//! `sint32` and `sint64`.
 
 /// An error from reading a variable-length integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

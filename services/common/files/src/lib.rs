@@ -1,5 +1,5 @@
-//! Writes small files atomically and reads them in the encodings that editors use. Used for configuration, certificates
-//! and private keys, without knowing their formats.
+//! File helpers for configuration, certificates and private keys. They write small files atomically and read text as
+//! UTF-8 or UTF-16, but do not parse the contents.
 
 mod private;
 mod rocks_logs;

@@ -1,4 +1,5 @@
-//! Keeps the issuers' public keys up to date, and stores a copy on disk for restarts while the provider is unreachable.
+//! Refreshes the public keys of token issuers in the background. The keys are also saved to disk, so that a node can
+//! restart while the identity provider is unreachable.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Probes whether clients could connect to an address. The probe works without knowing which CAs those clients trust.
+//! Checks that clients could complete a TLS handshake with an address. The probe accepts any CA, because it does not
+//! know which CAs the clients trust.
 
 use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;

@@ -1,5 +1,5 @@
-//! Relaxed verification of server certificates for PostgreSQL's `sslmode`. Never used for connections to Meridian
-//! itself.
+//! Less strict checks of server certificates, as PostgreSQL's `sslmode` setting allows. Never used for connections to
+//! Meridian itself.
 
 use std::sync::Arc;
 

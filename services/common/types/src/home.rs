@@ -1,4 +1,4 @@
-//! The order of a home stream (docs/internals/home-streams.md).
+//! Defines the order of events in a home stream, across moves of its home (docs/internals/home-streams.md).
 //!
 //! Each region that has been the home wrote to its own lanes. A partition's events are the *segments* of those lanes in
 //! the order in which the catalog recorded them, followed by the rest of the current home's lane. An event's *stream

@@ -1,8 +1,8 @@
 //! Deliberate bugs (mutants), which prove that the simulation's checkers detect violations.
 //!
 //! Most mutants are injected in `chaos/sim`, which ignores a state machine's effects or gives the state machine false
-//! input. A mutant inside a state machine is switched on only in that state machine's `rules.rs`. Without debug
-//! assertions, [`is`] is always `false` and the mutant branches are compiled out.
+//! input. A mutant inside a state machine is switched on only in that state machine's `rules.rs` or `invariants.rs`.
+//! Without debug assertions, [`is`] is always `false` and the mutant branches are compiled out.
 
 /// A bug that can be enabled in the simulation. Each violates one invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

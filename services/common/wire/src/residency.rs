@@ -1,4 +1,4 @@
-//! Interprets the regions of restricted streams and tenants.
+//! Helpers for data residency: they read from API messages which regions store a restricted stream or tenant.
 
 use crate::v1;
 use crate::v1::stream_region::State;

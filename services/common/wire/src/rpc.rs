@@ -1,4 +1,4 @@
-//! Ties the request type of each unary RPC of the client API to its path and response type.
+//! Defines the `Rpc` trait, which maps the request type of each unary client RPC to its gRPC path and response type.
 
 use prost::Message;
 

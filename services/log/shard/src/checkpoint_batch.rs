@@ -1,4 +1,5 @@
-//! Installs several checkpoints, and the frames between them, with one write to the volume.
+//! Speeds up replication of an old log by installing several checkpoints, and the frames between them, with one write
+//! to the volume.
 //!
 //! A checkpoint replaces only committed frames, so every frame before it is committed too. Those frames can therefore be
 //! applied as soon as they are on this node's disk, as recovery does. An old log has a checkpoint every few frames, and a

@@ -1,4 +1,5 @@
-//! Queues replicated frames that arrive with or after a checkpoint.
+//! Keeps replicated frames in order while a replica installs a checkpoint. The checkpoint and the frames after it wait
+//! in a queue.
 //!
 //! A checkpoint is a frame that the sender (a leader or another region) sends in place of frames that it has deleted.
 //! The queue yields either consecutive ordinary frames or a single checkpoint. A checkpoint is installed only after all

@@ -1,4 +1,5 @@
-//! Runs digests on low-priority background threads, so that digests do not delay publishes.
+//! Computes digests (the lane hashes that `meridian verify` compares) on low-priority background threads, so that
+//! publishes are not delayed.
 //!
 //! All digests together read only one extent (a contiguous part of a volume file) at a time. While the volume is being
 //! written, each read is followed by a pause. A digest stops as soon as its caller stops waiting.

@@ -1,4 +1,5 @@
-//! Measures the space shortfall on a nearly full disk and, if configured, deletes the oldest events early.
+//! Handles a nearly full disk. Measures how much space must be freed and, if configured, deletes the oldest events
+//! before they expire.
 //!
 //! Only streams with a retention limit lose events, and never events that another region has not yet mirrored.
 

@@ -1,4 +1,5 @@
-//! Derives a frame's index updates from its bytes alone, without using a clock or the catalog.
+//! Computes the index update for a frame that is being applied. The update depends only on the frame and its location,
+//! never on a clock or the catalog.
 
 use meridian_batch::{BatchView, ProducerSequence, TransactionMarker};
 use meridian_storage::index::{BatchProducerInfo, FrameIndexUpdate, TransactionBatchRole};

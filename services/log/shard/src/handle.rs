@@ -1,4 +1,5 @@
-//! Defines the handle to a shard's task, and the requests that it sends.
+//! Defines the handle through which other components use a shard, and the requests that the handle sends to the shard's
+//! task.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Isolates the replica's safety invariants, one function each, so that the simulation can break them one at a time and
-//! show that its checkers notice (`make sim-mutants`).
+//! The safety rules of shard replication, with one function per rule. The simulation breaks one rule at a time, to
+//! prove that its checkers detect the bug (`make sim-mutants`).
 //!
 //! The mutant branches are compiled out of builds without debug assertions.
 

@@ -1,4 +1,5 @@
-//! Defines the inputs and effects of the sans-IO replica.
+//! Defines the inputs that a shard's replica state machine receives, and the effects that it returns for its caller to
+//! execute.
 
 use bytes::Bytes;
 use meridian_batch::IdempotentProducer;

@@ -1,4 +1,4 @@
-//! Trims the oldest events of a lane, and caches when each lane's first remaining event was received.
+//! Retention helpers that delete a lane's oldest events, and cache the receive time of the oldest event that remains.
 //!
 //! This module does not decide what is retained.
 

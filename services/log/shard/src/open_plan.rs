@@ -1,5 +1,5 @@
-//! Plans how to open a shard, by comparing the frames recovered from the volume with the last frame that the index
-//! records as applied.
+//! Decides how to recover a shard's log when the shard is opened. It compares the frames found in the volume with the
+//! last applied frame in the index.
 //!
 //! The plan says which frames are quarantined (not served until repaired), in doubt, replayed or discarded. An applied
 //! frame is never treated as lost, because it was committed and its effects are in the index.

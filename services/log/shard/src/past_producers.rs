@@ -1,5 +1,5 @@
-//! Loads an idempotent producer's recent batches from the index. They can be in the current lane, in lanes of the
-//! region's earlier incarnations, or in lanes of a home stream's earlier homes.
+//! Loads an idempotent producer's recent batches from the index, so that a shard's leader can detect retries. The
+//! search covers the current lane, and the lanes written before a region was restored or a stream's home was moved.
 //!
 //! Only this node's index is searched. A partition keeps its shard number across incarnations, so the index has an
 //! earlier incarnation's state if the two shards have the same replica set.

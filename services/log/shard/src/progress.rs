@@ -1,4 +1,4 @@
-//! Defines the status snapshot that a shard publishes to its watchers.
+//! Defines the status snapshot of a shard's replica (log positions, role and health), which other components can watch.
 
 use meridian_storage::ChainHash;
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq};

@@ -1,4 +1,5 @@
-//! Tracks each shard's damaged applied frames, which are not served and await repair.
+//! The quarantine: a list of each shard's applied frames that are damaged on disk. These frames are not served until
+//! they are repaired.
 //!
 //! Recovery and failed reads add frames. The state is only in memory: unrepaired damage is detected again after a
 //! restart.

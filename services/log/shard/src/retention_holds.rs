@@ -1,5 +1,5 @@
-//! Keeps expired events until every region has mirrored them. Events that arrived late are also kept until consumers
-//! have had time to read them.
+//! Retention holds, which delay the deletion of expired events until every region has mirrored them. Expired events
+//! that reached this node only recently are also kept, so that consumers have time to read them.
 //!
 //! The data held for other regions can exceed its size limit for at most one retention pass. Nothing is held on a full
 //! disk. Holds do not apply to explicit trims or deleted streams.

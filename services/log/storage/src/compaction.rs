@@ -1,4 +1,5 @@
-//! Compacts a mostly dead volume file: live frames are rewritten, and checkpoints replace the dead ones.
+//! Reclaims disk space by compacting a volume file whose frames are mostly no longer needed (dead). Live frames are
+//! rewritten, and checkpoints replace the dead ones.
 //!
 //! Compaction yields entries to write and, once they are synced, index updates. The file may be released only after the
 //! index is durable ([`WriterHandle::release_files`](crate::WriterHandle::release_files)). A file is not compacted

@@ -1,4 +1,5 @@
-//! The credential behind a console session, and its renewal at the single sign-on provider.
+//! Holds the credential of a user who is logged in to the web console, and renews single sign-on tokens with the
+//! identity provider.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

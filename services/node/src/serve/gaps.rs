@@ -1,4 +1,5 @@
-//! Persists the region's list of gaps in its own file, so that it survives a rebuild of the index.
+//! Saves the region's list of gaps (offset ranges that were deleted before they could be mirrored). The list has its
+//! own file, so that it survives a rebuild of the index.
 //!
 //! The file is read before the links start and rewritten for each new gap. I/O errors are only logged: the list stays
 //! in memory, and the region's other nodes also have it.

@@ -1,4 +1,5 @@
-//! Lowers the node's default limits at startup to fit its memory, and reports its worst-case memory use while it runs.
+//! Fits a node's default limits to the available memory at startup, and reports the node's worst-case memory use while
+//! it runs.
 //!
 //! The limits are fitted twice: to the cluster that `node.toml` describes, before the node connects to its peers, and to
 //! the cluster's current size, once the node has the catalog. They do not change after that.

@@ -1,4 +1,5 @@
-//! Connects to the collector with OTLP over gRPC or HTTP. An `https://` URL uses the node's own TLS provider.
+//! Connects to the OpenTelemetry collector with OTLP over gRPC or HTTP. An `https://` URL uses the node's own TLS
+//! provider.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! Exports spans of sampled events to an OTLP collector.
 //!
-//! The gateway and the shards report each step of a batch. A batch with sampled events gets a span that links to them,
-//! and latency metrics get trace exemplars. Tracing never delays or modifies a batch: under overload, batches pass
-//! untraced.
+//! The gateway and the shards report each processing step of a batch. A batch with sampled events gets a span that
+//! links to those events' traces, and latency metrics get trace exemplars. Tracing never delays or modifies a batch:
+//! under overload, batches pass untraced.
 //!
 //! ```text
 //! gateway, shards ──▶ queue ──▶ batch inspection thread ──▶ OpenTelemetry's queue and thread ──▶ collector

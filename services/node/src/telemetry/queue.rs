@@ -1,5 +1,5 @@
-//! Queues batches for the thread that inspects them for traced events, once per processing step (publish, commit,
-//! mirror, deliver).
+//! The tracing queue. It passes batches to a thread that looks for traced events in them. A batch is queued at each
+//! processing step (publish, commit, mirror, deliver).
 //!
 //! The queue is bounded by count and by bytes. When it is full, batches go untraced; senders never block.
 

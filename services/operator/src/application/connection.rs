@@ -1,4 +1,4 @@
-//! Cached connections to the regions that tenants refer to.
+//! Caches the operator's connections to Meridian regions, through which it manages streams and other resources.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The event loop that connects the watches, the inventory, the queue and the running jobs.
+//! The event loop of the controller for streams, tenants and other application resources. It watches them in
+//! Kubernetes, and queues and runs their reconciliation jobs.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The custom resource definitions of the application resources, with their CEL rules and printer columns.
+//! Builds the custom resource definitions for streams, tenants and the other application resources, with their CEL
+//! validation rules and printer columns.
 //!
 //! The specs come from a crate that does not know Kubernetes, so the rules are added to their generated schemas here.
 

@@ -1,4 +1,5 @@
-//! Finds the resources that no longer match the Meridian cluster, with a few listings per region.
+//! Detects drift: custom resources that no longer match their objects in the Meridian cluster. Needs only a few list
+//! requests per region.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The reasons why an application resource is not ready.
+//! The reasons why a custom resource, such as a stream or a tenant, is not ready.
 
 /// The condition reason for every failure to reach the Meridian cluster.
 const CLUSTER_UNAVAILABLE_REASON: &str = "ClusterUnavailable";

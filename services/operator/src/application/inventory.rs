@@ -1,5 +1,6 @@
-//! An in-memory inventory of all application resources, free of I/O. It decides which tenant a resource belongs to,
-//! which resource manages a Meridian object if two describe it, and which job each resource needs.
+//! The operator's in-memory inventory of application resources, such as streams and grants. It decides each resource's
+//! tenant and reconciliation job. If two resources describe one Meridian object, it decides which one manages the
+//! object. Does no I/O.
 //!
 //! Every method that changes the inventory returns the resources whose job has changed.
 

@@ -1,8 +1,8 @@
-//! Decides when the API keys of a service account are created and revoked, free of I/O.
+//! Decides when the operator creates and revokes a service account's API keys. Does no I/O.
 //!
-//! The operator can be killed between creating a key and storing it, so it must recognise its keys without any record of them. Keys
-//! have no labels; instead, the operator's keys have a distinctive expiry time in the distant future. Other keys of the account are
-//! left alone. A real expiry time would stop applications whenever the operator is down for too long.
+//! The operator can be killed between creating a key and storing it, so it must recognise its keys without a record.
+//! Keys have no labels, so it marks its keys with a distinctive expiry time in the distant future, and leaves other
+//! keys alone. An earlier expiry would stop applications if the operator were down for too long.
 
 use std::time::Duration;
 

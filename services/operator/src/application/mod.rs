@@ -1,8 +1,9 @@
-//! The application resources: streams, groups, schemas, service accounts, grants and tenants.
+//! The operator's controller for application resources: streams, groups, schemas, service accounts, grants and tenants.
 //!
-//! One controller serves all six kinds, because they depend on each other: a tenant decides where the resources of a namespace go,
-//! and two resources may describe one object. Watches fill the `inventory`, which turns a resource into a job; the `queue` schedules
-//! jobs; `reconcile` runs them. Changes on the Meridian side are found in bulk by `drift`, so a resource in sync costs no request.
+//! One controller serves all six kinds, because they depend on each other: a tenant resource decides where its
+//! namespace's resources are created, and two resources may describe one Meridian object. Watches fill the `inventory`,
+//! which turns each resource into a job. `queue` schedules the jobs, and `reconcile` runs them. `drift` finds changes
+//! in the Meridian cluster in bulk, so a resource that is in sync costs no request.
 
 mod connection;
 mod controller;

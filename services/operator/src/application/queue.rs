@@ -1,5 +1,6 @@
-//! Schedules the jobs of application resources, free of I/O. It merges repeated requests for a resource, never runs two
-//! jobs for the same resource or lock key at once, and retries with exponential backoff.
+//! The operator's work queue for reconciling application resources, such as streams. It merges repeated requests for a
+//! resource, never runs two jobs for the same resource or lock key at once, and retries with exponential backoff. Does
+//! no I/O.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};

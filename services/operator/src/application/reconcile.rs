@@ -1,5 +1,5 @@
-//! Runs the job of one Kubernetes resource: applies or deletes its object in the Meridian cluster, and records the
-//! result in the resource's status.
+//! Reconciles one custom resource, such as a stream: applies or deletes the matching object in the Meridian cluster,
+//! and updates the resource's status.
 
 use std::time::{Duration, Instant};
 

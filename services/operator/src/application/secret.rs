@@ -1,4 +1,4 @@
-//! The Secret of a service account: its contents, and the creation and revocation of the key in it.
+//! Manages the Kubernetes Secret that holds a service account's API key and client settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

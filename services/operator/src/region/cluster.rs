@@ -1,6 +1,7 @@
 //! Asks a region's nodes for their state, and combines the answers for the planner.
 //!
-//! Any one node may be out of date. Nodes, voters and changes in progress therefore count if any node reports them.
+//! Any one node's answer may be out of date. A node, voter or change in progress is therefore assumed to exist if any
+//! answer lists it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Creates SDK clients that call a region as its owner.
+//! Creates the SDK clients with which the operator calls a region, authenticated with the owner's API key.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};

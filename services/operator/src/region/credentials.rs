@@ -1,4 +1,5 @@
-//! The Secrets `NAME-owner`, with an owner's API key, and `NAME-join`, with everything that another region needs to join.
+//! Reads and writes a region's credential Secrets. `NAME-owner` holds an API key with the owner role. `NAME-join` holds
+//! everything that another region needs to join the cluster.
 
 use kube::{Api, ResourceExt as _};
 use meridian_access::{ApiKey, KeyId};

@@ -1,4 +1,5 @@
-//! The `MeridianRegion` controller. See docs/internals/operator.md.
+//! The Kubernetes controller that runs a region's nodes as pods, as a `MeridianRegion` resource describes them. See
+//! docs/internals/operator.md.
 
 pub mod certificates;
 mod cluster;

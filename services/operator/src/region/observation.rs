@@ -1,5 +1,5 @@
-//! Defines a snapshot of a region's Kubernetes objects and of its Meridian cluster. The planner has no other
-//! information about either.
+//! Defines what the operator observes about a region: a snapshot of its Kubernetes objects and its Meridian cluster.
+//! The region planner decides from this snapshot, and never queries them itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 

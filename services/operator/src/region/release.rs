@@ -1,4 +1,4 @@
-//! Refuses a release that cannot run at the cluster's feature level.
+//! Stops the operator from deploying a Meridian release that does not support the cluster's feature level.
 
 use meridian_types::feature_level::FeatureLevel;
 

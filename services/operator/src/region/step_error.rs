@@ -1,4 +1,4 @@
-//! The ways in which a reconciliation can fail.
+//! Errors that can occur while the operator reconciles a region.
 
 use meridian_sdk::SdkError;
 

@@ -7,9 +7,10 @@
 //! Raft, half of an even-sized set is enough support. Otherwise a set of two that shrinks to the replica with the
 //! shorter log would wait forever.
 //!
-//! A mirrored shard loses nothing if its leader's log is short, because its origin has the missing frames. So once all
-//! replicas have responded, the longest log wins even if it is damaged. After a restore, a majority of a mirror's new
-//! set may be empty, so its first election waits for all live replicas and picks the longest log.
+//! A mirrored shard can fetch missing frames from its origin, so electing a leader with a short log loses nothing. Once
+//! all of a mirror's replicas have responded, the longest log therefore wins even if it is damaged. After a restore,
+//! most replicas in a mirror's new set may be empty, so its first election waits for all live replicas and picks the
+//! longest log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

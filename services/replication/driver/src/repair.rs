@@ -1,5 +1,5 @@
-//! Repairs replica sets. Dead, draining and moved replicas are replaced one at a time through a learner. The new
-//! replica joins before the old one leaves, so the set never shrinks below its original size.
+//! Repairs shards' replica sets by replacing dead, draining and moved replicas, one at a time. The new replica catches
+//! up as a learner and joins before the old one leaves, so the set never shrinks below its original size.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The election quorum rule, isolated so that `make sim-mutants` can break it on purpose and check that the simulation
-//! detects the bug. Builds without debug assertions never break it.
+//! The quorum rule for shard leader elections. It is in its own file so that `make sim-mutants` can inject a bug into
+//! it, and check that the simulation detects the bug. Only builds with debug assertions can enable the bug.
 
 use meridian_types::NodeId;
 use meridian_types::mutant::{self, Mutant};

@@ -1,4 +1,5 @@
-//! Defines the placement driver's in-memory state for each shard, and collects the proposal and messages of one step.
+//! Defines the placement driver's working state: what it tracks for each shard, and the proposal and messages that it
+//! collects while handling one input.
 
 use std::collections::BTreeMap;
 

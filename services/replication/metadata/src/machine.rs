@@ -1,5 +1,5 @@
-//! The trait for a deterministic state machine that a Raft group replicates. The store and the group depend only on
-//! this trait, so the catalog and placement share them.
+//! The trait for a deterministic state machine that a Raft group replicates. The catalog and placement both implement
+//! it, so they share the same Raft and storage code.
 
 use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};

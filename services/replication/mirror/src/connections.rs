@@ -1,11 +1,11 @@
-//! Sans-IO state of a link that uses several connections: assigns shards to connections, splits the credit, and opens
-//! and closes connections.
+//! Manages the connections of one link between regions: opens and closes them, assigns shards to them, and splits the
+//! credit among them. Does no I/O.
 //!
 //! The *main* connection always exists. If it breaks, it fails over to another node or to a relay, and later fails
-//! back. The main connection's source node may hold only some of the shards. That node names the holders of the other
-//! shards, which are fetched over extra connections. After any failure on an extra connection, the shard returns to the
-//! main connection, whose node names the holders again. A shard is on one connection at a time, and moves only once all
-//! its received frames are durable.
+//! back. Its source node may store only some of the shards, and names the nodes that store the others. The link fetches
+//! those shards over extra connections. After any failure on an extra connection, the shard returns to the main
+//! connection to be redirected again. A shard is on one connection at a time, and moves only once all its received
+//! frames are durable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

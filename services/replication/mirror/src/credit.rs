@@ -1,5 +1,5 @@
-//! Flow-control credit of one connection. The source's unused credit plus the received but unstored bytes never exceed
-//! the connection's allotment.
+//! Tracks the flow-control credit of one link connection. The source's unused credit, plus the bytes received but not
+//! yet stored, never exceeds the connection's share of the link's credit.
 
 use meridian_types::Timestamp;
 

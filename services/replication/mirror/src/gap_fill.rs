@@ -1,5 +1,5 @@
-//! Passes frames from a link to a mirrored shard. If the source sends a checkpoint in place of frames that it has
-//! deleted, this module first tries to fetch those frames from other nodes.
+//! Fills gaps while passing a link's frames to a mirrored shard. If the source has deleted some frames and sends a
+//! checkpoint instead, this module first tries to fetch those frames from other nodes.
 //!
 //! The search runs in a separate task for each shard, so that the link's other shards do not wait. Frames that follow a
 //! checkpoint are never appended before that checkpoint.

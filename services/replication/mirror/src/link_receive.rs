@@ -1,5 +1,5 @@
-//! FILE Handles the frames, position reports and rejections that a link receives from its source, and detects when the
-//! link stalls.
+//! Handles the messages that a link receives from its source (frames, position reports and rejected fetches), and
+//! detects when the link stalls.
 
 use meridian_storage::Frame;
 use meridian_types::{Seq, ShardId, Timestamp};

@@ -1,4 +1,5 @@
-//! Finds the node from which a joining region copies an origin's history, by measuring round trips.
+//! Chooses a nearby node from which a joining region copies another region's existing events, by measuring round-trip
+//! times.
 
 use std::time::Duration;
 

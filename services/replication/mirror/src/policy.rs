@@ -1,5 +1,5 @@
-//! FILE Defines how a link reads the operator's settings (pause, bandwidth limit, compression), and how gap searches
-//! and frame repairs count against the limit.
+//! Supplies a link with its settings: pause, bandwidth limit and compression. Also counts fetches of missing or damaged
+//! frames against the bandwidth limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

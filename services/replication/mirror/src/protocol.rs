@@ -1,5 +1,5 @@
-//! FILE The per-shard messages of a link other than frames: the source's position reports and its rejections of
-//! fetches.
+//! Defines two messages that a link's source sends to the mirror: a report of a shard's log position, and the rejection
+//! of a fetch.
 
 use meridian_shard::ShardTotals;
 use meridian_types::{Hlc, Seq};

@@ -1,9 +1,9 @@
-//! Repairs quarantined frames from an intact replica, preferring this region over others.
+//! Repairs corrupt (quarantined) frames by fetching them from an intact replica, preferably in this region.
 //!
 //! Frames that turn out to be intact on a second read are not fetched. Repairs use the link protocol, so any node that
 //! holds the shard can serve its applied frames, even after leaving the replica set. Received frames are verified
-//! against the chain hashes on both sides ([`meridian_shard::RepairVerifier`]); on a mismatch nothing is stored and the next
-//! node is tried.
+//! against the chain hashes before and after them ([`meridian_shard::RepairVerifier`]); on a mismatch nothing is stored
+//! and the next node is tried.
 //!
 //! Frames from another region count against that link's bandwidth limit. A pause does not stop a repair, which only
 //! restores frames that this region already had.

@@ -1,4 +1,5 @@
-//! Divides a connection among the stream priorities by weight, with start-time fair queueing (sans-IO).
+//! Shares a link connection's bandwidth among the stream priorities by weight, using start-time fair queueing. Does no
+//! I/O.
 
 use meridian_types::Priority;
 

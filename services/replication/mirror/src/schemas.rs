@@ -1,4 +1,5 @@
-//! Sends schemas over links, so that a node whose catalog lags has a schema before the events that use it.
+//! Sends schemas over the links between regions, so that a node has each schema before the events that use it, even if
+//! its catalog is behind.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The source's end of links: the gRPC service that executes [`Feed`]'s effects.
+//! The gRPC service from which other regions mirror this node's shards. [`Feed`] decides what to send, and this service
+//! sends it.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::RangeInclusive;

@@ -1,4 +1,5 @@
-//! Pools the connections that are used to ask other nodes for frames that a link's source has deleted.
+//! A connection pool for filling gaps: when a link's source has deleted frames, the mirror asks other nodes for them
+//! over these connections.
 //!
 //! Nodes are dialled concurrently. Waiting for dead nodes one by one would take too long, because a link reconnects
 //! after a few seconds without progress.

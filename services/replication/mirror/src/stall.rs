@@ -1,5 +1,5 @@
-//! Measures the total time that a link had frames to read and made no progress, across reconnects and connections.
-//! Overlapping stalls count once.
+//! Measures how long a link has been stalled in total: it had frames to fetch, but made no progress. The total covers
+//! all of the link's connections and survives reconnects. Overlapping stalls count once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Keeps a connection's queues short while its link has high-priority shards (sans-IO).
+//! Keeps latency low for a link's high-priority shards, by limiting the bytes in flight on each connection. Does no
+//! I/O.
 //!
 //! The source sends high-priority frames first, but they cannot overtake frames that are already in a socket, in the
-//! network or waiting for the mirror's disk. The window therefore limits those frames to the measured throughput times
-//! the unloaded latency, plus a small headroom.
+//! network or waiting for the mirror's disk. The bytes in flight are therefore limited to the measured throughput times
+//! the latency of an idle connection, plus a small headroom.
 
 use meridian_types::{Seq, ShardId, Timestamp};
 

@@ -1,4 +1,4 @@
-//! Defines [`Cut`], an offset in each lane of a stream.
+//! Defines [`Cut`], a point in an ordered stream's order. It holds one offset for each lane.
 
 use std::collections::BTreeMap;
 

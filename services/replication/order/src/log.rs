@@ -1,8 +1,8 @@
-//! Numbers the cuts of an ordered stream consecutively across all terms, and finds each cut in the order lane of the
-//! home that wrote it.
+//! Locates the cuts of an ordered stream. Each home writes cuts to its own order lane. This module numbers the cuts
+//! consecutively across all homes, and maps each number to a lane offset.
 //!
-//! Each segment in the catalog's `StreamHome` is a range of one order lane. A late segment holds the votes that a
-//! region wrote before it became the home. Votes are not cuts, so they are not numbered.
+//! Each segment in the catalog's `StreamHome` is a range of one order lane. A segment marked as late holds the votes
+//! that a region wrote before it became the home. Votes are not cuts, so they are not numbered.
 
 use meridian_types::home::{Span, StreamHome};
 use meridian_types::{Offset, Origin, Partition};

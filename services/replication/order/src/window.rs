@@ -1,4 +1,5 @@
-//! Expands consecutive cuts into the order of each partition, and converts between stream offsets and lane positions.
+//! Computes the order of events in each partition of an ordered stream from its cuts, and converts between stream
+//! offsets and lane offsets.
 //!
 //! Between two cuts, the events are ordered by origin, and then by their offset in the lane.
 

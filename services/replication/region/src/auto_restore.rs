@@ -1,5 +1,5 @@
-//! Restores a region automatically once a majority of its placement voters, or of a shard's replicas, has been
-//! replaced.
+//! Restores a region automatically after it has lost a majority of its placement voters, or of a shard's replicas. A
+//! node counts as lost once an operator has replaced it.
 //!
 //! An operator has already declared each disk lost by adding its replacement, so the automatic restore only does what
 //! `meridian region restore` would do. The automatic restore is more cautious than that command: it waits for every

@@ -1,4 +1,4 @@
-//! Reads a region's current shards from the catalog.
+//! Tells a region which shards it must store, based on the catalog.
 
 use std::collections::BTreeMap;
 

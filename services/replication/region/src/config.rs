@@ -1,4 +1,4 @@
-//! Defines [`RegionConfig`].
+//! Defines [`RegionConfig`], the settings for communication among a region's nodes.
 
 use std::time::Duration;
 

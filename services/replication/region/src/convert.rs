@@ -1,4 +1,4 @@
-//! Converts between peer messages on the wire and the types of the sans-IO cores.
+//! Converts the messages between a region's nodes (replication, heartbeats and elections) to and from protobuf.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Applies placement's decisions to the local shards: fences, election results and replica removals.
+//! Carries out shard elections on this node: passes fence requests, election results and replica removals to the local
+//! replicas.
 
 use std::time::Duration;
 

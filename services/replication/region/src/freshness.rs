@@ -1,5 +1,5 @@
-//! Determines whether this node has every acknowledged frame of a shard, apart from those in flight. The result is sent
-//! to the regions that mirror from this node, which cannot determine it themselves.
+//! Determines whether this node's replica of a shard is up to date: it has every acknowledged frame, apart from those
+//! in flight. The result is sent to the regions that mirror from this node, which cannot determine it themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

@@ -1,5 +1,5 @@
-//! Records the ranges of events that this region has skipped. Every node stores the whole list and shares it with the
-//! others.
+//! Stores the region's list of gaps: ranges of events that the region never received, or dropped early because a disk
+//! was full. Every node stores the whole list and shares it with the others.
 //!
 //! The list is saved to a file, so that it outlives restarts and index rebuilds. Only [`GapRegistry::remove_expired`]
 //! removes a gap.

@@ -1,5 +1,5 @@
-//! Records which nodes are members of the region when this node starts listening, to distinguish them from nodes that
-//! join later.
+//! Remembers the region's members at the time when this node started listening for heartbeats. The liveness check uses
+//! the list to recognise nodes that joined later.
 
 use meridian_types::NodeId;
 use tokio::time::Instant;

@@ -1,4 +1,5 @@
-//! The events that a region's agent receives, and its interface to the catalog.
+//! Defines the inputs of a node's background task in its region (`agent.rs`): the notifications that it handles, and
+//! the trait through which it reads the catalog.
 
 use std::collections::BTreeMap;
 

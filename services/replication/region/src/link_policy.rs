@@ -1,4 +1,5 @@
-//! Supplies the links with their settings from the catalog, and with the other nodes' bandwidth demands.
+//! Supplies this node's links with their settings from the catalog. Also reports how much bandwidth the region's other
+//! nodes need, because they share each link's limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

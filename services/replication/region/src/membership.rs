@@ -1,5 +1,5 @@
-//! Joins, drains and removes the region's nodes as the catalog and placement require, while this node leads the
-//! placement group.
+//! Adds, drains and removes a region's nodes, to keep its placement consistent with the catalog. Acts only while this
+//! node leads the placement Raft group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

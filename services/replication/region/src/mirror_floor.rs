@@ -1,5 +1,5 @@
-//! Computes the last frame of a shard that all other regions have mirrored, so that retention waits before deleting
-//! later frames. Regions that have no nodes, or do not store the shard, are ignored.
+//! Tells retention how far all other regions have mirrored a shard, so that it waits before deleting later frames.
+//! Regions that have no nodes, or do not store the shard, are ignored.
 
 use std::sync::Arc;
 

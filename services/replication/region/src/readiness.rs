@@ -1,4 +1,4 @@
-//! Decides when a starting node is ready for requests.
+//! Decides when a starting node is ready to serve requests.
 
 use std::time::Duration;
 

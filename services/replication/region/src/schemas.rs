@@ -1,4 +1,4 @@
-//! Keeps the schema versions that other nodes have sent, until the local catalog has them too.
+//! Caches schema versions received from other nodes until this node's copy of the catalog has them.
 //!
 //! A region can receive events while it cannot reach the catalog's leader. The links therefore carry new schema versions
 //! ahead of the events. These versions are committed in the catalog, so they cannot conflict with the local state.

@@ -1,4 +1,5 @@
-//! Tracks which nodes of the region are stopping, and which shards' publishes are paused for a handover.
+//! Tracks graceful shutdowns in a region: which nodes are stopping, and which shards have paused publishing while their
+//! leadership moves to another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -6,8 +6,9 @@
 //! ms) and `net.ipv4.tcp_rmem` (6 to 32 MiB, of which half holds data). This module enlarges the buffers to
 //! `limits.link_credit_bytes`.
 //!
-//! Unsent data is still kept out of the socket, so that live frames can overtake another shard's backlog.
-//! `NodeConfig::memory_upper_bound` excludes the socket buffers' kernel memory, but the link's credit bounds that memory too.
+//! Unsent data is still kept out of the socket, so that new frames can overtake another shard's backlog.
+//! `NodeConfig::memory_upper_bound` excludes the socket buffers' kernel memory, but the link's credit bounds that
+//! memory too.
 
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::sync::Once;

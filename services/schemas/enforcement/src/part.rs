@@ -1,4 +1,4 @@
-//! FILE Defines the two parts of an event that a contract covers: the key and the value.
+//! Defines the two parts of an event that a contract covers: the key and the value.
 
 use std::fmt;
 

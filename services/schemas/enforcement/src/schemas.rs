@@ -1,4 +1,4 @@
-//! Finds the schema that an event names.
+//! Looks up a tenant's schema by the schema id in an event.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The violations in a batch, and the error that reports them to the publisher.
+//! Collects a published batch's violations of its stream's contract, and builds the error for the publisher.
 
 use meridian_wire::{ApiError, Reason};
 

@@ -1,4 +1,4 @@
-//! One interface to the three schema languages.
+//! Defines `Schema`, the common interface to Avro, Protobuf and JSON Schema.
 
 use crate::avro::AvroSchema;
 use crate::error::{Incompatibility, SchemaError, Violation};

@@ -1,5 +1,5 @@
-//! FILE Defines the inputs for parsing and comparing schemas (format, dependencies and JSON compatibility policy), and
-//! their size limits.
+//! Defines the inputs for parsing and comparing schemas (format, dependencies and JSON compatibility policy), and their
+//! size limits.
 
 use std::fmt;
 

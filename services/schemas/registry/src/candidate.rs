@@ -1,4 +1,4 @@
-//! FILE Parses the schema in a request, and resolves its references.
+//! Parses a schema that a client sends to the registry, and resolves its references to other schemas.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Reads and changes the registry's state in the catalog, and runs the work that parses schemas.
+//! Gives the schema registry's handlers read and write access to the catalog, and runs schema parsing on blocking
+//! threads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

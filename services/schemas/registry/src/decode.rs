@@ -1,4 +1,5 @@
-//! Implements DecodePayloads: converts keys and values to JSON with the schemas that they name.
+//! Implements the `DecodePayloads` RPC, which converts event keys and values to JSON. Each payload's schema id selects
+//! its schema.
 
 use std::time::{Duration, Instant};
 

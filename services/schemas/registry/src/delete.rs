@@ -1,4 +1,4 @@
-//! FILE Deletes schema versions from the registry.
+//! Deletes schema versions from the registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Collects the streams and schemas of a tenant's AsyncAPI document.
+//! Exports a tenant's streams and their schemas as an AsyncAPI document.
 
 use meridian_gateway::Gateway;
 use meridian_schema_store::Subject;

@@ -1,4 +1,4 @@
-//! FILE Lists the registry's schema versions and contexts.
+//! Lists the registry's schema versions and contexts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

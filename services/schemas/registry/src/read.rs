@@ -1,4 +1,4 @@
-//! Finds one schema or version.
+//! Handles the schema registry requests that look up one schema or one version of a subject.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! FILE Adds schema versions to the registry, by registration or by import.
+//! Adds schema versions to the registry, by registration or by import.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Checks that no retained event uses a schema that is about to be deleted permanently.
+//! Prevents the permanent deletion of a schema that stored events still use.
 //!
-//! The check reads the tenant's streams in this region, and from other regions the events that only they retain. It
+//! The check reads the tenant's streams in this region. It also reads events that only other regions still retain. It
 //! refuses the deletion unless it has seen every event that could use the schema.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

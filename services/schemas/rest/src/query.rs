@@ -1,4 +1,4 @@
-//! Query parameters. Unknown parameters are ignored.
+//! Parses the query parameters of the schema registry's REST requests. Unknown parameters are ignored.
 
 use axum::http::Uri;
 

@@ -1,4 +1,4 @@
-//! The interface through which requests reach the gRPC service.
+//! The trait through which the schema registry's REST API calls its gRPC service, as the authenticated caller.
 
 use meridian_wire::{ApiError, Rpc};
 

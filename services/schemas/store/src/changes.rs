@@ -1,4 +1,4 @@
-//! FILE Validates and applies each schema registry command, following the rules of Confluent's Schema Registry.
+//! Validates and applies each schema registry command, following the rules of Confluent's Schema Registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Stored schemas and versions, and their protobuf forms.
+//! The records in which the registry stores schemas and versions, and their conversions to and from Protobuf messages.
 
 use std::sync::Arc;
 

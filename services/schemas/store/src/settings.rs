@@ -1,4 +1,5 @@
-//! The levels at which settings are stored, and how they are inherited.
+//! Defines the scopes of schema registry settings (tenant, context and subject), and how one scope inherits from
+//! another.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Subject names and their contexts.
+//! Parses and validates schema subject names, which can include a schema context, as in `:.staging:orders-value`.
 
 use std::fmt;
 use std::sync::Arc;

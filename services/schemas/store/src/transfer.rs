@@ -1,4 +1,4 @@
-//! FILE Plans how to copy schema versions between registries while keeping their ids, for backups and migrations.
+//! Plans how to copy schema versions between registries while keeping their ids, for backups and migrations.
 
 use std::collections::BTreeMap;
 

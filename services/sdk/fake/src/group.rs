@@ -1,4 +1,5 @@
-//! A consumer group of the fake bus, with its assignments and committed positions.
+//! Implements consumer groups for the fake bus (the in-memory test server), including assignments and committed
+//! positions.
 //!
 //! A partition has one owner at a time, and is reassigned only after it is released or the owner's session expires.
 

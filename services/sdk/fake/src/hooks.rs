@@ -1,4 +1,5 @@
-//! Fault switches and call logs for Meridian's own tests.
+//! Lets Meridian's own tests inject faults into the fake bus (the in-memory test server) and inspect the calls that it
+//! received.
 
 use meridian_wire::v1;
 

@@ -1,4 +1,4 @@
-//! A work queue of the fake bus, with its pending events and leases.
+//! Implements work queues for the fake bus (the in-memory test server), including pending events and leases.
 //!
 //! An event is leased to one worker at a time, and is dead-lettered when its tries are used up. If the queue is ordered
 //! by key, an event waits for all earlier events with the same key.

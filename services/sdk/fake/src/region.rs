@@ -1,4 +1,4 @@
-//! The state of the fake bus, and long polling for changes to it.
+//! The state of the fake bus (the in-memory test server). Requests can long-poll for changes to this state.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -1,4 +1,4 @@
-//! A stream of the fake bus, with its partitions' logs.
+//! Stores a stream and its partitions' events for the fake bus (the in-memory test server).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

@@ -1,5 +1,5 @@
-//! FILE Loads an API key or access token from a file or the environment, but never from the command line, which other
-//! users can see.
+//! Loads an API key or access token from a file or the environment, but never from the command line, which other users
+//! can see.
 
 use std::fs::File;
 use std::io::Read as _;

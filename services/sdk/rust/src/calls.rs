@@ -1,5 +1,5 @@
-//! Macros for idempotent admin calls. In each macro, `$admin` is an `Admin`, and `$service` names its method that calls
-//! one gRPC service with retries.
+//! Macros that make idempotent admin calls with retries. In each macro, `$admin` is an `Admin`, and `$service` is the
+//! `Admin` method that calls the required gRPC service.
 
 /// Defines the `Admin` method `$service`, which calls the generated gRPC client `$client` with retries. `$max_bytes`
 /// sets the maximum response size. `Channel` must be in scope.

@@ -1,5 +1,5 @@
-//! Requests digests of many lane ranges from a region's disks. There is no overall timeout as long as the region
-//! reports progress.
+//! Requests digests (hashes of lane ranges) from a region, to verify its stored data. There is no overall timeout as
+//! long as the region reports progress.
 
 use std::time::Duration;
 

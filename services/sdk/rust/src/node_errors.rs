@@ -1,4 +1,4 @@
-//! Tracks the errors of failed attempts, and selects the most informative one to report.
+//! Selects the most informative error to report when all attempts at a call have failed.
 
 use meridian_wire::fault::CallFailure;
 

@@ -1,4 +1,5 @@
-//! Interprets the regions of restricted streams and tenants.
+//! Client helpers for streams that are restricted to certain regions. Detects old nodes that ignore a stream's
+//! requested regions or priority.
 
 pub(crate) use meridian_wire::residency::has_regions_or_priority;
 pub use meridian_wire::residency::{active_regions, is_stored_in};

@@ -1,4 +1,4 @@
-//! Helpers shared by the async tasks that drive the pure state machines.
+//! Small helpers for the client's background tasks: time, pending calls and the host name.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Forwards a node's reports of stalled transactions to the log and to a watch channel.
+//! Tells the application when a consumer is blocked by a transaction from an unreachable region. Reports go to the log
+//! and to a watch channel.
 
 use meridian_wire::v1::StalledTransaction;
 use tokio::sync::watch;

@@ -1,4 +1,4 @@
-//! A consumer of typed values.
+//! A consumer that decodes events into Rust values, using their registered schemas.
 
 use meridian_sdk::{Client, ConsumedEvent, Consumer, ConsumerOptions, Gap, Item, Mark};
 

@@ -1,4 +1,5 @@
-//! Decodes each value with the schema with which it was written, and caches the schemas.
+//! Decodes event values into Rust types. Each value is decoded with the schema that it was written with, and schemas
+//! are cached.
 
 use std::collections::HashMap;
 use std::sync::Arc;

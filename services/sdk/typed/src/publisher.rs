@@ -1,4 +1,4 @@
-//! A publisher of typed values.
+//! A publisher that takes Rust values and encodes them with a registered schema.
 
 use std::ops::Deref;
 

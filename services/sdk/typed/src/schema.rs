@@ -1,4 +1,4 @@
-//! Ties a Rust type to a schema and a subject.
+//! Defines `ValueSchema`, which specifies the schema and subject with which a Rust type is published and consumed.
 
 use meridian_schema::{Dependency, Format, Schema};
 use meridian_sdk::v1;

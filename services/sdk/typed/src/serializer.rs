@@ -1,4 +1,4 @@
-//! Looks up or registers a schema, and encodes values with its id.
+//! Encodes Rust values as event payloads that carry a schema id. Looks up or registers the schema to get that id.
 
 use meridian_schema::Format;
 use meridian_schema::framing::{Payload, prepend_schema_id};

@@ -1,4 +1,4 @@
-//! Turns files into validated resources, with one resource for each object. Performs no I/O.
+//! Converts the YAML files of `meridian apply` into validated resources, one for each cluster object. Performs no I/O.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};

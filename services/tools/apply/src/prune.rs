@@ -1,4 +1,4 @@
-//! Selects the objects that `--prune` deletes.
+//! Selects the cluster objects that `meridian apply --prune` deletes because the YAML files do not declare them.
 //!
 //! An object is deleted only if the files declare another object of its kind in its tenant. For example, files that
 //! declare only streams do not prune the tenant's consumer groups or service accounts.

@@ -1,4 +1,4 @@
-//! Lists, reads and writes the manifests and packs of one cluster's backups in a location.
+//! Lists, reads and writes the files of one cluster's backups: manifests (tables of contents) and packs (event data).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;

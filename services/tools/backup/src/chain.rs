@@ -1,4 +1,5 @@
-//! Selects one consistent chain of packs (backup data files) from those that interrupted backup runs left behind.
+//! Lets a backup resume from the packs (backup data files) that interrupted runs left behind, by selecting one
+//! consistent chain of packs.
 //!
 //! Each pack names its predecessor. Concurrent runs write separate chains, and a mix of packs from different chains
 //! would omit events.

@@ -1,4 +1,5 @@
-//! Makes an existing stream's contract report-only while events are restored, because old events may violate it.
+//! Suspends a stream's schema enforcement during a restore, because old events may violate the stream's contract.
+//! Violations are only reported.
 //!
 //! The suspension is recorded in the contract itself, so if a restore is interrupted, the next run can end the
 //! suspension.

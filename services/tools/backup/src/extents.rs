@@ -1,4 +1,5 @@
-//! Tracks which offsets of each lane a backup contains, and compares them with other backups and regions.
+//! Tracks which offsets of each lane a backup contains, to count the events that it lacks compared with another backup
+//! or a region.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Finds gaps in earlier backups whose events the cluster now has, because a skipped transaction was committed or a
-//! region came back.
+//! Lets a new backup fill the gaps in earlier backups. Missing events can become readable later, when a skipped
+//! transaction commits or a region comes back.
 //!
 //! Packs are append-only, so filling such a gap means copying the stream again, starting at the pack that records the
 //! gap.

@@ -1,4 +1,4 @@
-//! Translates the progress of a group from the lanes of a backed-up stream to the restored stream.
+//! Computes a consumer group's position in a restored stream from its position in the backup.
 //!
 //! A restore merges all lanes of a partition into one, so handled and unhandled events may end up interleaved. The
 //! group's new position is its first unhandled event, so that no event is skipped.

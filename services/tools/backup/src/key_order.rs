@@ -1,4 +1,5 @@
-//! Preserves the order of a key whose events are restored into different partitions, as after a partition increase.
+//! Keeps each key's events in order during a restore, even if they go to different partitions because the stream gained
+//! partitions.
 //!
 //! Each partition's leader stamps events with its own clock. So before a key moves to another partition, the restore
 //! waits until the earlier event is acknowledged and the clock of the new partition has passed that event's time.

@@ -1,4 +1,5 @@
-//! Queries other regions for older events of a stream that they still retain.
+//! Counts the events that the connected region has deleted but other regions still retain. Backups and restores cannot
+//! read these events from the connected region.
 
 use std::time::Duration;
 

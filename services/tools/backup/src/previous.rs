@@ -1,5 +1,5 @@
-//! Holds the previous backup's contents. The next backup builds on them, and carries over the entries that the current
-//! credentials cannot access.
+//! Carries the contents of the previous backup over to the next one, including entries that the current credentials
+//! cannot access.
 //!
 //! A stream that the credentials cannot see may still exist, and [`execute_prune`](crate::prune) would remove its data once no
 //! retained backup refers to that data. A stream is therefore left out of the next backup only if it was certainly

@@ -1,7 +1,7 @@
 //! Keeps restricted streams and tenants in their regions during a restore.
 //!
-//! A restore never widens a restriction. It drops the regions that the cluster lacks. Only a stream or tenant that the
-//! operator has created with other regions can take the data elsewhere.
+//! A restore never widens a restriction. It omits any of the regions that the target cluster lacks. To restore the data
+//! to other regions, the operator must first create the stream or tenant with those regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

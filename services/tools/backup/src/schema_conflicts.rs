@@ -1,4 +1,5 @@
-//! Builds the CLI commands that free a backup's schema ids, if the cluster's registry uses those ids for other schemas.
+//! Suggests CLI commands that resolve schema id conflicts during a restore. An id conflicts if the backup and the
+//! cluster's registry use it for different schemas.
 //!
 //! The restore does not run them, because it cannot tell whether a running client has cached one of the ids.
 

@@ -1,5 +1,5 @@
-//! Collects the facts that the readiness rules check. The overview of all regions comes from one node, which also
-//! forwards the requests for each region's and each node's own report.
+//! Collects the cluster status that `meridian check` evaluates. One node provides the overview of all regions, and
+//! forwards the requests for the reports of individual regions and nodes.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Leaves out the regions that a `cluster.json` still lists after their removal from the cluster.
+//! Stops CLI commands from connecting to regions that were removed from the cluster but are still listed in
+//! `cluster.json`.
 
 use std::future::poll_fn;
 use std::task::Poll;

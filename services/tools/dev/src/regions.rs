@@ -1,6 +1,6 @@
-//! Adds regions to the plan of a running local cluster, and removes them.
+//! Adds and removes the regions of a running local cluster, by editing its `dev.json`.
 //!
-//! The changes are made by another process. The running cluster sees them in `dev.json`, and starts or stops the nodes.
+//! The edit is made by a separate process. The running cluster notices the change, and starts or stops the nodes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

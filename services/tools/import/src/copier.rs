@@ -1,4 +1,5 @@
-//! The per-broker task, which fetches the partitions that the broker leads and stores their events.
+//! Copies events from one Kafka broker during an import. One task per broker fetches the partitions that the broker
+//! leads, and stores their events in Meridian.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! A running import. Background tasks copy events, while the caller polls it to follow leaders, add new topics and
-//! partitions, sync groups and get the progress. It is safe to drop at any time.
+//! Runs an import from Kafka. Background tasks copy the events. The caller polls the import to follow leader changes,
+//! add new topics and partitions, sync groups and get the progress. The import is safe to drop at any time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Writes and reads the journal stream that holds the import state. An entry takes effect only once it is read back,
-//! because only then is its order relative to other runs known.
+//! Stores the state of a Kafka import in a stream, called the journal. An entry takes effect only once it is read back,
+//! because only then is its order relative to other runs' entries known.
 
 use std::time::Duration;
 

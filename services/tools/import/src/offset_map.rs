@@ -1,4 +1,5 @@
-//! Maps the number of each copied event to its offset in Kafka.
+//! Records the original Kafka offset of each imported event. Imported events are numbered consecutively from 0 in each
+//! partition.
 //!
 //! ```text
 //! in Kafka   7 8 9 . . 12 13 .  15      holes: compaction, aborted transactions, markers

@@ -1,4 +1,4 @@
-//! Determines how many events of a partition are already copied, by reading the stream's last batches. Each imported
+//! Finds where an import should resume in a partition, by reading the destination stream's last batches. Each imported
 //! batch's producer id and sequence encode how many events were copied before it.
 
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Plans the change that makes an object match its resource. Performs no I/O.
+//! Compares a declarative resource with its object in the cluster, and plans the change that makes the object match.
+//! Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! The kinds of resources, and the identity of the objects that they describe.
+//! Defines the kinds of declarative resources, such as streams and tenants, and the ID of the cluster object that a
+//! resource describes.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Reads the existing objects that resources describe from the cluster. An `ObjectReader` caches each listing, so
-//! create a new one for each reconciliation pass.
+//! Reads the cluster's current objects, such as streams, for comparison with declarative resources. An `ObjectReader`
+//! caches each listing, so create a new one for each reconciliation pass.
 
 use std::collections::{HashMap, HashSet};
 

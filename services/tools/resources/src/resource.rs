@@ -1,4 +1,5 @@
-//! Defines `Spec`, the spec of a resource of any kind, and `Resource`, its validated and canonical form.
+//! Defines the types of a declarative resource. `Spec` holds the desired settings of an object of any kind, and
+//! `Resource` is a validated spec in canonical form.
 
 use meridian_types::{TenantName, listed};
 use serde::Serialize;

@@ -1,5 +1,5 @@
-//! Parses and formats the durations and sizes in specs, such as `10GiB`, and helps to put other values in canonical
-//! form.
+//! Parses and formats durations and sizes, such as `10GiB`, in resource specs. Also has helpers that normalise other
+//! spec values.
 //!
 //! Deserialisation accepts any text, because one invalid Kubernetes resource must not fail the operator's whole listing.
 

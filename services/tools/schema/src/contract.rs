@@ -1,4 +1,5 @@
-//! Implements `meridian schema contract`, `clients` and `asyncapi`, which describe streams.
+//! Implements `meridian schema contract`, `schema clients` and `schema asyncapi`, which cover a stream's contract, its
+//! clients and the AsyncAPI export.
 
 use meridian_sdk::{Admin, Reason, SdkError, v1};
 use meridian_terminal::exit::CommandFailure;

@@ -1,4 +1,4 @@
-//! The values of the schema commands' options, and their equivalents in the API.
+//! Parses the option values of the `meridian schema` commands, and converts them to and from API types.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Shows the progress of a verification on stderr: a bar on a terminal, or a line every few seconds otherwise.
+//! Shows the progress of `meridian verify` on stderr: a bar on a terminal, or a line every few seconds otherwise.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};

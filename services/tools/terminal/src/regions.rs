@@ -1,4 +1,4 @@
-//! Shows and changes the regions of a restricted stream or tenant.
+//! CLI output and prompts for streams and tenants that are restricted to certain regions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Implements `meridian region failover`, which moves all homes and global groups of one region to another.
+//! Implements `meridian region failover`, which makes another region take over a region's role as the home of streams
+//! and the active region of global groups.
 
 use std::time::Duration;
 

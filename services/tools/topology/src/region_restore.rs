@@ -1,5 +1,5 @@
-//! Implements `meridian region restore`, which restarts a region that lost a majority of its disks as its next
-//! incarnation.
+//! Implements `meridian region restore`, which recovers a region that lost a majority of its disks. The region restarts
+//! as a new incarnation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

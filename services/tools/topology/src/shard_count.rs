@@ -1,4 +1,4 @@
-//! Implements `meridian shard grow`, which gives new streams more shards.
+//! Implements `meridian shard grow`, which increases the number of shards that new streams use.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Rules that make syncs fail, slow down, block or have no effect.
+//! Injects faults into the simulated disk's syncs: a sync can fail, slow down, block or have no effect.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Translates FUSE requests into operations on the file tree.
+//! Connects the power-loss file system to FUSE, by translating each request into an operation on the file tree.
 
 use std::ffi::OsStr;
 use std::fs::Metadata;

@@ -1,4 +1,5 @@
-//! Tracks directory entries, which become durable only when their directory is synced.
+//! Simulates how power loss undoes the creation, renaming and removal of files. Such a change is durable only once its
+//! directory is synced.
 //!
 //! Each change is applied to the backing directory immediately and recorded in an undo log. Syncing a directory
 //! discards its undo records; power loss applies the remaining ones, newest first. Files needed for an undo are kept in

@@ -1,4 +1,4 @@
-//! Implements the RPCs of `AccessService`.
+//! Implements the gRPC `AccessService`, which manages tenants, service accounts, API keys and grants.
 
 use std::fmt::Display;
 use std::str::FromStr;

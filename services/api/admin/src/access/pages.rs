@@ -1,4 +1,4 @@
-//! Paginates catalog rows.
+//! Splits the results of `AccessService`'s list calls into pages.
 
 /// Maximum number of rows per page.
 const MAX_PAGE_SIZE: u32 = 1000;

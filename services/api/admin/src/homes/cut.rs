@@ -1,5 +1,5 @@
-//! Finds the cut for a move of a stream's home: the lane offsets at which the old home's events end, and the late
-//! events to append after them.
+//! Finds the cut when a stream's home moves. The cut is the offset in each lane at which the old home's events end.
+//! Also finds the late events to append after the cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Completes the moves of stream homes to this region, takes over the homes of restored or removed regions, and appends
-//! late events. Runs on the region's placement leader.
+//! The background task that moves stream homes to this region. It completes requested moves, takes over homes from
+//! restored or removed regions, and appends late events. Runs on the region's placement leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Completes the home moves of ordered streams, and updates a stream's voters to match its available regions. The
-//! voters are changed by moving the home to its current region.
+//! Manages the voters of ordered streams. Completes a stream's home move, and updates the voters when the available
+//! regions change. A voter change is carried out as a home move within the same region.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

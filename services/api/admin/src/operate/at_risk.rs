@@ -1,4 +1,4 @@
-//! Computes this region's data at risk (RPO): the other regions' replication backlog over all of its shards.
+//! Computes this region's data at risk (RPO): the events written here that other regions have not mirrored yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

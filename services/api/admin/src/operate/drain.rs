@@ -1,5 +1,5 @@
-//! Checks whether a region is drained: whether other regions have mirrored its frames, so that it can leave the cluster
-//! or a shard set. Queries the log ends of all nodes.
+//! Checks whether a region can safely leave the cluster or a shard set. The region is *drained* once other regions have
+//! mirrored its frames. The check queries all nodes for the ends of their logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

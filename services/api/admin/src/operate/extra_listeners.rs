@@ -1,4 +1,5 @@
-//! Gives a client that connects through an extra listener each node's address for the listener of that name.
+//! Address discovery for extra listeners. A client that connects through an extra listener is given each node's address
+//! for the listener with the same name.
 //!
 //! The addresses of the local region come from heartbeats, and those of other regions from polling their topology.
 //! Nothing is stored. A node whose address for the listener is unknown is reported with its default address: clients

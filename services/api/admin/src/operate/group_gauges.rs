@@ -1,4 +1,5 @@
-//! Exports the lag of the consumer groups and work queues that this node coordinates and has in memory.
+//! Exports consumer lag as metrics, for the consumer groups and work queues that this node coordinates and has in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Moves global consumer groups and queues for `FailOverRegion`.
+//! Moves global consumer groups and work queues to another region during a region failover (`FailOverRegion`).
 
 use futures::StreamExt as _;
 use meridian_groups::region_failover::{ActiveGlobalGroup, GroupMoveOutcome};

@@ -1,4 +1,5 @@
-//! Implements `MoveHome` and `FailOverRegion`.
+//! Implements `MoveHome`, which moves a stream's home to another region, and `FailOverRegion`, which moves homes and
+//! global groups away from a region.
 
 use futures::StreamExt as _;
 use futures::future::join;

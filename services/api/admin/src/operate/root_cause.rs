@@ -1,4 +1,4 @@
-//! Finds the cause of a transport error, whose own message says little.
+//! Extracts the root cause of a transport error, because the top-level error message has little detail.
 
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost_error = error;

@@ -1,4 +1,4 @@
-//! Builds the API rows for regions and nodes from the catalog and this node's liveness data.
+//! Builds the API's `Region` and `Node` messages from the catalog and this node's liveness data.
 
 use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow};
 use meridian_region::NodeLiveness;

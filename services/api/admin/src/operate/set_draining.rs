@@ -1,5 +1,5 @@
-//! Marks a shard set as drained once its other regions have mirrored this region's events, so that this region can
-//! erase the set. Runs on the region's placement leader.
+//! Drains a shard set that this region is leaving. Marks the set as drained once the remaining regions have mirrored
+//! this region's events, so that this region can erase its replicas. Runs on the region's placement leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

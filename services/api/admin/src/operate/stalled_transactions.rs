@@ -1,4 +1,5 @@
-//! Reports and skips transactions that stay open because their origin is unreachable.
+//! Reports and skips stalled Kafka transactions. A transaction is stalled if it stays open, blocking readers, because
+//! its origin region is unreachable.
 //!
 //! The inputs are the link states, the index's open transactions and the skipped transactions recorded in placement.
 //! This module never writes to a lane, and never waits for the catalog or the origin.

@@ -1,10 +1,10 @@
 //! Tracks stray events: events that a region accepted for a deleted stream while the region was cut off from the
 //! catalog. Stray events are retained, counted and listed until an operator decides what to do with them.
 //!
-//! The deleting node asks all other nodes to confirm the deletion. It records in the catalog which nodes confirmed, and
-//! the end offsets that it knew for the lanes of the nodes that did not. Events beyond those offsets were published
-//! later, or were unknown to whoever deleted the stream. A node that learns of the deletion late checks its region for
-//! such events, and reports to the catalog once no event awaits the operator's decision.
+//! The node that deletes a stream asks all other nodes to confirm the deletion, and records in the catalog which nodes
+//! confirmed. For the lanes of the remaining nodes, it records the end offsets that it knew. Events beyond those
+//! offsets were published later, or were unknown to whoever deleted the stream. A node that learns of the deletion late
+//! checks its region for such events, and reports to the catalog once no event awaits the operator's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Decides which clients with the same group ID are members of one group. Performs no I/O.
+//! Separates unrelated Kafka clients that use the same group ID into different groups. Performs no I/O.
 //!
 //! Permissions are granted per stream, so two teams can use the same ID without being able to see each other's topics.
 //! If both teams were in one group, a group leader from one team would assign no partitions to the other team. Clients

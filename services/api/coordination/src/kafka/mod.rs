@@ -1,4 +1,5 @@
-//! The state machines of Kafka's share groups and two consumer group protocols, and the stored form of consumer groups.
+//! State machines for Kafka's group protocols: classic, consumer (KIP-848) and share (KIP-932). Also defines how
+//! consumer group membership is stored.
 
 pub mod assignors;
 pub mod classic;

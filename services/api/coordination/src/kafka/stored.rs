@@ -1,4 +1,4 @@
-//! The state row that stores the membership of a Kafka group ID in a shard's log.
+//! The storage format of Kafka group membership: one state row per group ID in a shard's log.
 //!
 //! The row's key consists of `MEMBERSHIP_ROW_KIND`, the tenant ID (u32), the group name and a zero byte. The key
 //! contains no stream, because a Kafka group can read any number of streams. A row is replaced by compare-and-swap, so

@@ -1,4 +1,4 @@
-//! Tracks when the delivery delay of a lane's events started.
+//! Tracks when each event's delivery delay started, for work queues that delay delivery.
 //!
 //! With correct clocks, an event's delay starts when the event is stored. If the origin region's clock is or was ahead,
 //! the delay starts when this node first sees the event. A jump of this node's clock does not release waiting events

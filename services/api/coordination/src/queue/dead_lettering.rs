@@ -1,4 +1,4 @@
-//! Moves failed jobs to the dead-letter stream, in batches that are published exactly once.
+//! Moves a work queue's failed jobs to its dead-letter stream, in batches that are published exactly once.
 
 use meridian_types::{Lane, Offset};
 

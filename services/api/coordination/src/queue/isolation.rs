@@ -1,4 +1,4 @@
-//! Prevents a job that crashes its worker from causing other jobs to be dead-lettered.
+//! Isolates work queue jobs that may crash their worker, so that the worker's other jobs are not dead-lettered too.
 //!
 //! When a worker crashes, the leases of all its jobs expire, and any of them may be the cause. A job whose lease has
 //! expired repeatedly, or just before its last try, is a suspect: it runs on a worker that has no other job. An expired

@@ -1,4 +1,4 @@
-//! Per-key ordering: the events of a key are released one at a time, in arrival order.
+//! Per-key ordering for work queues: workers get the events of a key one at a time, in arrival order.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

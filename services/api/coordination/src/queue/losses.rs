@@ -1,4 +1,4 @@
-//! Records the events of a lane that the stream deleted before a worker handled them.
+//! Records a work queue's lost events: the offsets in a lane that were deleted before a worker handled them.
 
 use meridian_wire::v1;
 

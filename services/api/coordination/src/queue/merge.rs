@@ -1,4 +1,5 @@
-//! Merges the lanes of a key-ordered queue by storage time (HLC).
+//! Merges a work queue's lanes by storage time (HLC), so that a queue with key ordering gets each key's events in
+//! order.
 //!
 //! A key's events can be in several lanes: after partitions were added, after a restore, or when the key is published
 //! in several regions. An event is therefore admitted to the queue only when no other lane can hold an earlier event.

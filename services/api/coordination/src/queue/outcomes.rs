@@ -1,4 +1,4 @@
-//! Ends leases: applies the outcomes that workers report, and expires leases and retry delays.
+//! Ends a work queue's leases when workers report their outcomes or the leases expire. Also ends retry delays.
 
 use std::time::Duration;
 

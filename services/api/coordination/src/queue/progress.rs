@@ -1,5 +1,5 @@
-//! Tracks which events of a lane are settled: all events below an offset called the floor, and individual events above
-//! the floor.
+//! Tracks a work queue's progress in one lane. All events below an offset called the *floor* are settled. Settled
+//! events above the floor are tracked individually.
 //!
 //! The shard's log stores the settled events above the floor as bitmaps of [`EVENTS_PER_BITMAP_CHUNK`] events each, in a ring
 //! of [`MAX_BITMAP_CHUNKS_PER_LANE`] rows. The ring's size limits how far workers can get ahead of the lane's oldest unsettled

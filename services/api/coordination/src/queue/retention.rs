@@ -1,4 +1,4 @@
-//! Accounts for events that the stream deleted before a worker handled them.
+//! Detects when retention or a trim deletes a work queue's events before a worker has handled them.
 //!
 //! A loss is final once the queue's reader reaches the gap. A queue without workers reads nothing, so losses are also
 //! inferred from each lane's first retained offset. Inferred losses are not stored, because the events may still exist

@@ -1,4 +1,5 @@
-//! Stores a queue in the log as state rows of bounded size with reused keys, and loads the queue again.
+//! The storage format of a work queue. Saves a queue to the shard's log as state rows, and loads it again. The rows
+//! have a bounded size, and their keys are reused.
 //!
 //! Each key is the group's key prefix, followed by:
 //!

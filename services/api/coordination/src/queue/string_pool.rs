@@ -1,4 +1,5 @@
-//! Interns the strings that jobs share: worker names and failure reasons. Each is stored once and reference-counted.
+//! Interns the worker names and failure reasons of a work queue's jobs. Each string is stored once and
+//! reference-counted.
 
 use std::collections::HashMap;
 use std::sync::Arc;

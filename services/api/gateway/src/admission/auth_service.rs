@@ -1,4 +1,5 @@
-//! A tower service that admits each call and then builds the inner service with a gateway scoped to the caller.
+//! Tower middleware that authenticates and authorises each call. It then builds the inner service with a gateway that
+//! acts as the caller.
 
 use std::convert::Infallible;
 use std::sync::Arc;

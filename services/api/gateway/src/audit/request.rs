@@ -1,4 +1,4 @@
-//! Builds the audit record of a change from its request.
+//! Builds the audit record for a request that changes something.
 //!
 //! The `audit` option of the proto method declares most of a record. This file adds the values that are computed or read from the catalog,
 //! and limits the record's size.

@@ -1,4 +1,5 @@
-//! The memory budgets of a node. Each kind of memory has its own budget, so that users of one never wait for another.
+//! A node's memory budgets. Each use of memory, such as publishing or delivery, has its own budget, so that one use
+//! never waits for another.
 
 use std::sync::Arc;
 

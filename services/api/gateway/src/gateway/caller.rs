@@ -1,4 +1,5 @@
-//! The identity on whose behalf a gateway acts. The `admission` module sets it for each call.
+//! Defines the caller: the identity on whose behalf the gateway handles a call. The `admission` module sets the caller
+//! for each call.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Limits how many deliveries are runnable at once when a stream has many readers.
+//! Limits how many subscriptions deliver events at once, so that a stream with many readers does not slow down
+//! publishing.
 //!
 //! Without the limit, the readers' tasks would fill the runtime's queues, and each step of a publish would wait behind
 //! those tasks. Despite the limit, a slow reader never blocks another reader.

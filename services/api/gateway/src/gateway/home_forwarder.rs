@@ -1,4 +1,5 @@
-//! Sends the batches of home streams to their home region, in order, over one call per region.
+//! Forwards a home stream's batches to its home region when they are published elsewhere. Batches are sent in order,
+//! over one call per region.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};

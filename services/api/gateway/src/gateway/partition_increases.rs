@@ -1,4 +1,5 @@
-//! Delays keyed publishes after a partition increase until all nodes of the region have seen it.
+//! Preserves key order when partitions are added to a stream. Publishes with keys wait until all nodes of the region
+//! know the new partition count.
 //!
 //! An increase moves keys to other partitions, and nodes apply it at different times. Without the delay, an outdated
 //! node could store a later event in a key's old partition.

@@ -1,4 +1,5 @@
-//! The quotas as this node enforces them. Callers read the table without a lock; one task replaces it when the catalog's quotas change.
+//! The table of quotas that this node enforces. Callers read the table without a lock; one task replaces it when the
+//! catalog's quotas change.
 
 pub mod account;
 pub mod allowance;

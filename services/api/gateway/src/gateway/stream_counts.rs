@@ -1,5 +1,5 @@
-//! Per-stream throughput counters for `/metrics` and for the statistics sampler. Each of the two resets its own
-//! counters. Each batch updates four atomics without a lock, and counters are allocated in chunks of 256 streams.
+//! Per-stream throughput counters. `/metrics` and the statistics sampler each read and reset their own set. Each batch
+//! updates four atomics without a lock, and counters are allocated in chunks of 256 streams.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;

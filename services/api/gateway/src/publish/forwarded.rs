@@ -1,4 +1,4 @@
-//! Stores the batches that other regions forward to this region, because it is their stream's home.
+//! Stores a home stream's batches in its home region, after other regions have forwarded them here.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Tracks the pending responses of a PublishBatches stream, for shards that this node leads.
+//! Tracks the responses that a `PublishBatches` call has yet to send, for batches in shards that this node leads.
 //!
 //! Each response is sent exactly once: by the shard's task, when the last required region confirms the batch, or when
 //! the response's deadline passes. No response needs its own task, timer or channel.

@@ -1,4 +1,5 @@
-//! Decides which region stores a batch of a home stream, and builds the errors for when no region can.
+//! Routes the publishes of a home stream to its home region, and builds the errors for when that region cannot accept
+//! them.
 
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};

@@ -1,4 +1,4 @@
-//! Receives the flow-control credit of a subscriber.
+//! Flow control for subscriptions: receives the credit (in bytes) that a subscriber grants.
 
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Status;

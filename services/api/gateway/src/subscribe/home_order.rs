@@ -1,4 +1,5 @@
-//! Decides which part of a home stream's lanes a subscription may read next. Performs no I/O.
+//! Keeps a subscription to a home stream in order, by deciding which offsets of each lane it may read next. Performs no
+//! I/O.
 
 use meridian_reads::lane_read::LaneBatch;
 use meridian_storage::index::TransactionStatus;

@@ -1,5 +1,5 @@
-//! Decides which batches a subscription may deliver, so that each key's events from one region keep their order across
-//! lanes. Performs no I/O.
+//! Preserves key order in a subscription when a key's events from one region are in several lanes. Decides which
+//! batches may be delivered next. Performs no I/O.
 //!
 //! A key changes lanes when partitions are added and when its region is restored. Its partition is its hash modulo the
 //! partition count, so it stays within one *family*: the region's lanes whose partitions are congruent modulo the

@@ -1,4 +1,5 @@
-//! Computes a cursor after every event that any node of this region acknowledged before the call.
+//! Finds the cursor at the current end of a stream. The cursor is past every event that any node of this region has
+//! already acknowledged.
 //!
 //! Other regions acknowledge the events of their own lanes, so those lanes end where the local mirror ends.
 

@@ -1,5 +1,5 @@
-//! Computes how long a caught-up reader pauses on a stream with many readers, so that new events are delivered in
-//! larger groups.
+//! Computes a subscription's linger time. On a stream with many readers, a reader that has caught up pauses briefly, so
+//! that each delivery carries more events.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Decides which ranges of an ordered stream's lanes a subscription reads next. Performs no I/O.
+//! Keeps a subscription to an ordered stream in order, by deciding which offsets of each lane it reads next. Performs
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Decides which lane a subscription reads next and from which replica, which events of a read are new, and whether the
-//! reader has caught up. Performs no I/O.
+//! Plans a subscription's reads. Decides which lane to read next and from which replica, which of the returned events
+//! are new, and whether the reader has caught up. Performs no I/O.
 //!
 //! Reads are by offset, so a lane continues at the same position when its shard's source changes. Duplicates are
 //! dropped, missing events are awaited, and events that are no longer retained are reported as a gap. The reader has

@@ -1,4 +1,4 @@
-//! Decodes the responses of a subscription that a queue or a search has opened within the node.
+//! Decodes subscription responses for readers inside the node, such as work queues and searches.
 
 use bytes::{Buf as _, Bytes};
 use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, Reason, decode_message, v1};

@@ -1,5 +1,5 @@
-//! Packs small responses into one chunk to save wake-ups between tasks. Responses already encoded for another reader
-//! are copied instead of encoded again. Performs no I/O.
+//! Packs a subscription's small responses into one chunk, so that tasks wake each other less often. A response that is
+//! already encoded for another reader is copied instead of encoded again. Performs no I/O.
 
 use bytes::Bytes;
 use meridian_types::{Lane, Offset};

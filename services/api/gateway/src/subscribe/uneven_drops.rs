@@ -1,4 +1,4 @@
-//! Finds lanes that have dropped events newer than those still stored in another lane with the same keys.
+//! Detects when a trim or size limit could make a latest-by-key read return a stale value.
 //!
 //! Trims by cursor and size limits apply to each lane independently. A dropped event may have updated or deleted a key
 //! whose older event survives in another lane. The affected keys are unknown, so a latest-by-key reader is notified of

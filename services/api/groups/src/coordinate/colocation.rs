@@ -1,5 +1,5 @@
-//! Detects when a group has committed all events published before a partition increase. Partitions that can share a key
-//! then no longer need to be assigned to the same member.
+//! Detects when a consumer group has committed all events from before a partition increase. Until then, partitions that
+//! can share a key must be assigned to the same member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,8 +1,9 @@
-//! Decides which region is active for a global group, based on the logs and on the other regions' reports.
+//! Failover of global groups. Decides which region is active for a group, based on the shard logs and on the other
+//! regions' status reports.
 //!
 //! The active region queries the other regions every second. While another region is unreachable, events that the
-//! unreachable region may have handled are marked as possible repeats. A region that reports being on standby stays on
-//! standby for the next 3 s.
+//! unreachable region may have handled are marked as possible repeats. After a region reports that it is on standby, it
+//! does not take over for 3 s.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

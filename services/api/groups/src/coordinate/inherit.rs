@@ -1,4 +1,5 @@
-//! Carries a group's scope and a queue's settings over to a stream that was deleted and created again.
+//! Preserves a group's settings when its stream is deleted and created again. The new group inherits the old group's
+//! scope (regional or global) and work queue settings.
 //!
 //! Members and workers refer to their stream by name, so their next request creates a group on the new stream. If that
 //! group had default settings, a global group would run in every region and an ordered queue would lose its order.

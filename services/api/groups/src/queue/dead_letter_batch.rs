@@ -1,5 +1,5 @@
-//! Encodes dead letters as a batch, each with as much of its event as the dead-letter stream's limits allow. Performs
-//! no I/O.
+//! Encodes a work queue's dead letters as a batch. Each dead letter includes as much of the original event as the
+//! dead-letter stream's size limits allow. Performs no I/O.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Decides whether a queue's default dead-letter stream would expose events to a principal that may not read the
-//! queue's source stream.
+//! Checks whether a work queue's default dead-letter stream would leak events. It would if a principal may read the
+//! dead-letter stream but not the queue's source stream.
 
 use meridian_access::{Grants, Permission, Resource};
 use meridian_metadata::catalog::StreamRow;

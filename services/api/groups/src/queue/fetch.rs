@@ -1,4 +1,4 @@
-//! Reads individual events by offset, for redelivery and for dead letters.
+//! Reads a work queue's events individually by offset, to redeliver or dead-letter them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

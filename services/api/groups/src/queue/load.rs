@@ -1,5 +1,5 @@
-//! Loads queues from their stored rows. Rows are read page by page, because memory may be too small for both a large
-//! queue and all its rows, or even for the queue alone.
+//! Loads work queues from the shard's log. State rows are read page by page, because a large queue and all its rows may
+//! not fit in memory together. Even the queue alone may not fit.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Keeps the dead letters of a restricted stream in that stream's regions.
+//! Enforces data residency for dead letters: a restricted stream's events must not reach other regions through its
+//! dead-letter stream.
 
 use meridian_metadata::catalog::{ShardSetMembership, StreamRow};
 use meridian_reads::context::NodeContext;

@@ -1,4 +1,4 @@
-//! Finds out which events of a queue's stream still exist, in this region or another.
+//! Checks which of a work queue's events retention has not deleted yet, in this region or another.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Reports why a transaction withholds an event from workers, when a user looks up the event's offset in a queue. The
-//! queue cannot report this itself, because it sees only committed events.
+//! Explains why a work queue has not delivered an event that belongs to a transaction. Used when a user looks up the
+//! event's offset. The queue itself cannot tell, because it sees only committed events.
 
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_storage::index::TransactionStatus;

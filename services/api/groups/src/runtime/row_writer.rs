@@ -1,4 +1,5 @@
-//! Writes coordination rows to a shard's log. Changes made while a frame is in flight are batched into the next frame.
+//! Writes the state rows of groups, queues and transactions to a shard's log. Changes made while a frame is in flight
+//! are batched into the next frame.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

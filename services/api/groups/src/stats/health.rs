@@ -1,4 +1,5 @@
-//! Decides a group's health from its current figures and its progress since earlier samples. Performs no I/O.
+//! Decides whether a group is healthy, from its latest sample (such as its lag) and its progress since earlier samples.
+//! Performs no I/O.
 
 use std::time::{Duration, Instant};
 

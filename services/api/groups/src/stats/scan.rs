@@ -1,5 +1,5 @@
-//! Lists the groups that are active in a region, with their members and positions. A group's state comes from its
-//! coordinator's memory if it is loaded, and otherwise from its rows.
+//! Lists a region's active groups for the group statistics, with their members and positions. A group's state comes
+//! from its coordinator's memory if the group is loaded, and otherwise from the shard's log.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

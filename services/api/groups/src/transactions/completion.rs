@@ -1,5 +1,5 @@
-//! Completes a decided transaction: writes markers to its lanes and commits its groups' positions. Each step is
-//! idempotent and is retried until it succeeds.
+//! Completes a Kafka transaction after the decision to commit or abort. Writes markers to the transaction's lanes and,
+//! for a commit, applies its consumer group offsets. Each step is idempotent and is retried until it succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Loads the groups that share one Kafka group ID from the shard log, and saves their changes to that log.
+//! Loads and saves Kafka group membership in the shard's log. All groups that share a group ID are stored together.
 //!
 //! A response that carries a new generation or assignment must wait for [`GroupsSharingId::save`]. The in-memory state is
 //! only a cache of the log. The cache is dropped when another node coordinates the group ID or has changed the stored

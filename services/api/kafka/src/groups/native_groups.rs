@@ -1,4 +1,5 @@
-//! Backend calls on the native groups behind a Kafka group: one per stream, all with the same name.
+//! Backend calls on Meridian's own (*native*) consumer groups and work queues. A Kafka group is stored as one native
+//! group per stream, each with the Kafka group's name.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Encodes a Kafka committed offset, leader epoch and metadata as a Meridian group position and its note (the text
-//! stored with the position).
+//! Converts Kafka's committed offsets to Meridian group positions. The leader epoch and metadata go into the position's
+//! *note*, a string that is stored with the position.
 //!
 //! A note is `[␁ epoch ␁] [␀ offset ␀] metadata`. Moving a position without a note, as `meridian group reset` does,
 //! clears the epoch.

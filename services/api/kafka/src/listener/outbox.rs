@@ -1,4 +1,5 @@
-//! Queues responses for a client, in order. A response's memory permits are held until its last byte is written.
+//! Queues a Kafka client's responses for sending, in order. A response counts against the memory limit until its last
+//! byte is written.
 
 use std::any::Any;
 use std::collections::VecDeque;

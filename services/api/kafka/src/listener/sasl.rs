@@ -1,5 +1,5 @@
-//! Extracts a client's API key, or a SCRAM proof that the client has the key, from SASL tokens. The key is the PLAIN or
-//! SCRAM password, or the OAUTHBEARER token. This module neither verifies nor stores the key.
+//! Extracts a Kafka client's credentials from SASL messages: an API key, or a SCRAM proof that the client has the key.
+//! The key is the PLAIN or SCRAM password, or the OAUTHBEARER token. This module neither verifies nor stores the key.
 
 use meridian_access::{Salt, ScramHash, ScramProof};
 

@@ -1,4 +1,4 @@
-//! Decides how to handle each frame from a client.
+//! Decides how the Kafka listener handles each request frame from a client.
 //!
 //! ApiVersions and SASL requests are answered here, because they precede authentication. All other requests go to a
 //! handler.

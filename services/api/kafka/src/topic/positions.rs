@@ -1,5 +1,5 @@
-//! Converts between a topic's offsets and the positions that groups, queues and trims store for a stream's lanes. The
-//! two differ for a home stream or an ordered stream, whose topic combines the lanes of several regions.
+//! Converts between Kafka topic offsets and lane offsets, which groups, queues and trims store. The two differ for a
+//! home stream or an ordered stream, whose topic combines the lanes of several regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Computes the authorized operations in responses: a bit mask with one bit per Kafka operation.
+//! Computes the `authorized_operations` fields of Kafka responses: bit masks of the operations that the client may
+//! perform.
 
 use kafka_protocol::ResponseError;
 use meridian_wire::v1;

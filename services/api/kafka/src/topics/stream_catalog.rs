@@ -1,4 +1,4 @@
-//! Reads a topic's stream from the catalog and updates its settings.
+//! Reads and updates the stream that backs a Kafka topic, as recorded in the catalog.
 
 use meridian_wire::{ApiError, Reason, v1};
 

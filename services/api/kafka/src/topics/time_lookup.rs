@@ -1,6 +1,8 @@
-//! Reads a lane to find the first event at or after a timestamp, or the event with the highest timestamp.
+//! Looks up a Kafka partition's events by timestamp: the first event at or after a given time, or the event with the
+//! highest timestamp.
 //!
-//! A deferred read must never be mistaken for the end of the lane.
+//! A read can return nothing because the client is over its quota or the replica is behind. An empty read must
+//! therefore never be mistaken for the end of the lane.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A gauge family for objects that can be deleted, whose series must then disappear.
+//! A Prometheus gauge with one series per object, for objects that can be deleted. A deleted object's series is no
+//! longer exported.
 
 use std::fmt::Error;
 use std::sync::Arc;

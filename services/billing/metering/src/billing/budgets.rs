@@ -1,4 +1,4 @@
-//! Budget RPCs.
+//! Implements the billing API's RPCs for budgets.
 
 use meridian_metadata::catalog::BillingChange;
 use meridian_rating::{Decimal, parse_amount};

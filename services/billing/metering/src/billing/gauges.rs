@@ -1,4 +1,5 @@
-//! Exports gauges for budgets, unpriced organisations and reconciliation differences.
+//! Exports the Prometheus gauges for billing: budget spending, organisations whose usage cannot be priced, and
+//! differences found by reconciliation.
 //!
 //! Each region's usage writer exports them, because it already has the ledger loaded.
 

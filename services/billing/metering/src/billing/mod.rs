@@ -1,4 +1,5 @@
-//! `BillingService`: stores billing terms in the catalog, and reads usage and charges from the ledger.
+//! Implements `BillingService`, the billing API. It stores billing settings, such as rate cards, in the catalog, and
+//! reads usage and charges from the ledger.
 //!
 //! This module never computes amounts itself, and never shows a caller another customer's data.
 

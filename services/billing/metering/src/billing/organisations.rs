@@ -1,4 +1,4 @@
-//! Organisation RPCs.
+//! Implements the billing API's RPCs for organisations.
 
 use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};

@@ -1,4 +1,4 @@
-//! Reports the usage of a quota, as this node sees it.
+//! Reports how much of a quota is used and which of its limits are reached, as seen by this node.
 
 use meridian_access::PrincipalName;
 use meridian_types::TenantName;

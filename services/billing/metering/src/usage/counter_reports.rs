@@ -1,5 +1,5 @@
-//! Turns the node's usage counters into reports and writes them to the usage stream. At shutdown, the final shard
-//! readings and any reports not yet mirrored to a second region are saved to a file.
+//! Publishes the node's usage counters to `system/usage` as reports. At shutdown, saves to a file the final usage
+//! readings of its shards, and any reports that no second region has mirrored yet.
 
 use std::collections::VecDeque;
 use std::io;

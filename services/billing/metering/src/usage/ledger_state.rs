@@ -1,4 +1,5 @@
-//! Holds the ledger that a node has built from the usage stream, and the signals for its metering tasks.
+//! The state that a node's metering tasks share: the usage ledger, and the signals with which the tasks notify each
+//! other.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

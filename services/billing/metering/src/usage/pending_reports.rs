@@ -1,4 +1,5 @@
-//! Retains a node's gateway usage reports until a second region has mirrored the reports. Performs no I/O.
+//! Protects a node's usage reports against the loss of its region, by keeping each report until a second region has
+//! mirrored it. Performs no I/O.
 //!
 //! A lost shard reading can be recreated by scanning the shard again, but a gateway report cannot, so reports are
 //! resent if the region may have lost them. Shard readings taken at shutdown are retained too, because a later scan

@@ -1,5 +1,5 @@
-//! Takes usage readings of the shards that this node leads: the region's own shards, the shards of the region's past
-//! incarnations, and mirror shards.
+//! Meters the shards that this node leads, by reading their usage counters. Covers the region's own shards, the shards
+//! of its past incarnations, and mirror shards.
 //!
 //! A lane's index row is never removed, even after the lane's stream is deleted, and the row's counters only increase.
 //! A late scan therefore loses no usage, and the next leader reports any usage that this node has not reported.

@@ -1,4 +1,4 @@
-//! Reads lanes of the usage stream into a ledger in chunks, from any node of the region that has them.
+//! Builds a ledger by reading `system/usage` in chunks. Each lane is read from any node of the region that stores it.
 
 use meridian_batch::{BatchLimits, decode_batch};
 use meridian_ledger::{Ledger, LedgerEvent};

@@ -1,7 +1,8 @@
-//! The usage writer of a region, which runs on the leader of the region's usage shard.
+//! Runs a region's usage writer, the task that publishes billing changes to `system/usage` and seals usage windows. The
+//! task runs on the leader of the region's usage shard.
 //!
-//! The writer publishes the catalog's billing changes ("facts"), stream creations and deletions, and the seal frames
-//! that finalise usage windows. Once a second region has a fact, the writer removes that fact from the catalog.
+//! The changes are stream creations and deletions, and the catalog's billing facts. Once a second region has a fact,
+//! the writer removes that fact from the catalog.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Writes usage frames to this region's lane and checks whether a second region has them.
+//! Publishes usage frames to this region's lane of `system/usage`, and checks whether a second region has mirrored
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;

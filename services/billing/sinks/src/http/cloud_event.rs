@@ -1,4 +1,4 @@
-//! Builds CloudEvents 1.0 in the JSON format.
+//! Formats a sink's exported records as CloudEvents 1.0 JSON.
 
 use meridian_types::Timestamp;
 use serde_json::{Value, json};

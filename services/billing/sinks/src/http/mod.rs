@@ -1,5 +1,5 @@
-//! HTTP receivers: a webhook and three billing services. Each has a module that builds its requests and interprets the
-//! responses.
+//! The sinks that export over HTTP: a webhook, Stripe, Lago and OpenMeter. Each has a module that builds its requests
+//! and interprets the responses.
 
 mod client;
 mod cloud_event;

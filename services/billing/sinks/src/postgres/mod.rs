@@ -1,7 +1,8 @@
-//! The PostgreSQL receiver.
+//! Exports a sink's usage and invoice records to PostgreSQL.
 //!
-//! Rows and the position are written in one transaction, and the position in the database is authoritative. Each record
-//! is therefore stored exactly once, even after a lost commit response, a lost state file or a database restore.
+//! The records and the sink's export position are written in one transaction, and the position in the database is
+//! authoritative. Each record is therefore stored exactly once, even after a lost commit response, a lost state file or
+//! a database restore.
 
 mod connect;
 mod tables;

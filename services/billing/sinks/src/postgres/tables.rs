@@ -1,4 +1,5 @@
-//! Creates, migrates and fills the sink's tables. Values are only ever sent as query parameters.
+//! Creates and migrates the PostgreSQL sink's tables, and inserts the exported records. Values are only ever sent as
+//! query parameters.
 
 use serde_json::Value;
 use tokio_postgres::{Error, Transaction};

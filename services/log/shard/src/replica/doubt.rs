@@ -1,5 +1,5 @@
-//! Handles a replica that is *in doubt*: the end of its log may be lost, because unapplied frames are damaged or rounds
-//! are unreadable.
+//! Handles a replica that is *in doubt*, which means that disk damage may have destroyed the end of its log. The damage
+//! is either in unapplied frames or in unreadable write rounds.
 //!
 //! Such a replica may have lost frames that it reported as flushed, and that were acknowledged as a result. It
 //! therefore does not lead. It reports its doubt in every fence response, so that elections do not count it.

@@ -1,4 +1,4 @@
-//! The sans-IO replica of one shard.
+//! The state machine that replicates one shard on one node. It does no I/O.
 //!
 //! `step` consumes a [`ReplicaInput`] and produces an ordered list of [`ReplicaEffect`]s. The replica buffers no
 //! frames. It alone decides what is appended, truncated, committed, applied and acknowledged.

@@ -1,5 +1,5 @@
-//! Translates the requests in a shard task's inbox into replica inputs, adding what the replica cannot look up itself
-//! from placement, the index and the log.
+//! Handles the requests sent to a shard's task, by turning them into inputs for the replica state machine. The replica
+//! does no I/O, so this module adds the data that it needs from placement, the index and the log.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Keeps a disk's directory open, to distinguish a missing file from a directory that was moved or deleted.
+//! Detects that the data directory was moved or deleted while in use, so that the error is not mistaken for a missing
+//! file. It does this by keeping the directory open.
 
 use std::fs::{self, File};
 use std::io;

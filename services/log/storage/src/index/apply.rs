@@ -1,4 +1,4 @@
-//! Turns a run of consecutive frames into one batch of index rows.
+//! Applies consecutive frames of a shard to the index, in one write batch.
 //!
 //! A frame's effect depends only on the frame and the existing rows, so a replay produces the same index.
 

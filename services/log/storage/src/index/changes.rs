@@ -1,4 +1,5 @@
-//! Tracks in memory, for metering, which lanes changed and which of their bytes a replica skipped.
+//! Tells usage metering which lanes have changed. Also records the bytes that a replica never received because their
+//! events were already deleted. The state is only in memory.
 //!
 //! Changes are recorded only for watched shards, so an unwatched shard uses memory only for its skipped ranges.
 

@@ -1,5 +1,5 @@
-//! Writes the state rows ([`crate::state_row`]) of applied frames, each tagged with the seq of the frame that last
-//! wrote it.
+//! Writes state rows ([`crate::state_row`]), such as consumer group positions, to the index when their frames are
+//! applied. Each row records the seq of the frame that last wrote it.
 //!
 //! A deletion is stored as a tombstone row. Rows are removed only when a frame purges them.
 

@@ -1,4 +1,5 @@
-//! Queries transaction state, and updates it when a lane is trimmed or skips frames.
+//! Looks up the state of Kafka transactions in the index. Also updates that state when a lane is trimmed or a replica
+//! skips deleted frames.
 
 use meridian_types::{Lane, Offset, ProducerId};
 

@@ -1,4 +1,5 @@
-//! Provides [`Index`], the typed interface over the key-value store.
+//! Defines [`Index`], the API for reading and updating a node's index. It wraps the raw key-value store in typed
+//! methods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

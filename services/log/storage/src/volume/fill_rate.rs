@@ -1,4 +1,4 @@
-//! Paces the zeroing of spare files according to the volume's write rate.
+//! Limits how fast spare volume files are filled with zeros, based on the volume's write rate.
 //!
 //! Zeroing at full speed would delay rounds by about 100 ms. The pace is just enough to finish each file before it is
 //! expected to be needed.

@@ -1,4 +1,5 @@
-//! Keeps the start of each unapplied frame that recovery has verified, so that replay does not read the frame again.
+//! Speeds up startup by caching the start (prefix) of each unapplied frame that recovery has verified. The frames can
+//! then be applied to the index without a second disk read.
 //!
 //! The *prefix* of an `Events` frame is its header and the start of its payload, which is all that the index needs. The
 //! prefix of any other frame is the whole frame.

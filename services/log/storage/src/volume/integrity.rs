@@ -1,4 +1,5 @@
-//! Determines whether the damage in a round is limited to frame payloads.
+//! Classifies the damage in a write round that fails its CRC check: either only frame payloads are damaged, or any
+//! entry may be.
 //!
 //! Each frame header holds its payload's CRC, so the round's CRC can be recomputed without the payloads. This also
 //! detects stale entries: after a dropped write, a recycled file may show older entries that look intact.

@@ -1,5 +1,5 @@
-//! Tracks the volume files that were released (given up on purpose after compaction) and the rounds that those files
-//! held, so that their absence is not reported as damage.
+//! Records which volume files were released (deleted or reused after compaction), and which write rounds they held.
+//! Recovery then does not report the missing files as damage.
 
 use std::ops::RangeInclusive;
 

@@ -1,4 +1,4 @@
-//! Lets compaction borrow a file from the reserve when the disk is full.
+//! Lets compaction run on a full disk, by borrowing space for one volume file from the disk space reserve.
 //!
 //! Until space is available again, the borrowed file accepts only entries that free space. Ordinary writes keep
 //! waiting; otherwise they would exhaust the reserve.

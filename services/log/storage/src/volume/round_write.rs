@@ -1,4 +1,5 @@
-//! The disk I/O of one round, which needs no access to the volume and can therefore run on any thread.
+//! Writes one round to a volume file and syncs it. This step needs no access to the `Volume`, so it can run on any
+//! thread.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Assembles rounds, and tracks them until they are synced.
+//! Groups a volume's entries into rounds (one write and fsync each), and tracks each round until it is synced.
 //!
 //! [`Volume::begin_round`] assembles a round, [`RoundWrite::run`] writes and syncs it, and [`Volume::end_round`] records
 //! the result. Two rounds can be in flight, and may end in either order, but [`Volume::take_synced_round`] reports them

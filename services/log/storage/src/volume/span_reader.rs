@@ -1,4 +1,5 @@
-//! Reads nearby frames from cached spans, which are aligned chunks of a volume file.
+//! Reads frames through a cache of large, aligned chunks of volume files (spans), so that nearby frames share one disk
+//! read.
 //!
 //! CRCs are checked on every frame read. An unreadable span is not retried; its frames are read individually to find
 //! the fault.

@@ -1,4 +1,5 @@
-//! Lists a volume's directory, scans its files and runs recovery read-only, with the same rules as a real start.
+//! Inspects a volume without changing it: lists and scans its files, and runs recovery read-only with the same rules as
+//! at node startup.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Estimates whether zeroing volume files in advance pays off while writes are large.
+//! Estimates whether filling new volume files with zeros in advance makes large writes faster on this disk.
 //!
 //! Zeroing helps on some disks, where writing to never-written blocks runs at a third of the normal rate. On most disks
 //! it gains little, and would use half the bandwidth. Zeroing is therefore assumed not to pay off until all three costs

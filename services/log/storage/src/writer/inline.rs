@@ -1,4 +1,5 @@
-//! Decides when a submitting thread should write a small round itself (inline) instead of waking the writer thread.
+//! Decides whether a thread that submits a small write to the volume should perform the write itself (inline), instead
+//! of waking the writer thread.
 //!
 //! An inline write blocks the submitting thread on the disk, so it pays off only if the write is faster than a hand-off
 //! to the writer thread. A slow round pauses inline writing, with exponential backoff.

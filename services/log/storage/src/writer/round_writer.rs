@@ -1,4 +1,5 @@
-//! Turns pending submissions into rounds, and completes the submissions once their rounds are synced.
+//! The core of the volume writer. It groups the shards' pending writes (submissions) into rounds, and completes each
+//! submission once its rounds are synced.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

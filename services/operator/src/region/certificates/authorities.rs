@@ -1,8 +1,9 @@
-//! Decides which CAs a region trusts, which one signs, and when a certificate is renewed. It has no I/O and no clock.
+//! The rules for rotating a region's TLS certificates: which CAs are trusted, which CA signs, and when a certificate is
+//! renewed. Does no I/O and reads no clock.
 //!
-//! A new CA is trusted for an overlap period before it signs, and the old CA is trusted for another period after its
-//! last certificate was replaced. The time at which a CA starts to sign is stored with it, so a region in another
-//! Kubernetes cluster needs only one copy of the list to follow a rotation.
+//! A new CA is trusted for an overlap period before it signs. The old CA is trusted for another period after its last
+//! certificate was replaced. The CA list records when each CA starts to sign, so a region in another Kubernetes cluster
+//! needs to copy the list only once per rotation.
 //!
 //! All times are in seconds since the Unix epoch.
 

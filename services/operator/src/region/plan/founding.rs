@@ -1,4 +1,4 @@
-//! Chooses a region's first nodes, and bootstraps a cluster with them or adds them to an existing one.
+//! Plans the creation of a region. Its first nodes either bootstrap a new cluster or join an existing one.
 
 use meridian_types::limits::NODE_IDS;
 

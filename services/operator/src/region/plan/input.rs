@@ -1,5 +1,5 @@
-//! Defines the region planner's input (spec, saved state and observation), and the queries on it that several planner
-//! stages share.
+//! Defines the region planner's input: the spec, the operator's saved state, and the observed state of the region. Also
+//! has helper queries that the planner's stages share.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Adds, admits, drains and removes nodes.
+//! Plans the steps that scale a region: adding nodes, admitting them to the cluster, and draining and removing them.
 
 use std::collections::BTreeSet;
 

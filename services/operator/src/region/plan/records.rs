@@ -1,5 +1,5 @@
-//! Updates the operator's saved state of a region when the Meridian cluster reports that the region has started or was
-//! removed, or that a node was admitted or removed.
+//! Keeps the operator's saved state of a region up to date. It records when the cluster reports that the region has
+//! started or was removed, or that a node was admitted or removed.
 
 use super::input::PlannerInput;
 use super::step::RegionPlan;

@@ -1,4 +1,4 @@
-//! Restarts nodes with a changed spec, one at a time.
+//! Rolls out a changed spec by restarting a region's nodes one at a time.
 //!
 //! The first node to get a new spec is the canary. Until it is healthy, no other running node is restarted, and deleted
 //! pods are recreated from the proven spec (the last one with which a node was healthy).

@@ -1,4 +1,4 @@
-//! Faults in a region's spec that the API server cannot detect.
+//! Errors in a `MeridianRegion` spec that the Kubernetes API server's validation cannot detect.
 
 /// The spec cannot be turned into a `node.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

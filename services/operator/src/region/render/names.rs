@@ -1,4 +1,4 @@
-//! The names, labels, ports and addresses of a region's objects.
+//! The names, labels, ports and addresses of a region's Kubernetes objects.
 
 use std::collections::BTreeMap;
 

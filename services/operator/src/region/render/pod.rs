@@ -1,4 +1,4 @@
-//! The pod of a node. It meets the `restricted` Pod Security Standard.
+//! Builds the Kubernetes pod of a node. The pod meets the `restricted` Pod Security Standard.
 
 use kube::ResourceExt as _;
 use serde_json::{Value, json};

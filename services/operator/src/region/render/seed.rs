@@ -1,4 +1,5 @@
-//! Defines the seed: the `[cluster]` section of `node.toml`, with which a cluster was bootstrapped.
+//! Defines the `[cluster]` section of `node.toml`, called the seed. It holds the settings with which the cluster was
+//! bootstrapped.
 
 use serde::{Deserialize, Serialize};
 

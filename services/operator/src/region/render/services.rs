@@ -1,4 +1,4 @@
-//! The Services and the disruption budget of a region.
+//! Builds a region's Kubernetes Services and PodDisruptionBudget.
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;

@@ -1,4 +1,5 @@
-//! The audit stream, and the audit events that are buffered in the catalog because their region cannot publish them.
+//! The catalog's part of audit logging: it creates the audit stream, and buffers audit events that a region cannot
+//! publish.
 //!
 //! Buffering an event needs only a majority of the catalog's voters, as any catalog change does. Whenever the catalog
 //! can be changed, the change can therefore be audited, whatever state the region is in.

@@ -1,5 +1,5 @@
-//! Checks from the nodes' reports whether other regions have copied all frames of a region that is leaving the cluster
-//! or a shard set.
+//! Checks that a region can leave the cluster or a shard set without losing data. The nodes' reports must show that
+//! other regions have copied all of the region's frames.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Starts metering, creates the usage stream, and records region, tenant and stream facts for it.
+//! Starts usage metering for billing. Creates the usage stream, and records changes to regions, tenants and streams as
+//! billing facts to publish there.
 
 use std::sync::Arc;
 

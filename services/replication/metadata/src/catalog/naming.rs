@@ -1,4 +1,4 @@
-//! Display names for origins and shards, which placement and shards know only by id.
+//! Looks up readable names for origin and shard ids, for use in messages. Placement and the shards know only the ids.
 
 use meridian_types::{Origin, ShardId, writer_name};
 

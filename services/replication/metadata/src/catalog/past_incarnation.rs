@@ -1,4 +1,4 @@
-//! Describes the surviving data of an ended incarnation: how much of each shard remains, and on which nodes.
+//! Records which data survived when a region was restored: how much of each past shard remains, and on which nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Maps lanes and groups to shards, and decides which regions may store a shard.
 //!
-//! A region's own shards, numbered from 0, are in no set and are stored in all regions. The shards of a set have the
-//! same numbers in every region.
+//! A region's default shards, numbered from 0, belong to no shard set and are stored in all regions. The shards of a
+//! shard set have the same numbers in every region.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Stores the settings with which Kafka share groups create their queues.
+//! Stores the settings of Kafka share groups, which are used to create each group's work queues.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Records the timestamp of each lane's newest trimmed event, so that readers can tell whether that event superseded
-//! events that remain in other lanes.
+//! Lets latest-by-key reads detect that a trim may have deleted a key's newest value. The catalog records the timestamp
+//! of each lane's newest trimmed event, because an older value may remain in another lane.
 
 use std::collections::BTreeMap;
 

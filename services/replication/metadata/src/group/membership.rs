@@ -1,5 +1,5 @@
-//! Reconciles a group's membership while this node leads it, by executing the steps from [`crate::members`] one at a
-//! time.
+//! Adds and removes a Raft group's voters and learners while this node leads the group. Executes the steps from
+//! [`crate::members`] one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Describes Raft messages that reached this node but were addressed to a different disk UUID. Such a message proves
-//! that a bootstrapped cluster exists and expects another node at this node's address.
+//! Helps to detect a cluster that was bootstrapped twice, from Raft messages addressed to a disk UUID other than this
+//! node's. Such a message proves that a cluster already exists and expects another node at this address.
 
 use meridian_types::{ClusterUuid, NodeId, Timestamp};
 

@@ -1,4 +1,5 @@
-//! Chooses the catalog's voters in a cluster whose regions have changed since it was bootstrapped.
+//! Spreads the catalog's voters across regions, in a cluster that has added or removed a region since it was
+//! bootstrapped.
 //!
 //! Unlike [`VoterPolicy::Catalog`], this policy also takes votes away from nodes that remain in the cluster, so that
 //! the catalog survives the loss of any one of three or more regions.

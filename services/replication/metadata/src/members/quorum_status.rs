@@ -1,4 +1,5 @@
-//! One member's view of a group's voters and leader, available even if the group has no leader.
+//! Defines a Raft group's quorum status: its voters and leader as one member sees them. The status is available even if
+//! the group has no leader.
 
 use std::collections::BTreeSet;
 

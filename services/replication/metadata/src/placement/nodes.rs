@@ -1,4 +1,4 @@
-//! Bootstraps a region's placement, and joins, drains and removes its nodes.
+//! Applies the placement commands that bootstrap a region and that add, drain and remove its nodes.
 
 use std::collections::BTreeSet;
 

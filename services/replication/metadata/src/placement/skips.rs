@@ -1,4 +1,5 @@
-//! Records skipped transactions: other regions' open transactions that this region's readers no longer wait for.
+//! Records skipped transactions. These are transactions that another region left open, and that this region's readers
+//! no longer wait for.
 //!
 //! The record is kept in the region's placement. It cannot be in the lane, because only the origin may append to a
 //! lane. It cannot be in the catalog, which may have no majority while the origin is down.

@@ -1,4 +1,4 @@
-//! Meridian's instantiation of openraft's generic types, and their protobuf conversions.
+//! Configures openraft's generic types for Meridian, and converts them to and from protobuf.
 
 mod convert;
 

@@ -1,5 +1,5 @@
-//! Rules that compute the changes needed to bring the catalog and a region's placement into agreement. The rules are
-//! here because neither state machine can read the other.
+//! Keeps the catalog and a region's placement consistent, by computing the changes that each needs. These rules are a
+//! separate module because neither state machine can read the other.
 //!
 //! The rules must not do I/O, read a clock or use randomness.
 

@@ -15,8 +15,8 @@
 //! a time. So after any crash both slots are valid and their generations are consecutive. Anything else is damage, and
 //! the node refuses to start rather than forget a vote.
 //!
-//! Data read at startup may exist only in the page cache. After a kill a sync would fix that, but not after a failed
-//! sync, because the kernel then marks the pages clean. So both slots are rewritten before they are used.
+//! Data read at startup may exist only in the page cache. A sync would persist it after a process kill, but not after a
+//! failed sync, because the kernel then marks the pages clean. Both slots are therefore rewritten before they are used.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};

@@ -1,4 +1,4 @@
-//! Opens a group's store. Everything is read and validated before anything is written.
+//! Opens a Raft group's files on disk. Everything is read and validated before anything is written.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Publishes the current state machine to readers that must never block.
+//! Shares the latest applied state of a Raft state machine with readers, without ever blocking them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Applies Avro's schema resolution rules, to find out whether a reader can read everything that a writer can write.
+//! Checks Avro schema compatibility. Uses Avro's schema resolution rules to decide whether the reader's schema can read
+//! all data written with the writer's schema.
 //!
 //! Each pair of a reader's and a writer's type is compared once, in breadth-first order. Recursive and shared types
 //! therefore need no recursion, and are reported at their shortest path.

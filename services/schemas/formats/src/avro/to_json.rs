@@ -1,4 +1,4 @@
-//! Converts a valid Avro payload to JSON that `encode` turns into the same value.
+//! Converts a valid Avro payload to JSON. The `encode` module can convert that JSON back to the same Avro value.
 //!
 //! A union's value is written plainly, unless that is ambiguous. It is then tagged, as in `{"long": 5}`.
 

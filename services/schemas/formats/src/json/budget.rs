@@ -1,4 +1,4 @@
-//! FILE Bounds the time and the stack that comparing or evaluating JSON Schemas may use.
+//! Limits the time and stack space used to compare or evaluate JSON Schemas.
 
 use std::cell::Cell;
 

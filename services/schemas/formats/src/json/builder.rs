@@ -1,4 +1,4 @@
-//! Builds the graph of a schema from its documents.
+//! Builds the graph of subschemas that represents a JSON Schema, from the schema's JSON documents.
 //!
 //! The documents have not been checked against their meta-schemas yet, so a malformed keyword is ignored here.
 

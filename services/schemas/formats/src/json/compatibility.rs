@@ -1,4 +1,5 @@
-//! Proves that a reader's schema accepts every value of a writer's schema, or reports where the proof fails.
+//! Checks JSON Schema compatibility. Proves that the reader's schema accepts every value that the writer's schema
+//! allows, or reports where the proof fails.
 
 use std::collections::{BTreeSet, HashMap};
 

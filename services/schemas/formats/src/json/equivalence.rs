@@ -1,4 +1,5 @@
-//! Decides whether two subschemas have the same keywords throughout, apart from annotations.
+//! Decides whether two parts of JSON Schemas are equivalent: they have the same keywords at every level, ignoring
+//! annotations.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,5 +1,5 @@
-//! FILE Evaluates a JSON value against a subschema within a step budget, to describe why a payload is invalid or to
-//! test a value of an `enum`.
+//! Checks a JSON value against a JSON Schema, in a limited number of steps. Used to explain why a payload is invalid,
+//! and to test the values of an `enum`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};

@@ -1,4 +1,5 @@
-//! A schema as a graph of subschemas, in which a `$ref` is an edge and the differences between drafts are gone.
+//! Represents a JSON Schema as a graph of subschemas, in which each `$ref` is an edge. The graph has the same form for
+//! all JSON Schema drafts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

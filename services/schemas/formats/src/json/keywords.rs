@@ -1,4 +1,4 @@
-//! The values of the keywords that constrain types, numbers and sizes.
+//! Represents the JSON Schema keywords that constrain a value's type, numeric range or size.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Regular expressions that match in linear time, and the limits on their number and size.
+//! Regular expressions for JSON Schema patterns. They match in linear time, and their number and size are limited.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Built-in definitions of the Protobuf files that Confluent's serializers import without registering them, other than
-//! `google/protobuf/*`.
+//! Built-in definitions of common Protobuf imports. Confluent's serializers import these files without registering
+//! them. `google/protobuf/*` is not defined here.
 //!
 //! The definitions have only what the wire format and JSON need: names, numbers and types.
 

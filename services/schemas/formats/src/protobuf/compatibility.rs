@@ -1,4 +1,5 @@
-//! Finds the reasons why a reader's schema would reject, lose or misread the data of a writer's schema.
+//! Checks Protobuf schema compatibility. Reports where the reader's schema would reject, lose or misread data written
+//! with the writer's schema.
 //!
 //! Messages are matched by name, and fields by number. The order of messages does not matter, because a consumer resolves
 //! a payload's message indexes in the writer's schema.

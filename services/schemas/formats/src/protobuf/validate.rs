@@ -1,4 +1,4 @@
-//! Checks encoded messages in one pass over their bytes, with tables that are built once for each schema.
+//! Validates Protobuf payloads in one pass over their bytes, using lookup tables that are built once per schema.
 //!
 //! A valid payload causes no allocation, unless a message has more than 64 required fields.
 

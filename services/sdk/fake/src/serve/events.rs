@@ -1,4 +1,4 @@
-//! The fake bus's event service, for publishing and reading.
+//! The gRPC service for publishing and reading events on the fake bus (the in-memory test server).
 
 use std::pin::Pin;
 

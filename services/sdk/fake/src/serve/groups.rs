@@ -1,4 +1,4 @@
-//! The fake bus's consumer group service.
+//! The gRPC service for consumer groups on the fake bus (the in-memory test server).
 
 use meridian_wire::v1;
 use meridian_wire::v1::group_service_server::GroupService;

@@ -1,4 +1,4 @@
-//! The gRPC services of the fake bus. Unsupported calls fail with an explanation.
+//! The gRPC services of the fake bus (the in-memory test server). Unsupported calls fail with an explanation.
 
 mod events;
 mod groups;

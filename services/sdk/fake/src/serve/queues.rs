@@ -1,4 +1,4 @@
-//! The fake bus's work queue service.
+//! The gRPC service for work queues on the fake bus (the in-memory test server).
 
 use meridian_types::{Lane, Offset};
 use meridian_wire::v1::queue_service_server::QueueService;

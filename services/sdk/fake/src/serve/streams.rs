@@ -1,4 +1,4 @@
-//! The fake bus's stream management service.
+//! The gRPC service for managing streams on the fake bus (the in-memory test server).
 
 use meridian_wire::v1;
 use meridian_wire::v1::stream_service_server::StreamService;

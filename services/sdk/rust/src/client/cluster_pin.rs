@@ -1,5 +1,6 @@
-//! Pins a client to the bootstrap ID of the first node that responds. After a split brain, two separately bootstrapped
-//! clusters share a UUID, and events that one acknowledges are missing in the other.
+//! Keeps a client on one cluster after a split brain, in which two separately bootstrapped clusters share a UUID but
+//! store different events. The client remembers the bootstrap ID of the first node that responds, and requires that ID
+//! from all nodes.
 
 use std::sync::Arc;
 

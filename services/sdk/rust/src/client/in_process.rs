@@ -1,4 +1,4 @@
-//! In-process connections that replace the network for the fake bus.
+//! Connects a client to the fake bus (the in-memory test server) within the process, without a network.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

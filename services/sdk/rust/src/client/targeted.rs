@@ -1,4 +1,4 @@
-//! Calls that must be served by one of a set of target nodes.
+//! Routes a call that only specific nodes (its targets) can serve.
 //!
 //! The connected node normally forwards such a call. If that node's version is too old, or the node cannot reach the
 //! target, the client dials the target's advertised address. The client first checks that the address leads to the

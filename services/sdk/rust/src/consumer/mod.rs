@@ -1,4 +1,4 @@
-//! The consumer, which has one subscription at a time and resumes from its own cursor after a failure.
+//! The consumer, which reads a stream through one subscription. After a failure, it subscribes again from its cursor.
 
 mod latest;
 mod resume;

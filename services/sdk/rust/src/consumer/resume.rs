@@ -1,4 +1,5 @@
-//! Tracks a consumer's position and determines which part of each message is new.
+//! Tracks a consumer's position, so that it can resume after reconnecting and skip events that it has already
+//! delivered.
 //!
 //! Every offset of a lane is either delivered once, in order, or reported in a gap. Anything else is an error.
 

@@ -1,4 +1,5 @@
-//! The application's side of a group member: delivers events and records which are processed.
+//! The consumer group API that applications use. It delivers events, and records which ones the application has
+//! processed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Keeps a member of a regional group in the group's region.
+//! Ensures that a member of a regional consumer group calls only nodes in the group's region.
 //!
 //! In another region, the member would join or create a separate group and reprocess the stream. For queue workers, the
 //! nodes enforce this rule. For groups, the client must enforce it, because heartbeats do not name a region.

@@ -1,4 +1,4 @@
-//! Executes a member's heartbeats and commits in a background task.
+//! Sends a consumer group member's heartbeats and commits from a background task.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

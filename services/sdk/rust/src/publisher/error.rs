@@ -1,4 +1,4 @@
-//! Errors for events that were not acknowledged.
+//! The errors that a publisher returns for events that were not acknowledged.
 
 use std::sync::Arc;
 use std::time::Duration;

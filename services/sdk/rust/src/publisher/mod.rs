@@ -1,4 +1,5 @@
-//! The [`Publisher`], which queues events in the sans-IO core while background tasks send its requests.
+//! The [`Publisher`], which applications use to publish events. It queues events in a state machine (`core`), and
+//! background tasks send them.
 
 mod core;
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The request body of a publish connection. It pulls the next request from the publisher's state machine whenever
-//! HTTP/2 accepts more data, and sends the batch's bytes without copying them.
+//! Streams a publisher's requests to a node as an HTTP/2 request body. Whenever HTTP/2 accepts more data, the body
+//! takes the next request from the publisher's state machine. Batches are sent without copying.
 
 use std::convert::Infallible;
 use std::pin::Pin;

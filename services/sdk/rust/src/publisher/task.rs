@@ -1,4 +1,4 @@
-//! The publisher's background tasks, which perform the I/O for its core.
+//! The publisher's background tasks, which send the requests of its state machine (`core`) and receive the responses.
 
 use std::collections::HashMap;
 use std::future::pending;

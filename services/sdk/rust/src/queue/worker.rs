@@ -1,5 +1,5 @@
-//! The queue worker, which performs the effects of `core`: it receives events, runs the application's handler and
-//! settles the results.
+//! The queue worker, which receives events, runs the application's handler and reports the results. The state machine
+//! in `core` decides when to do each.
 
 use std::any::Any;
 use std::collections::HashMap;

@@ -1,4 +1,5 @@
-//! Evaluates the collected facts and produces findings. The same facts always give the same findings.
+//! The rules of `meridian check`, which turn the data collected from a cluster into findings. The same data always
+//! gives the same findings.
 //!
 //! Each submodule contains related checks and defines their thresholds at the top.
 

@@ -1,4 +1,4 @@
-//! Reads the flushed state of an index, as a starting node would see it.
+//! Reads a node's index from disk for inspection. Only flushed data is visible, as it would be to a starting node.
 
 use std::collections::BTreeMap;
 use std::path::Path;

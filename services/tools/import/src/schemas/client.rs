@@ -1,4 +1,5 @@
-//! The settings and the HTTP client for the source registry. Error messages never include credentials.
+//! The HTTP client and settings for the schema registry that an import copies from. Error messages never include
+//! credentials.
 
 use std::error::Error;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Decides from the schema ids in events whether the source registry must be read before the events are stored.
+//! Detects schema ids in imported events whose schemas may not be copied yet. The import must then read the source
+//! schema registry before it stores the events.
 
 use std::collections::{HashMap, HashSet};
 

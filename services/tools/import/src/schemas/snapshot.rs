@@ -1,4 +1,5 @@
-//! Reads the versions and settings of the source registry, with the endpoints that all compatible registries have.
+//! Reads all schema versions and settings from the registry that an import copies from. Uses only endpoints that all
+//! Confluent-compatible registries have.
 
 use std::collections::{BTreeMap, BTreeSet};
 

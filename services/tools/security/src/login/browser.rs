@@ -1,4 +1,5 @@
-//! Opens the provider's login page, and receives the browser's redirect on the loopback interface.
+//! Handles the browser step of `meridian login`: opens the identity provider's login page, and receives the redirect on
+//! the loopback interface.
 
 use std::io;
 use std::net::Ipv4Addr;

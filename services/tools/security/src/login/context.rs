@@ -1,4 +1,5 @@
-//! Chooses the context and the token file of a login, without replacing other credentials.
+//! Chooses the CLI context (named connection settings) and the token file in which `meridian login` saves a login.
+//! Other credentials are never replaced.
 
 use std::path::{Path, PathBuf};
 

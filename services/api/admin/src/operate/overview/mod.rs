@@ -1,4 +1,5 @@
-//! Implements GetWorld and GetNode, through which one node reports on all regions.
+//! The cluster overview: implements `GetWorld` and `GetNode`, through which any node reports the status of all regions
+//! or of one node.
 //!
 //! This module only gathers the regions' status reports. The `meridian_overview` crate evaluates them.
 

@@ -1,4 +1,5 @@
-//! Continuously samples this node and its region, so that the last 24 hours of history are always available.
+//! Records the metrics history for the cluster overview. Samples this node and its region continuously, so that the
+//! last 24 hours are always available.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Defines quota accounts, and checks a caller against both its tenant's quota and its principal's quota. The checks
-//! take no lock that is shared between callers.
+//! Defines quota accounts, which hold this node's state for enforcing one tenant's or principal's quota. A caller is
+//! checked against both quotas, without a lock that is shared between callers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tracks the usage of one limit of one quota.
+//! Tracks usage against a single quota limit, such as a tenant's publish rate.
 //!
 //! The request path touches only atomics. The lock is taken only by the quota task and by status queries.
 

@@ -1,4 +1,5 @@
-//! Applies the order of a home stream to a subscription's reads.
+//! The part of a subscription that reads a home stream. It reads the lanes in the stream's order, and follows moves of
+//! the home.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Applies [`KeyOrderMerge`] to a subscription's reads, and buffers the batches that the merge holds back.
+//! The part of a subscription that preserves key order across lanes. It passes batches through [`KeyOrderMerge`], and
+//! buffers those that must wait.
 //!
 //! Shards are mirrored independently, so a lane may have events at its origin that this region lacks. After a partition
 //! increase, a batch therefore also waits for the events that the origin reports in the other lanes of its *family*:

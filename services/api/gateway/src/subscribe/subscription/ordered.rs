@@ -1,4 +1,4 @@
-//! Applies the order of an ordered stream to a subscription's reads.
+//! The part of a subscription that reads an ordered stream. It reads the lanes range by range, in the stream's order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -384,8 +384,8 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
             combined_result.acked_events.entry(partition).or_default().extend(lane);
         }
     }
-    for non_reading_publishers in non_reading_publishers {
-        let publisher_outcome = non_reading_publishers.await.expect("a publisher");
+    for publisher in non_reading_publishers {
+        let publisher_outcome = publisher.await.expect("a publisher");
         assert_eq!(
             publisher_outcome,
             Ok(()),

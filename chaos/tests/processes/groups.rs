@@ -226,8 +226,8 @@ fn groups_follow_added_partitions_and_recreated_stream() {
     let _ = cluster.run_cli(&["stream", "delete", STREAM, "--yes", "--region", "us"]).assert_success();
     cluster.create_stream(STREAM, PARTITION_COUNT);
     publish_and_await_handling("made anew");
-    for handled in &handled {
-        handled.assert_handled_exactly_once(&published_values);
+    for handled_events in &handled {
+        handled_events.assert_handled_exactly_once(&published_values);
     }
     for member in members {
         member.leave(&runtime);

@@ -193,8 +193,8 @@ fn verify_round(
     publishers: BTreeMap<String, PublisherTask>,
 ) -> u64 {
     let mut lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
-    for (region, publishers) in publishers {
-        for (value, position) in publishers.finish(runtime) {
+    for (region, publisher) in publishers {
+        for (value, position) in publisher.finish(runtime) {
             let lane = lanes.entry((region.clone(), position.partition)).or_default();
             assert_eq!(
                 position.offset,

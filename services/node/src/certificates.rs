@@ -182,11 +182,11 @@ impl CertificateAuthorityDir {
     /// A certificate is unknown or was issued by another CA, or a file cannot be read or written.
     pub fn revoke(&self, selectors: &[PathBuf]) -> Result<Vec<CertificateInfo>, TlsError> {
         let mut certificates = Vec::new();
-        for selectors in selectors {
-            if selectors.is_file() {
-                certificates.push(self.read_issued_certificate(selectors)?);
+        for selector in selectors {
+            if selector.is_file() {
+                certificates.push(self.read_issued_certificate(selector)?);
             } else {
-                certificates.extend(self.find_archived_certificates(selectors)?);
+                certificates.extend(self.find_archived_certificates(selector)?);
             }
         }
         let previous_crl = match std::fs::read_to_string(self.crl_path()) {

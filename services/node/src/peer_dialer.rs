@@ -189,12 +189,12 @@ impl PeerDialer {
                 let connector =
                     WanConnector::new(self.wan_table.round_trip(&self.local_region, &region.name));
                 let is_in_other_region = region.name != self.local_region;
-                let (known_peer, identity_mismatch_address) = (RwLock::default(), RwLock::default());
+                let (catalog_address, identity_mismatch_address) = (RwLock::default(), RwLock::default());
                 let peer = Arc::new(PeerAddresses {
                     is_in_other_region,
                     connector,
                     seed_address: None,
-                    catalog_address: known_peer,
+                    catalog_address,
                     identity_mismatch_address,
                 });
                 self.peers.write().entry(node.id).or_insert(peer).clone()

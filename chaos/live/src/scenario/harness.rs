@@ -284,8 +284,8 @@ fn create_stream(cluster: &LiveCluster) -> Result<(), ChaosError> {
     let endpoints: Vec<Vec<String>> =
         (1..).zip(cluster.regions()).map(|(number, _)| cluster.endpoints(number)).collect();
     cluster.client_runtime.run(async move {
-        for (index, endpoints) in endpoints.into_iter().enumerate() {
-            let admin = crate::cluster::build_client(endpoints, Duration::from_secs(60))?.admin();
+        for (index, region_endpoints) in endpoints.into_iter().enumerate() {
+            let admin = crate::cluster::build_client(region_endpoints, Duration::from_secs(60))?.admin();
             if index == 0 {
                 let settings = StreamSettings { partitions: PARTITIONS, ..StreamSettings::default() };
                 admin.create_stream(STREAM, settings).await.context("creating the stream")?;

@@ -376,8 +376,8 @@ impl GroupApi {
             .map(|row| row.key.clone())
             .min();
         let mut groups: BTreeMap<Vec<u8>, GroupRecord> = BTreeMap::new();
-        for (shard, rows) in rows {
-            for row in rows
+        for (shard, shard_rows) in rows {
+            for row in shard_rows
                 .into_iter()
                 .filter(|row| last_complete_key.as_ref().is_none_or(|last_key| row.key <= *last_key))
             {

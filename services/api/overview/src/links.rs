@@ -13,9 +13,11 @@ const MIN_FORECAST_HISTORY_MS: u64 = 5_000;
 ///
 /// # Errors
 /// Returns the last error if every node failed.
-pub fn merge_lag_reports(node_report: Vec<Result<GetLagResponse, String>>) -> Result<GetLagResponse, String> {
+pub fn merge_lag_reports(
+    node_reports: Vec<Result<GetLagResponse, String>>,
+) -> Result<GetLagResponse, String> {
     let (mut merged_links, mut last_error) = (None::<GetLagResponse>, String::new());
-    for report in node_report {
+    for report in node_reports {
         match (report, &mut merged_links) {
             (Err(error), _) => last_error = error,
             (Ok(report), None) => merged_links = Some(report),

@@ -5,16 +5,16 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
-/// Returns the connection limit of the node at `node_index`. `open_count` holds each node's connection count, in an
+/// Returns the connection limit of the node at `node_index`. `open_counts` holds each node's connection count, in an
 /// order that all nodes agree on.
-pub fn node_connection_limit(region_limit: u64, open_count: &[u64], node_index: usize) -> u64 {
-    let local_count = open_count.get(node_index).copied().unwrap_or(0);
+pub fn node_connection_limit(region_limit: u64, open_counts: &[u64], node_index: usize) -> u64 {
+    let local_count = open_counts.get(node_index).copied().unwrap_or(0);
     let total_connections =
-        open_count.iter().fold(0, |total_connections: u64, count| total_connections.saturating_add(*count));
+        open_counts.iter().fold(0, |total_connections: u64, count| total_connections.saturating_add(*count));
     if total_connections <= region_limit {
         return region_limit - (total_connections - local_count);
     }
-    let mut nodes: Vec<(u64, usize)> = open_count.iter().copied().zip(0..).collect();
+    let mut nodes: Vec<(u64, usize)> = open_counts.iter().copied().zip(0..).collect();
     nodes.sort_unstable();
     let mut remaining_connections = region_limit;
     for (served_nodes, (count, node)) in nodes.iter().enumerate() {

@@ -31,6 +31,6 @@ pub async fn read_lane_in_region(
         let remote_read = reads.peers().read_lane(node, lane, from, limit_bytes as u64).await?;
         Ok((remote_read, BTreeSet::new()))
     };
-    let remote_read = reads.gather_from_all_shards([shard], read_locally, read_remotely).await?;
-    remote_read.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
+    let lane_reads = reads.gather_from_all_shards([shard], read_locally, read_remotely).await?;
+    lane_reads.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
 }

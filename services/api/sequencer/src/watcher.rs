@@ -185,13 +185,14 @@ impl OrderWatcher {
     fn on_peer_updates(&mut self) {
         let updates: Vec<_> =
             self.peer_watches.iter().map(|(node, watch)| (*node, watch.take_updates())).collect();
-        for (node, updates) in updates {
-            self.has_missed_appends |= !updates.served_shards.is_empty();
-            self.on_appends(updates.appended_lanes);
-            let is_lost =
-                |shard: &ShardId| updates.is_disconnected || updates.unserved_shards.contains(shard);
+        for (node, peer_updates) in updates {
+            self.has_missed_appends |= !peer_updates.served_shards.is_empty();
+            self.on_appends(peer_updates.appended_lanes);
+            let is_lost = |shard: &ShardId| {
+                peer_updates.is_disconnected || peer_updates.unserved_shards.contains(shard)
+            };
             self.read_sources.retain(|shard, source| *source != ReadSource::Peer(node) || !is_lost(shard));
-            if updates.is_disconnected {
+            if peer_updates.is_disconnected {
                 self.peer_watches.remove(&node);
             }
         }

@@ -118,8 +118,8 @@ async fn serve_connection<S>(
         () = tokio::time::sleep(HTTP2_PREFACE_TIMEOUT) => return tracing::debug!("a client sent no HTTP/2 preface in time"),
         () = shutdown.cancelled() => return,
     };
-    let mut h2_builder = match handshake {
-        Ok(h2_builder) => h2_builder,
+    let mut h2_connection = match handshake {
+        Ok(h2_connection) => h2_connection,
         Err(error) => {
             if let Some(advice) = kafka_detector.warning_for(&connection) {
                 tracing::warn!("{advice}");
@@ -127,7 +127,7 @@ async fn serve_connection<S>(
             return tracing::debug!(%error, "the HTTP/2 handshake with a client failed");
         }
     };
-    let Some(pings) = h2_builder.ping_pong() else { return };
+    let Some(pings) = h2_connection.ping_pong() else { return };
     let stop_accepting_calls = shutdown.child_token();
     let unresponsive_watch = wait_until_unresponsive(pings, &connection);
     let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &stop_accepting_calls);
@@ -137,7 +137,7 @@ async fn serve_connection<S>(
     let (mut is_closing, mut was_used) = (false, true);
     loop {
         tokio::select! {
-            request = h2_builder.accept() => match request {
+            request = h2_connection.accept() => match request {
                 Some(Ok((request, respond))) => {
                     was_used = true;
                     let mut request = request.map(|body| Body::new(connection.receive_buffers().register_request(body)));
@@ -152,12 +152,12 @@ async fn serve_connection<S>(
                 if !was_used {
                     stop_accepting_calls.cancel();
                 }
-                was_used = h2_builder.has_streams();
+                was_used = h2_connection.has_streams();
             }
             never = &mut max_age_enforcer => match never {},
             () = stop_accepting_calls.cancelled(), if !is_closing => {
                 is_closing = true;
-                h2_builder.graceful_shutdown();
+                h2_connection.graceful_shutdown();
             }
         }
     }

@@ -187,11 +187,11 @@ fn parse_pricing_model(price: &TomlSection, unit: PricingUnit) -> Result<Pricing
     }
 }
 
-fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<PriceTier>, RateCardError> {
-    let sections = unit_price.child_sections("tiers", "a tier", &["up_to", "price", "flat", "from"])?;
+fn parse_tiers(section: &TomlSection) -> Result<Vec<PriceTier>, RateCardError> {
+    let sections = section.child_sections("tiers", "a tier", &["up_to", "price", "flat", "from"])?;
     if sections.is_empty() {
         let example = "`tiers = [{ up_to = 100, price = 0.05 }, { price = 0.04 }]`";
-        return Err(unit_price.error("tiers", format!("this model requires tiers, such as {example}")));
+        return Err(section.error("tiers", format!("this model requires tiers, such as {example}")));
     }
     let (mut tiers, mut tier_start) = (Vec::new(), FixedPoint::ZERO);
     for (number, tier) in (1..).zip(&sections) {

@@ -78,8 +78,8 @@ impl<'a> RecordReader<'a> {
             });
         }
         for _ in 0..header_count {
-            let record_len = field_reader.read_length("length of a header's key").map_err(record_error)?;
-            let key = field_reader.take("length of a header's key", record_len).map_err(record_error)?;
+            let key_len = field_reader.read_length("length of a header's key").map_err(record_error)?;
+            let key = field_reader.take("length of a header's key", key_len).map_err(record_error)?;
             let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
             let value =
                 field_reader.read_nullable_bytes("length of a header's value").map_err(record_error)?;

@@ -537,11 +537,11 @@ impl ShardHost {
         scan_delay: &mut Duration,
         on_report: impl Fn(crate::CleanupReport),
     ) -> Result<(), CompactionError> {
-        let (clock, compaction_start) = (self.shared.clock.clone(), Instant::now());
+        let (clock, scan_start) = (self.shared.clock.clone(), Instant::now());
         let (report, due_files) =
             run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.trim_all_lanes(&*clock)).await?;
         on_report(report);
-        *scan_delay = cleaner.lock().next_scan_delay(compaction_start.elapsed());
+        *scan_delay = cleaner.lock().next_scan_delay(scan_start.elapsed());
         if due_files.is_empty() && !cleaner.lock().should_release_compacted_files() {
             return Ok(());
         }

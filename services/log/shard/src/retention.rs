@@ -60,8 +60,9 @@ impl LaneRetention {
             let released = start_offset..needed_from.min(older_end).max(start_offset);
             return Ok(holds.first_offset_held_for_mirrors(reader.index(), (lane, state.shard), released)?);
         }
-        if let Some(trim_point) = &self.trim_cursor {
-            start_offset = trim_point.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
+        if let Some(trim_cursor) = &self.trim_cursor {
+            start_offset =
+                trim_cursor.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
         }
         let (trim_point, lane_key) = (start_offset, (lane, state.shard));
         if let Some(retained_bytes) = self.max_retained_bytes {

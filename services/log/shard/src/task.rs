@@ -215,8 +215,8 @@ impl ShardTaskState {
     /// The shard handles nothing else while a checkpoint is written, because the order in the volume must match the
     /// order of the log.
     async fn drain_checkpoint_queue(&mut self) {
-        while let Some(next_seq) = self.checkpoint_queue.next_item() {
-            match next_seq {
+        while let Some(item) = self.checkpoint_queue.next_item() {
+            match item {
                 CheckpointQueueItem::Frames(epoch, FrameSource::Link, frames) => {
                     frames
                         .into_iter()

@@ -343,10 +343,10 @@ impl NodeConfig {
             ));
         }
         if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
-            let minimum_sizes = super::ConfigDuration(MIN_RETENTION_CHECK_INTERVAL);
+            let minimum = super::ConfigDuration(MIN_RETENTION_CHECK_INTERVAL);
             return Err(self.setting_error(
                 "storage.retention_check_every",
-                format!("is too short; the minimum is {minimum_sizes}"),
+                format!("is too short; the minimum is {minimum}"),
             ));
         }
         if limits.slow_reader.get().is_zero() {

@@ -543,9 +543,9 @@ impl LinkTask {
                     },
                 )
             }
-            In::Refused(rejection_input) => {
-                let shard = parse_shard(rejection_input.shard.as_ref())?;
-                let reason = match rejection_input.reason() {
+            In::Refused(refusal) => {
+                let shard = parse_shard(refusal.shard.as_ref())?;
+                let reason = match refusal.reason() {
                     v1::shard_refused::Reason::ChainDiffers => FetchRejectReason::ChainHashMismatch,
                     v1::shard_refused::Reason::OriginShorter => FetchRejectReason::OriginLogShorter,
                     v1::shard_refused::Reason::Damaged => FetchRejectReason::SourceDamaged,
@@ -554,8 +554,8 @@ impl LinkTask {
                         FetchRejectReason::SourceBehindMirror
                     }
                 };
-                let (source_last_seq, message) = (Seq(rejection_input.last_seq), rejection_input.message);
-                let replica_nodes = self.valid_replica_nodes(id, &rejection_input.holders);
+                let (source_last_seq, message) = (Seq(refusal.last_seq), refusal.message);
+                let replica_nodes = self.valid_replica_nodes(id, &refusal.holders);
                 let rejection_input = ConnectionsInput::Rejected {
                     connection: id,
                     shard,
@@ -620,9 +620,9 @@ impl LinkTask {
                         extra_dials.push(attempt);
                     } else {
                         let mut follow_up_effects = Vec::new();
-                        let disconnect_reason = ConnectionsInput::Disconnected(ConnectionId::Extra(node));
+                        let input = ConnectionsInput::Disconnected(ConnectionId::Extra(node));
                         self.context.connections.step(
-                            disconnect_reason,
+                            input,
                             self.context.clock.now(),
                             &mut follow_up_effects,
                         );

@@ -129,7 +129,7 @@ impl Region {
         durable_marks: Arc<DurableMarks>,
         shard_catalog: Arc<dyn ShardCatalog>,
     ) -> (Self, mpsc::UnboundedReceiver<AgentEvent>) {
-        let (on_event, receiver) = mpsc::unbounded_channel();
+        let (sender, receiver) = mpsc::unbounded_channel();
         let region = Self(Arc::new(RegionInner {
             identity: identity.clone(),
             config,
@@ -144,7 +144,7 @@ impl Region {
             mirrored_schemas: OnceLock::new(),
             pending_forwards: PendingForwards::new(identity.boot_number),
             stop_states: StopStates::default(),
-            agent_events: on_event,
+            agent_events: sender,
             shutdown_token: CancellationToken::new(),
             connector: OnceLock::new(),
             connections: RwLock::default(),

@@ -65,10 +65,10 @@ pub fn repair_sources(local_region: RegionName, region: Region, catalog: Catalog
         let mut sources: Vec<SourceNode> =
             nodes.map(|node| SourceNode { region: local_region.clone(), node }).collect();
         let state = catalog.state();
-        let mut non_member_nodes: Vec<_> =
+        let mut remote_regions: Vec<_> =
             state.regions().filter(|remote_region| remote_region.name != local_region).collect();
-        non_member_nodes.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
-        for remote_region in non_member_nodes {
+        remote_regions.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
+        for remote_region in remote_regions {
             let nodes = state.nodes().filter(|node| node.region == remote_region.id).map(|node| node.id);
             sources.extend(nodes.map(|node| SourceNode { region: remote_region.name.clone(), node }));
         }

@@ -155,11 +155,11 @@ impl Group {
     /// Rebalances partitions so that the members' counts differ by at most one, moving as few partitions as possible.
     fn rebalance(&mut self) {
         let with_partition_count = |member: &String| {
-            let retained_count = self
+            let retained = self
                 .assignments
                 .iter()
                 .filter(|assignment| assignment.is_owned_by(member) && !assignment.is_revoked);
-            (retained_count.count(), member.clone())
+            (retained.count(), member.clone())
         };
         let mut members: Vec<(usize, String)> = self.members.keys().map(with_partition_count).collect();
         // If the partitions do not divide evenly, the members that already own the most get one extra each.

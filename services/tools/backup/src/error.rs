@@ -101,9 +101,9 @@ impl StoreErrorKind {
                 }
                 _ => {}
             }
-            let io_error_kind = cause.downcast_ref::<HttpError>().map(HttpError::kind);
+            let http_error_kind = cause.downcast_ref::<HttpError>().map(HttpError::kind);
             if let Some(HttpErrorKind::Connect | HttpErrorKind::Timeout | HttpErrorKind::Interrupted) =
-                io_error_kind
+                http_error_kind
             {
                 return Self::Unreachable;
             }

@@ -383,9 +383,9 @@ pub(crate) mod tests {
             }
             seal_and_read_pack(&mut builder, &mut positions);
             prop_assert_eq!(written.len(), read.len());
-            for (written, read) in written.iter().zip(&read) {
-                prop_assert_eq!((written.base, written.events, written.hlc), (read.base_offset, read.event_count, read.hlc));
-                prop_assert_eq!((LaneKey::from(written.lane), &written.bytes), (read.lane, &read.bytes));
+            for (expected, actual) in written.iter().zip(&read) {
+                prop_assert_eq!((expected.base, expected.events, expected.hlc), (actual.base_offset, actual.event_count, actual.hlc));
+                prop_assert_eq!((LaneKey::from(expected.lane), &expected.bytes), (actual.lane, &actual.bytes));
             }
             let events: u64 = written.iter().map(|batch| u64::from(batch.events)).sum();
             prop_assert_eq!(positions.0.values().map(|position| position.event_count).sum::<u64>(), events);

@@ -46,11 +46,11 @@ pub fn update_contexts<T>(
         let edited_text = edit::apply_context_changes(&file_text, &original_contexts, &contexts)
             .map_err(|error| to_file_error(&error))?;
         // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
-        let file_text = match parse(&edited_text) {
+        let new_text = match parse(&edited_text) {
             Ok(parsed_contexts) if parsed_contexts == contexts => edited_text,
             _ => toml::to_string_pretty(&contexts).map_err(|error| to_file_error(&error))?,
         };
-        private_file::replace_private_file(&resolve_symlinks(&path), &file_text)?;
+        private_file::replace_private_file(&resolve_symlinks(&path), &new_text)?;
     }
     Ok(result)
 }

@@ -180,8 +180,8 @@ impl std::fmt::Display for DevEvent {
             }
             Self::NodeExited { node, reason } => write!(f, "{node}: died: {reason}"),
             Self::Removed { node } => write!(f, "{node}: removed from the cluster; it will not be restarted"),
-            Self::Respawning { node, delay: startup_time } => {
-                write!(f, "{node}: restarting in {:.1} s", startup_time.as_secs_f64())
+            Self::Respawning { node, delay } => {
+                write!(f, "{node}: restarting in {:.1} s", delay.as_secs_f64())
             }
             Self::Stopped { node } => write!(f, "{node}: stopped"),
             Self::ClusterFileError { error } => write!(f, "cannot write cluster.json: {error}"),

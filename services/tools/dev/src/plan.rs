@@ -458,10 +458,10 @@ impl ClusterPlan {
                 planned_config.listen.schema_registry,
             ),
         ];
-        if let Some((key, found, planned_config)) =
+        if let Some((key, found, expected)) =
             immutable_settings.into_iter().find(|(_, found, planned)| found != planned)
         {
-            return Err(DevError::ConfigMismatch { file, key, found, expected: planned_config });
+            return Err(DevError::ConfigMismatch { file, key, found, expected });
         }
         let original_config = config.clone();
         config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);

@@ -85,9 +85,9 @@ impl KeyAndTimeFieldNames {
         }
         if let (Some(raw), Some(name)) = (time, &self.time_field) {
             let to_time_error = |reason| InputValueError::InvalidTimeField(name.clone(), reason);
-            let json_text = raw_json_to_bytes(raw)?;
-            let parsed_time = json_text
-                .map(|json_text| timestamp::parse_absolute_time(&String::from_utf8_lossy(&json_text)));
+            let time_bytes = raw_json_to_bytes(raw)?;
+            let parsed_time = time_bytes
+                .map(|time_bytes| timestamp::parse_absolute_time(&String::from_utf8_lossy(&time_bytes)));
             field_values.event_time = parsed_time.transpose().map_err(to_time_error)?;
         }
         Ok(field_values)
@@ -161,8 +161,8 @@ impl<'de> Visitor<'de> for KeyAndTimeFieldVisitor<'_> {
                 continue;
             }
             let raw_value = map.next_value()?;
-            for (fields, _) in fields.iter_mut().zip(matches).filter(|(_, is_match)| *is_match) {
-                *fields = Some(raw_value);
+            for (field, _) in fields.iter_mut().zip(matches).filter(|(_, is_match)| *is_match) {
+                *field = Some(raw_value);
             }
         }
         Ok(fields)

@@ -386,11 +386,11 @@ fn collect_past_incarnation_shards(
 /// of each other region, and uses the smallest.
 fn estimate_missing_data(region: &str, reports: &[SurvivingNodeReport]) -> Option<(u64, u64)> {
     let mut backlog_by_region: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-    for reports in reports.iter().filter(|reports| reports.shards.region != region) {
-        let Some(lag) = &reports.lag else { continue };
+    for report in reports.iter().filter(|report| report.shards.region != region) {
+        let Some(lag) = &report.lag else { continue };
         for link in lag.inbound.iter().filter(|link| link.origin == region) {
             let backlog = link.backlog.unwrap_or_default();
-            let (events, bytes) = backlog_by_region.entry(&reports.shards.region).or_default();
+            let (events, bytes) = backlog_by_region.entry(&report.shards.region).or_default();
             *events += backlog.events;
             *bytes += backlog.bytes;
         }

@@ -70,12 +70,12 @@ pub(super) fn compute_removal_losses(
     let unmirrored = unmirrored_lanes(catalog, region, &ends);
     ends.extend(unmirrored.iter().map(|lane| (*lane, LaneOffsetsAtRemoval::default())));
     let mut lanes = Vec::new();
-    for (lane, ends) in ends {
+    for (lane, offsets) in ends {
         let (Some(stream), Some(origin)) = (catalog.stream(lane.stream), catalog.region(lane.origin.region))
         else {
             continue;
         };
-        let leaving = ends.leaving_region_range.clone().unwrap_or_default();
+        let leaving = offsets.leaving_region_range.clone().unwrap_or_default();
         let loss = |first_offset: u64, end_offset: Option<u64>, last_surviving_ms: u64| v1::LaneLoss {
             tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
             stream: stream.name.to_string(),
@@ -86,13 +86,13 @@ pub(super) fn compute_removal_losses(
             events: leaving.end.min(end_offset.unwrap_or(u64::MAX)).saturating_sub(first_offset),
             last_surviving_ms,
         };
-        for missing in uncovered_ranges(ends.surviving_ranges) {
+        for missing in uncovered_ranges(offsets.surviving_ranges) {
             let older = loss(missing.start.max(leaving.start), Some(missing.end), 0);
-            if older.events > 0 || (!is_exact && ends.leaving_region_range.is_none()) {
+            if older.events > 0 || (!is_exact && offsets.leaving_region_range.is_none()) {
                 lanes.push(older);
             }
         }
-        let newest = loss(ends.surviving_end_offset, None, Hlc(ends.last_surviving_hlc).time().0);
+        let newest = loss(offsets.surviving_end_offset, None, Hlc(offsets.last_surviving_hlc).time().0);
         if newest.events > 0 || (!is_exact && (origin.id == region || unmirrored.contains(&lane))) {
             lanes.push(newest);
         }

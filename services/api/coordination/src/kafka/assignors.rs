@@ -244,8 +244,8 @@ mod tests {
             let new_assignments = assign(Assignor::Uniform, &vec![subscriptions; new_member_count], &previous_assignments);
             let partition_counts: Vec<usize> = new_assignments.iter().map(BTreeSet::len).collect();
             prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1, "{:?}", partition_counts);
-            for (previous_assignments, current) in previous_assignments.iter().zip(&new_assignments) {
-                prop_assert_eq!(previous_assignments.intersection(current).count(), previous_assignments.len().min(current.len()), "it gives up no more than it must");
+            for (previous, current) in previous_assignments.iter().zip(&new_assignments) {
+                prop_assert_eq!(previous.intersection(current).count(), previous.len().min(current.len()), "it gives up no more than it must");
             }
         }
     }

@@ -13,8 +13,8 @@ fn dead_offsets_after_crashes(max_tries: u32, poison_offsets: &[u64]) -> Vec<u64
         let leased = lease_events(&mut queue, 10, now);
         assert!(leased.iter().all(|leased| leased.tries <= max_tries));
         if leased.iter().all(|leased| !poison_offsets.contains(&leased.position.offset.0)) {
-            for leased in leased {
-                queue.settle(leased.position, leased.lease_id, JobOutcome::Done, now).unwrap();
+            for job in leased {
+                queue.settle(job.position, job.lease_id, JobOutcome::Done, now).unwrap();
             }
         }
     }

@@ -68,17 +68,17 @@ impl BusiestStreams {
         stream_exists: impl Fn(StreamId) -> bool,
     ) -> Vec<StreamId> {
         let mut demoted_streams = self.decay_stream_loads(elapsed, &stream_exists);
-        for (id, throughput) in throughput.iter().filter(|(id, _)| stream_exists(*id)) {
-            let load = throughput.published_bytes
-                + throughput.delivered_bytes
-                + throughput.rejected_contract_violations * LOAD_BYTES_PER_REJECTED_EVENT;
+        for (id, traffic) in throughput.iter().filter(|(id, _)| stream_exists(*id)) {
+            let load = traffic.published_bytes
+                + traffic.delivered_bytes
+                + traffic.rejected_contract_violations * LOAD_BYTES_PER_REJECTED_EVENT;
             self.streams.entry(*id).or_default().decayed_bytes += load as f64;
         }
         self.select_busiest(&mut demoted_streams);
-        for (id, throughput) in throughput {
+        for (id, traffic) in throughput {
             match self.streams.get_mut(id).filter(|stream| stream.has_own_metric_series) {
-                Some(stream) => stream.exported_traffic += *throughput,
-                None => self.other_streams_traffic += *throughput,
+                Some(stream) => stream.exported_traffic += *traffic,
+                None => self.other_streams_traffic += *traffic,
             }
         }
         demoted_streams

@@ -421,18 +421,18 @@ impl Subscription {
         let updates: Vec<(NodeId, LaneUpdates)> =
             self.peer_watches.iter().map(|(node, watch)| (*node, watch.take_updates())).collect();
         let mut sources_changed = false;
-        for (node, updates) in updates {
-            for shard in updates.served_shards {
+        for (node, peer_updates) in updates {
+            for shard in peer_updates.served_shards {
                 self.plan.on_source_confirmed(shard, ReadSource::Peer(node));
             }
-            for lane in updates.appended_lanes {
+            for lane in peer_updates.appended_lanes {
                 self.plan.on_append(lane, ReadSource::Peer(node));
             }
-            sources_changed |= updates.is_disconnected || !updates.unserved_shards.is_empty();
-            for shard in updates.unserved_shards {
+            sources_changed |= peer_updates.is_disconnected || !peer_updates.unserved_shards.is_empty();
+            for shard in peer_updates.unserved_shards {
                 self.plan.on_shard_not_served(shard, node);
             }
-            if updates.is_disconnected {
+            if peer_updates.is_disconnected {
                 self.on_node_lost(node);
             }
         }

@@ -92,8 +92,8 @@ impl GroupRequestContext<'_> {
             let previous_cursor = queue_cursor.unwrap_or_else(|| group.resume_cursor(|_| true));
             group.reset_to(queue_start.clone());
             let term = group.term;
-            if let Some(queue_cursor) = &mut state.queue_state {
-                *queue_cursor = QueueState::new(queue_cursor.queue.reset_to(term, queue_start));
+            if let Some(queue_state) = &mut state.queue_state {
+                *queue_state = QueueState::new(queue_state.queue.reset_to(term, queue_start));
             }
             self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             (previous_cursor, state.last_write_ticket)

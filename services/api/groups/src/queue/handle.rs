@@ -68,7 +68,7 @@ impl QueueHandle {
             |settlements| parse_settlement(&self.id, settlements, |stream| state.is_stream_deleted(stream));
         let settlements =
             request.settlements.iter().map(parse_one_settlement).collect::<Result<Vec<_>, _>>()?;
-        let (settle_result, ticket) = self.update(|queue_state, now| {
+        let (settle_results, ticket) = self.update(|queue_state, now| {
             let settle =
                 |(position, lease_id, outcome)| queue_state.queue.settle(position, lease_id, outcome, now);
             settlements.into_iter().map(settle).collect::<Vec<_>>()
@@ -80,7 +80,7 @@ impl QueueHandle {
         let to_response = |settle_result: Result<(), LeaseLost>| v1::SettledLease {
             error: settle_result.err().map(|LeaseLost| lease_lost_error().into()),
         };
-        Ok(v1::SettleResponse { leases: settle_result.into_iter().map(to_response).collect() })
+        Ok(v1::SettleResponse { leases: settle_results.into_iter().map(to_response).collect() })
     }
 
     /// Returns the state of an event in the queue, with the reason for it.

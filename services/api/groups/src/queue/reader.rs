@@ -176,15 +176,14 @@ impl QueueHandle {
             None => None,
         };
         for extent in self.manager.stream_extents(self.id.stream).await? {
-            let mut known_end_offset =
+            let mut end_offset =
                 self.manager.reads().transaction_blocking_offset(&extent).unwrap_or(extent.end_offset);
             if let Some(decided) = &decided {
                 // An ordered stream delivers only events whose order is decided, so the queue must not wait for later
                 // events.
-                known_end_offset =
-                    known_end_offset.min(decided.end_cut.get(extent.lane.origin, extent.lane.partition));
+                end_offset = end_offset.min(decided.end_cut.get(extent.lane.origin, extent.lane.partition));
             }
-            lane_ends.set(extent.lane.origin, extent.lane.partition, known_end_offset);
+            lane_ends.set(extent.lane.origin, extent.lane.partition, end_offset);
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());

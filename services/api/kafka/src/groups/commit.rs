@@ -94,12 +94,11 @@ impl<'a> ResolvedCommit<'a> {
         session: &Session<C>,
         check_membership: bool,
     ) -> Result<ValidatedCommit<C>, ResponseError> {
-        let Self { request, topics: resolved_topic, lanes_by_topic } = self;
+        let Self { request, topics: resolved_topics, lanes_by_topic } = self;
         let name = GroupName::resolve(session.caller(), &request.group_id)?;
         let (mut offsets_by_stream, mut partitions) =
             (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
-        for ((topic, resolved_topic), lanes_by_topic) in
-            request.topics.iter().zip(resolved_topic).zip(lanes_by_topic)
+        for ((topic, resolved_topic), lanes) in request.topics.iter().zip(resolved_topics).zip(lanes_by_topic)
         {
             // Ignore a commit for the internal topic, which has no events. Consumers that subscribe by pattern commit
             // offsets for that topic together with other topics, so the request must not fail.
@@ -114,7 +113,7 @@ impl<'a> ResolvedCommit<'a> {
                 stream_name: stream.name.clone(),
                 offsets_by_lane: BTreeMap::new(),
             });
-            for (partition, lane) in topic.partitions.iter().zip(lanes_by_topic) {
+            for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
                 let (offset, note) = notes::encode_committed_offset(committed_offset(partition));
                 let offset =

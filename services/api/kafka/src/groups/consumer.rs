@@ -203,9 +203,9 @@ async fn resolve_subscription<C: Caller>(
             .and_then(|group| group.with_members(current_subscription))
             .ok_or(ResponseError::UnknownMemberId)?
     };
-    let requested_pattern = request.subscribed_topic_names.as_ref();
-    let topic_names = requested_pattern
-        .map_or(topic_names, |names| names.iter().map(|name| copy_to_arc_str(name)).collect());
+    let requested_names = request.subscribed_topic_names.as_ref();
+    let topic_names =
+        requested_names.map_or(topic_names, |names| names.iter().map(|name| copy_to_arc_str(name)).collect());
     let requested_pattern = request.subscribed_topic_regex.as_deref().map(copy_to_arc_str);
     let pattern = requested_pattern
         .or_else(|| previous_match.as_ref().map(|previous_match| previous_match.pattern.clone()));

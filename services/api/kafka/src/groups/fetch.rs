@@ -223,10 +223,10 @@ async fn fetch_offsets<C: Caller>(
                 PartitionOffset::unstable_commit_error(partition)
             }
             Ok((topic, Ok(lanes))) => {
-                let topic_and_offsets = topic.lane(partition).and_then(|lane| lanes.get(&lane));
-                topic_and_offsets.map_or_else(
+                let committed = topic.lane(partition).and_then(|lane| lanes.get(&lane));
+                committed.map_or_else(
                     || PartitionOffset::without_committed_offset(partition, 0),
-                    |topic_and_offsets| PartitionOffset::from_committed(topic, partition, topic_and_offsets),
+                    |committed| PartitionOffset::from_committed(topic, partition, committed),
                 )
             }
             Ok((_, Err(error))) => {

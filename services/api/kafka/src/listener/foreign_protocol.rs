@@ -42,10 +42,10 @@ impl ForeignProtocol {
             // Respond with two HTTP/2 frames (RFC 9113): an empty SETTINGS, then a GOAWAY that carries PROTOCOL_ERROR
             // and the error text.
             Self::Http2 => {
-                let content_length = u32::try_from(8 + error_text.len()).unwrap_or(8).to_be_bytes();
+                let payload_len = u32::try_from(8 + error_text.len()).unwrap_or(8).to_be_bytes();
                 let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
                 let goaway_frame = [7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-                [&settings[..], &content_length[1..], &goaway_frame, error_text.as_bytes()].concat()
+                [&settings[..], &payload_len[1..], &goaway_frame, error_text.as_bytes()].concat()
             }
         }
     }

@@ -70,9 +70,9 @@ fn expand_quoted_literals(pattern_text: &str) -> String {
     while let Some((before_backslash, escaped)) = remaining_text.split_once('\\') {
         expanded.push_str(before_backslash);
         if let Some(quoted) = escaped.strip_prefix('Q') {
-            let (quoted, remaining_chars) = quoted.split_once("\\E").unwrap_or((quoted, ""));
+            let (quoted, after_quote) = quoted.split_once("\\E").unwrap_or((quoted, ""));
             expanded.extend(quoted.bytes().map(|byte| format!("\\x{byte:02x}")));
-            remaining_text = remaining_chars;
+            remaining_text = after_quote;
         } else {
             let mut remaining_chars = escaped.chars();
             expanded.push('\\');

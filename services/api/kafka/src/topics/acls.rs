@@ -124,11 +124,11 @@ async fn create_all_acls<C: Caller>(caller: &C, creations: &[AclCreation]) -> Cr
     } else {
         caller_tenant(caller).await
     };
-    let create_result = join_with_concurrency_limit(
+    let create_results = join_with_concurrency_limit(
         creations.iter().map(|acl| create_acl(caller, acl, creations, &tenant)).collect(),
     )
     .await;
-    let results = create_result.into_iter().map(|result| match result {
+    let results = create_results.into_iter().map(|result| match result {
         Ok(()) => AclCreationResult::default().with_error_message(None),
         Err(rejection) => AclCreationResult::default()
             .with_error_code(rejection.code())

@@ -57,11 +57,11 @@ pub(crate) async fn create_topics<C: Caller>(
 
 async fn create_all_topics<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
-    let create_result = join_with_concurrency_limit(
+    let create_results = join_with_concurrency_limit(
         request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect(),
     )
     .await;
-    let topic_results = request.topics.iter().zip(create_result).map(|(topic, result)| {
+    let topic_results = request.topics.iter().zip(create_results).map(|(topic, result)| {
         result
             .unwrap_or_else(|rejection| {
                 CreatableTopicResult::default()
@@ -187,8 +187,8 @@ fn stream_settings(
         ..v1::StreamSettings::default()
     };
     let mut configs = ConfigValues::new();
-    let mut assignment_count = requested_topic.configs.iter();
-    assignment_count
+    let mut config_entries = requested_topic.configs.iter();
+    config_entries
         .try_for_each(|entry| {
             settings::apply_config_change(
                 &mut configs,
@@ -376,10 +376,10 @@ pub(crate) async fn delete_records<C: Caller>(
 }
 
 async fn trim_all_topics<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let trim_result =
+    let trim_results =
         join_with_concurrency_limit(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect())
             .await;
-    let results = request.topics.into_iter().zip(trim_result).map(|(topic, result)| {
+    let results = request.topics.into_iter().zip(trim_results).map(|(topic, result)| {
         let low_watermarks =
             result.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
         let partitions = topic.partitions.iter().zip(low_watermarks).map(|(entry, low_watermark)| {
@@ -420,12 +420,12 @@ async fn trim_topic<C: Caller>(
     let low_watermarks = requested_topic.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
         let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let LaneOffsets { start_offset, end_offset, .. } = offsets_for_lane(lane, &extents)?;
-        let requested_topic = if entry.offset == DELETE_ALL_RECORDS_OFFSET {
+        let requested_offset = if entry.offset == DELETE_ALL_RECORDS_OFFSET {
             Some(end_offset)
         } else {
             u64::try_from(entry.offset).ok().map(Offset)
         };
-        let low_watermark = requested_topic
+        let low_watermark = requested_offset
             .filter(|offset| *offset <= end_offset)
             .ok_or(ResponseError::OffsetOutOfRange)?
             .max(start_offset);
@@ -523,10 +523,10 @@ mod tests {
             (2..=7).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             response.topics
         };
-        let create_result = send_create(topics).await;
-        assert_eq!(create_result.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
+        let create_results = send_create(topics).await;
+        assert_eq!(create_results.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
         let topic = Topic::for_local_region(backend.caller().stream("orders").await.unwrap()).unwrap();
-        assert_eq!((create_result[0].topic_id, create_result[0].num_partitions), (topic.id(), 2));
+        assert_eq!((create_results[0].topic_id, create_results[0].num_partitions), (topic.id(), 2));
         let duplicate_topic_results =
             send_create(vec![orders_topic(), creatable_topic("eu.orders", 1, 1)]).await;
         assert_eq!(

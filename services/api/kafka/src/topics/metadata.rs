@@ -61,14 +61,14 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
         let mut seen_topics = HashSet::new();
         requested_topics.retain(|topic| seen_topics.insert((topic.topic_id, topic.name.clone())));
         let auto_create = cluster.auto_create_topics && request.allow_auto_topic_creation;
-        let lookup_result = join_with_concurrency_limit(
+        let lookup_results = join_with_concurrency_limit(
             requested_topics
                 .iter()
                 .map(|topic| find_or_create_topic(caller, topic, auto_create, &cluster))
                 .collect(),
         )
         .await;
-        for (requested, lookup) in requested_topics.into_iter().zip(lookup_result) {
+        for (requested, lookup) in requested_topics.into_iter().zip(lookup_results) {
             topics.push(match lookup {
                 Ok(topic) => topic_metadata(&topic, &cluster)
                     .with_topic_authorized_operations(permissions.allowed_topic_operations(&topic).await),

@@ -32,8 +32,8 @@ proptest! {
         prop_assert_eq!(accepted, batch);
         let borrowed: Vec<_> = records.borrowed_events(["schema"]).collect();
         prop_assert_eq!((borrowed.len(), borrowed[0].headers), (events.len(), [Some(&b"last"[..])]));
-        for (borrowed, event) in borrowed.iter().zip(&events) {
-            prop_assert_eq!((borrowed.key, borrowed.value), (event.key.as_deref(), event.value.as_deref()));
+        for (actual, event) in borrowed.iter().zip(&events) {
+            prop_assert_eq!((actual.key, actual.value), (event.key.as_deref(), event.value.as_deref()));
         }
     }
 

@@ -280,8 +280,8 @@ impl<'a> FrameApplier<'a> {
         for ((lane, id), state) in &producers {
             batch.put(ProducerState::COLUMN_FAMILY, keys::producer_key(*lane, *id), state.encode());
         }
-        for ((tenant, stream), usage) in &usage {
-            batch.put(UsageRow::COLUMN_FAMILY, keys::usage_key(*tenant, *stream, shard), usage.encode());
+        for ((tenant, stream), row) in &usage {
+            batch.put(UsageRow::COLUMN_FAMILY, keys::usage_key(*tenant, *stream, shard), row.encode());
         }
         batch.put(LastAppliedFrame::COLUMN_FAMILY, keys::shard_key(shard), last_applied_frame.encode());
         if let Err(error) = kv.write(batch) {

@@ -109,7 +109,7 @@ impl ReplayPoint {
         for number in &mut header_fields {
             *number = bytes.try_get_u64_le().ok()?;
         }
-        let [first_volume_file, file_number, start_file_generation, first_round_number] = header_fields;
+        let [first_volume_file, replay_start_file, start_file_generation, first_round_number] = header_fields;
         let (mut last_frame_by_shard, mut epoch_promises) = (BTreeMap::new(), BTreeMap::new());
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let (shard, seq) = (decode_shard_id(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
@@ -125,7 +125,7 @@ impl ReplayPoint {
         }
         bytes.is_empty().then_some(Self {
             first_volume_file,
-            replay_start_file: file_number,
+            replay_start_file,
             start_file_generation,
             first_round_number,
             last_frame_by_shard,

@@ -98,9 +98,9 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                 }
             }
         }
-        for (partition, pushed_events) in pushed_events.iter().enumerate() {
+        for (partition, expected) in pushed_events.iter().enumerate() {
             let log = server.events(partition as u32);
-            assert_eq!(&log, pushed_events, "seed {seed}: partition {partition}");
+            assert_eq!(&log, expected, "seed {seed}: partition {partition}");
             for (offset, event_number) in log.iter().enumerate() {
                 assert_eq!(positions[event_number], (partition as u32, offset as u64), "seed {seed}");
             }
@@ -216,9 +216,9 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                 }
             }
         }
-        for (partition, pushed_events) in pushed_events.iter().enumerate() {
+        for (partition, expected) in pushed_events.iter().enumerate() {
             let log = server.events(partition as u32);
-            assert_eq!(&log, pushed_events, "seed {seed}: partition {partition}");
+            assert_eq!(&log, expected, "seed {seed}: partition {partition}");
             for (offset, event_number) in log.iter().enumerate() {
                 assert_eq!(positions[event_number], (partition as u32, offset as u64), "seed {seed}");
             }

@@ -236,18 +236,18 @@ fn closes_full_batches_and_spreads_keyless_events_round_robin() {
 fn resends_identical_batches_in_order_after_disconnect() {
     let mut harness = Harness::new_connected();
     (0..3).for_each(|_| _ = harness.push_event());
-    let original_request = harness.send();
+    let original_requests = harness.send();
     harness.core.on_disconnected(NODE, None);
     harness.push_event();
     assert!(harness.send().is_empty(), "nobody to send to");
     harness.core.on_connected(harness.now, NODE);
-    let resent_request = harness.send();
-    assert_eq!(resent_request.len(), 4);
-    for (original_request, resent_request) in original_request.iter().zip(&resent_request) {
-        assert_eq!(original_request.batch, resent_request.batch);
-        assert_ne!(original_request.request_id, resent_request.request_id);
+    let resent_requests = harness.send();
+    assert_eq!(resent_requests.len(), 4);
+    for (original, resent) in original_requests.iter().zip(&resent_requests) {
+        assert_eq!(original.batch, resent.batch);
+        assert_ne!(original.request_id, resent.request_id);
     }
-    for (offset, request) in resent_request.iter().enumerate() {
+    for (offset, request) in resent_requests.iter().enumerate() {
         harness.ack(request, offset as u64);
     }
     assert_eq!(harness.take_acked_events(), [0, 1, 2, 3]);

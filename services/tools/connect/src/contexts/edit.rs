@@ -127,10 +127,10 @@ fn keep_detached_comments(file: &mut DocumentMut, leading_comments: &str, positi
         .min_by_key(|table| table.position());
     match next_table {
         Some(next_table) => {
-            let leading_comments =
+            let next_comments =
                 next_table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
-            let leading_comments = format!("{detached_comments}{leading_comments}");
-            next_table.decor_mut().set_prefix(leading_comments);
+            let next_comments = format!("{detached_comments}{next_comments}");
+            next_table.decor_mut().set_prefix(next_comments);
         }
         None => {
             let trailing_text = file.trailing().as_str().unwrap_or_default();

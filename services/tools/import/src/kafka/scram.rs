@@ -71,10 +71,10 @@ impl<'a> ScramExchange<'a> {
 
 /// Returns whether the server-final message proves that the server knows the password.
 pub(super) fn verify_server_signature(server_final: &str, expected_signature: &hmac::Tag) -> bool {
-    let client_signature =
+    let server_signature =
         scram_attribute(server_final, "v=").and_then(|encoded| STANDARD.decode(encoded).ok());
-    client_signature.is_some_and(|client_signature| {
-        constant_time::verify_slices_are_equal(&client_signature, expected_signature.as_ref()).is_ok()
+    server_signature.is_some_and(|server_signature| {
+        constant_time::verify_slices_are_equal(&server_signature, expected_signature.as_ref()).is_ok()
     })
 }
 

@@ -259,8 +259,8 @@ mod tests {
         assert_eq!(resolve_acks(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
         let invalid_acks: [(i64, i64, &[i8]); 5] =
             [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[5]), (3, 3, &[]), (3, 6, &[1, 1])];
-        for invalid_acks in invalid_acks {
-            assert_eq!(resolve_acks(&[invalid_acks]), None, "{invalid_acks:?}");
+        for ack in invalid_acks {
+            assert_eq!(resolve_acks(&[ack]), None, "{ack:?}");
         }
         assert_eq!(resolve_acks(&[(3, 4, &[1]), (4, 4, &[2])]), None);
     }

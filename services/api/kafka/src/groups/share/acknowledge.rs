@@ -122,13 +122,13 @@ pub(super) async fn settle_acknowledgements<C: Caller>(
         });
         results.insert(*partition, result);
     }
-    let settle_result = settle_leases(caller, &share_session.member.group, &outcomes).await;
+    let settle_results = settle_leases(caller, &share_session.member.group, &outcomes).await;
     let renewals = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::ExtendMs(_)));
     if let Some(shortest_lease) = renewals.map(|(lease, _)| lease.duration).min() {
         share_session.set_lease_duration(shortest_lease);
     }
     let (mut state, now) = (share_session.state.lock(), Instant::now());
-    for ((position, (lease, outcome)), result) in positions.iter().zip(&outcomes).zip(settle_result) {
+    for ((position, (lease, outcome)), result) in positions.iter().zip(&outcomes).zip(settle_results) {
         if matches!((&result, outcome), (Ok(true), Outcome::ExtendMs(_))) {
             state.on_renewed(position, lease, now);
         } else if result.is_ok() {

@@ -234,7 +234,7 @@ impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
         };
         let response = self.session.caller().call_rpc(request).await;
         match response {
-            Ok(v1::ReceiveResponse { events: max_events, .. }) => Ok(max_events),
+            Ok(v1::ReceiveResponse { events, .. }) => Ok(events),
             // The queue was deleted while the fetch waited for events. The next fetch recreates it.
             Err(error) if error.reason == Reason::GroupNotFound => Ok(Vec::new()),
             // Return no events and no error, because the response reports the throttle time.
@@ -257,10 +257,10 @@ impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
         let lease_ms = leased.iter().map(|leased| leased.lease_ms).min().unwrap_or(0);
         let (mut leases, mut leases_to_release, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut records: BTreeMap<(TopicPartition, i32), Vec<LeasedRecord>> = BTreeMap::new();
-        for leased in leased {
+        for leased_event in leased {
             // Copy the token, so that the lease does not keep the events' buffer alive.
-            let lease_token = leased.lease.to_vec().into();
-            let lease_duration = Duration::from_millis(leased.lease_ms);
+            let lease_token = leased_event.lease.to_vec().into();
+            let lease_duration = Duration::from_millis(leased_event.lease_ms);
             let lease = Lease {
                 stream_name: stream.clone(),
                 token: lease_token,
@@ -269,19 +269,19 @@ impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
             };
             // The lease may be for a lane that was not requested, because a node that runs the previous release
             // ignores the request's lane filter.
-            let lane = leased.lane.and_then(|lane| Lane::try_from(&lane).ok());
-            let offset = match (&view, lane, &leased.event) {
+            let lane = leased_event.lane.and_then(|lane| Lane::try_from(&lane).ok());
+            let offset = match (&view, lane, &leased_event.event) {
                 (Some(view), Some(lane), Some(event)) => {
                     view.event_topic_offset(self.session.caller(), lane, meridian_types::Offset(event.offset))
                         .await
                 }
                 _ => None,
             };
-            let partition_record = lane.zip(leased.event).and_then(|(lane, event)| {
+            let partition_record = lane.zip(leased_event.event).and_then(|(lane, event)| {
                 let offset = offset?.0;
                 Some((
                     lanes.get(&lane)?,
-                    LeasedRecord::new(v1::StoredEvent { offset, ..event }, leased.tries),
+                    LeasedRecord::new(v1::StoredEvent { offset, ..event }, leased_event.tries),
                 ))
             });
             // Add an event's size even if the event does not fit, so that no later, smaller event is delivered ahead
@@ -298,8 +298,8 @@ impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
             }
         }
         let mut encoded_partitions = Vec::new();
-        for ((partition, epoch), records) in records {
-            match encode_batches(records, epoch) {
+        for ((partition, epoch), partition_records) in records {
+            match encode_batches(partition_records, epoch) {
                 Ok(batches) => encoded_partitions.push((partition, batches)),
                 // Do not release the leases of events that cannot be encoded. Each lease then counts as a delivery
                 // attempt, and the events are eventually dead-lettered.

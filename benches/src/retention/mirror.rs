@@ -217,9 +217,9 @@ async fn scan_volumes(cluster: &Cluster) -> Result<Vec<VolumeFileStats>, BenchEr
 }
 
 impl VolumeFileStats {
-    /// Counts the volume's files in `dir`. `recycled` is the total number of recycled files, both those already reused
+    /// Counts the volume's files in `dir`. `recycled_file_count` is the total number of recycled files, both those already reused
     /// and those awaiting reuse.
-    fn scan(dir: &Path, recycled: u64) -> Result<Self, BenchError> {
+    fn scan(dir: &Path, recycled_file_count: u64) -> Result<Self, BenchError> {
         let (mut active_file_seq, mut files_awaiting_reuse) = (0_u64, 0);
         for entry in std::fs::read_dir(dir).map_err(wrap_io_error("read the volume's directory"))? {
             let name = entry.map_err(wrap_io_error("read the volume's directory"))?.file_name();
@@ -232,7 +232,7 @@ impl VolumeFileStats {
         Ok(Self {
             active_file_seq,
             files_awaiting_reuse,
-            files_reused: recycled.saturating_sub(files_awaiting_reuse),
+            files_reused: recycled_file_count.saturating_sub(files_awaiting_reuse),
         })
     }
 }

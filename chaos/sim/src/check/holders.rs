@@ -20,12 +20,12 @@ pub struct Lease {
 
 /// Tracks active leases and partition owners.
 #[derive(Debug, Default)]
-pub struct OwnershipChecker {
+pub struct LeaseAndPartitionOwnerChecker {
     leases: BTreeMap<EventPosition, Lease>,
     epoch_and_owner_by_partition: BTreeMap<Partition, (u64, Arc<str>)>,
 }
 
-impl OwnershipChecker {
+impl LeaseAndPartitionOwnerChecker {
     /// Records a granted lease and checks that no unexpired lease covers the same event or ordering key.
     pub fn check_lease(&mut self, new_lease: Lease) -> Result<(), String> {
         let conflicts_with_new_lease = |existing_lease: &&Lease| {

@@ -119,7 +119,7 @@ fn commit_removal_step(cluster: &mut SimCluster, region: usize, step: RegionRemo
 
 fn on_region_removed(cluster: &mut SimCluster, region: usize) {
     cluster.checkers.residency.record_region_left(region, cluster.catalog.log.len());
-    cluster.regions_about_to_lose_disks.remove(&region);
+    cluster.spared_node_by_failing_region.remove(&region);
     cluster.lost_nodes_by_region.remove(&region);
 }
 

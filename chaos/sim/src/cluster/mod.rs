@@ -88,7 +88,7 @@ pub struct SimCluster {
     lost_nodes_by_region: BTreeMap<usize, Vec<NodeId>>,
     /// Regions about to lose their disks, each with an optional node that keeps its disk. Clients in these regions
     /// receive no more responses.
-    regions_about_to_lose_disks: BTreeMap<usize, Option<NodeId>>,
+    spared_node_by_failing_region: BTreeMap<usize, Option<NodeId>>,
     /// For each node whose disk was permanently lost, the shard logs that had been synced to that disk.
     logs_on_lost_disks: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
     past_incarnations: PastIncarnations,
@@ -139,7 +139,7 @@ impl SimCluster {
             placement_group_index_by_region: Vec::new(),
             catalog: CatalogLog::default(),
             lost_nodes_by_region: BTreeMap::new(),
-            regions_about_to_lose_disks: BTreeMap::new(),
+            spared_node_by_failing_region: BTreeMap::new(),
             logs_on_lost_disks: BTreeMap::new(),
             past_incarnations: PastIncarnations::default(),
             network: Network::default(),

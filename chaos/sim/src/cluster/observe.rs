@@ -281,7 +281,7 @@ fn respond_to_client(
     batch_id: u64,
     response: Result<PublishAck, PublishRejection>,
 ) {
-    let is_failing = cluster.regions_about_to_lose_disks.contains_key(&cluster.clients.region_of(client));
+    let is_failing = cluster.spared_node_by_failing_region.contains_key(&cluster.clients.region_of(client));
     if is_failing || cluster.percent_chance(if cluster.faults_stopped { 0 } else { 4 }) {
         cluster.coverage.record_hit("network: answer lost");
         return;

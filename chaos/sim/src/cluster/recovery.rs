@@ -11,7 +11,7 @@ use crate::check::{Invariant, incarnations, rows, same_bytes};
 /// Stops injecting faults, restarts every node and heals the network.
 pub(super) fn stop_faults(cluster: &mut SimCluster) {
     cluster.faults_stopped = true;
-    cluster.regions_about_to_lose_disks.clear();
+    cluster.spared_node_by_failing_region.clear();
     cluster.trace.write_line(cluster.now_us, format_args!("all faults end"));
     let node_ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     for id in &node_ids {

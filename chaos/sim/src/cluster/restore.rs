@@ -30,14 +30,14 @@ pub struct PastIncarnations {
 /// Schedules the loss of a majority of a region's disks, and drops its responses to clients until then. Returns false
 /// if the fault is not allowed now.
 pub(super) fn schedule_disk_loss(cluster: &mut SimCluster, region: usize) -> bool {
-    if !cluster.regions_about_to_lose_disks.is_empty()
+    if !cluster.spared_node_by_failing_region.is_empty()
         || !cluster.non_removed_regions().contains(&region)
         || !may_lose_disks(cluster)
     {
         return false;
     }
     let spared_node = if cluster.percent_chance(50) { isolate_leader(cluster, region) } else { None };
-    cluster.regions_about_to_lose_disks.insert(region, spared_node);
+    cluster.spared_node_by_failing_region.insert(region, spared_node);
     let delay_us = cluster.random_up_to(400_000);
     cluster.schedule_after(delay_us, SimEvent::LoseDisks(region));
     true
@@ -69,7 +69,7 @@ fn may_lose_disks(cluster: &mut SimCluster) -> bool {
 
 /// Permanently destroys the disks of a majority of the region's nodes.
 pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
-    let Some(spared_node) = cluster.regions_about_to_lose_disks.remove(&region) else { return };
+    let Some(spared_node) = cluster.spared_node_by_failing_region.remove(&region) else { return };
     if !may_lose_disks(cluster) {
         return;
     }

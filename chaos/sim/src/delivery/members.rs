@@ -20,7 +20,7 @@ use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
 use crate::check::Invariant;
 use crate::check::handled::HandledEventChecker;
-use crate::check::holders::OwnershipChecker;
+use crate::check::holders::LeaseAndPartitionOwnerChecker;
 
 const SESSION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum number of events that a member reads ahead of those it has handled.
@@ -132,7 +132,7 @@ pub struct GroupSim {
     network: LossyNetwork<GroupMessage>,
     members: Vec<Member>,
     started_session_count: u64,
-    ownership_checker: OwnershipChecker,
+    ownership_checker: LeaseAndPartitionOwnerChecker,
     handled_event_checker: HandledEventChecker,
 }
 
@@ -146,7 +146,7 @@ impl GroupSim {
             network: LossyNetwork::new(),
             members: Vec::new(),
             started_session_count: 0,
-            ownership_checker: OwnershipChecker::default(),
+            ownership_checker: LeaseAndPartitionOwnerChecker::default(),
             handled_event_checker: HandledEventChecker::default(),
         };
         sim.log.append(vec![sim.group.encode_row(&sim.id)]);

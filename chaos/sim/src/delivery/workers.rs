@@ -24,7 +24,7 @@ use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
 use crate::check::Invariant;
 use crate::check::handled::HandledEventChecker;
-use crate::check::holders::{Lease, OwnershipChecker};
+use crate::check::holders::{Lease, LeaseAndPartitionOwnerChecker};
 use crate::check::settled::QueueOutcomeChecker;
 
 const LEASE_DURATION_MS: u64 = 1_000;
@@ -61,7 +61,7 @@ pub struct QueueSim {
     dead_letters: Vec<EventPosition>,
     /// End offset of each batch in the dead-letter stream.
     dead_letter_batch_end_offsets: BTreeMap<(ProducerId, i32), Offset>,
-    ownership_checker: OwnershipChecker,
+    ownership_checker: LeaseAndPartitionOwnerChecker,
     handled_event_checker: HandledEventChecker,
     outcome_checker: QueueOutcomeChecker,
 }
@@ -86,7 +86,7 @@ impl QueueSim {
             active_leases: Vec::new(),
             dead_letters: Vec::new(),
             dead_letter_batch_end_offsets: BTreeMap::new(),
-            ownership_checker: OwnershipChecker::default(),
+            ownership_checker: LeaseAndPartitionOwnerChecker::default(),
             handled_event_checker: HandledEventChecker::default(),
             outcome_checker: QueueOutcomeChecker::default(),
         }

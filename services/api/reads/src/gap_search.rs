@@ -71,7 +71,7 @@ pub(crate) enum GapFallback {
     /// The reader is told that events resume at this offset.
     SkipTo(Offset),
     /// The reader gets the batches that the local region stores.
-    ReadLocal,
+    ReadLocalBatches,
     /// A fetch from the named region failed and must be retried. The events count as lost only once that region no
     /// longer reports having them.
     RetryFetchFrom(RegionName),
@@ -132,9 +132,9 @@ impl GapSearch {
                 GapFallback::SkipTo(self.resume_offset)
             }
             // Read locally again, because a transaction's outcome may have arrived since the gap was found.
-            (ReadMode::Subscription, _) => GapFallback::ReadLocal,
+            (ReadMode::Subscription, _) => GapFallback::ReadLocalBatches,
             (_, Some(region)) => GapFallback::RetryFetchFrom(region),
-            (_, None) if self.gap.has_unknown_transaction_outcome => GapFallback::ReadLocal,
+            (_, None) if self.gap.has_unknown_transaction_outcome => GapFallback::ReadLocalBatches,
             (_, None) => GapFallback::SkipTo(self.resume_offset),
         }
     }

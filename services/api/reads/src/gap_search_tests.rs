@@ -110,7 +110,8 @@ fn accepts_only_decided_batches_when_the_outcome_is_needed() {
         assert_eq!(count_accepted_batches(&mut search, &[(10, Committed), (15, Unknown)]), 1);
         assert_eq!(count_accepted_batches(&mut search, &[(10, Open)]), 0);
         assert_eq!(count_accepted_batches(&mut search, &[(10, Unknown), (15, Committed)]), 0);
-        let expected = if is_undecided { GapFallback::ReadLocal } else { GapFallback::SkipTo(Offset(15)) };
+        let expected =
+            if is_undecided { GapFallback::ReadLocalBatches } else { GapFallback::SkipTo(Offset(15)) };
         assert_eq!(search.finish(), expected);
     }
 }
@@ -126,6 +127,6 @@ fn kafka_retries_a_failed_fetch_and_a_subscription_continues_locally() {
         fallback_after_failure(ReadMode::Committed),
         GapFallback::RetryFetchFrom(remote_range(0, 150).region)
     );
-    assert_eq!(fallback_after_failure(ReadMode::Subscription), GapFallback::ReadLocal);
+    assert_eq!(fallback_after_failure(ReadMode::Subscription), GapFallback::ReadLocalBatches);
     assert_eq!(start_search(ReadMode::Committed, false).finish(), GapFallback::SkipTo(Offset(100)));
 }

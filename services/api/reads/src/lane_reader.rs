@@ -145,7 +145,7 @@ impl LaneReader<'_> {
                     BytePermit::default(),
                 )))
             }
-            GapFallback::ReadLocal => Ok(self.read_local().await?.map(|(read, _)| read)),
+            GapFallback::ReadLocalBatches => Ok(self.read_local().await?.map(|(read, _)| read)),
             GapFallback::RetryFetchFrom(region) => Err(PeerError::Unreachable(format!(
                 "failed to fetch offset {start_offset} of lane {lane} from region {region}; try again"
             ))),

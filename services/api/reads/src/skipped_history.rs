@@ -38,7 +38,7 @@ pub(crate) struct ShardMirror {
 /// those periods.
 #[derive(Default)]
 struct NeverMirroredOffsets {
-    periods_ms: Vec<Range<u64>>,
+    time_ranges_ms: Vec<Range<u64>>,
     lane_ranges: Vec<(Lane, Range<Offset>)>,
 }
 
@@ -57,17 +57,17 @@ impl NeverMirroredOffsetsCache {
         copies: &[ShardMirror],
     ) -> Result<ShardTotals, ReadError> {
         let mut totals = ShardTotals::default();
-        let periods_ms = never_mirrored_periods(reader, shard, copies)?;
+        let time_ranges_ms = never_mirrored_periods(reader, shard, copies)?;
         let mut cache = self.0.lock();
-        if periods_ms.is_empty() {
+        if time_ranges_ms.is_empty() {
             cache.remove(&shard.id);
             return Ok(totals);
         }
         let skipped = cache.entry(shard.id).or_default();
-        if skipped.periods_ms != periods_ms {
+        if skipped.time_ranges_ms != time_ranges_ms {
             *skipped = NeverMirroredOffsets {
-                lane_ranges: offset_ranges_in_periods(reader, shard.id, &periods_ms)?,
-                periods_ms,
+                lane_ranges: offset_ranges_in_periods(reader, shard.id, &time_ranges_ms)?,
+                time_ranges_ms,
             };
         }
         let mut retained = Vec::new();
@@ -111,12 +111,12 @@ fn never_mirrored_periods(
     Ok(uncovered_ranges(periods))
 }
 
-/// Returns the offset ranges that the shard's lanes received during `periods_ms`. Omits the system tenant's lanes,
+/// Returns the offset ranges that the shard's lanes received during `time_ranges_ms`. Omits the system tenant's lanes,
 /// because every region mirrors those in full.
 fn offset_ranges_in_periods(
     reader: &LogReader,
     shard: ShardId,
-    periods_ms: &[Range<u64>],
+    time_ranges_ms: &[Range<u64>],
 ) -> Result<Vec<(Lane, Range<Offset>)>, ReadError> {
     let (mut lanes, mut offsets) = (reader.all_lanes()?, Vec::new());
     lanes.retain(|(lane, state)| {
@@ -129,7 +129,7 @@ fn offset_ranges_in_periods(
             }
             None => Ok(state.start_offset),
         };
-        for period in periods_ms {
+        for period in time_ranges_ms {
             offsets.push((lane, offset_at(period.start)?..offset_at(period.end)?));
         }
     }

@@ -19,7 +19,7 @@ use super::connection::RegionConnectionCache;
 use super::drift::{self, ClientSettingsByRegion};
 use super::inventory::{ReconcileJob, ResourceInventory};
 use super::item::{CachedResource, RegionKey, ResourceKey, api_resource};
-use super::queue::{NextRun, ReconcileQueue};
+use super::queue::{NextReconcile, ReconcileQueue};
 use super::reconcile::Reconciler;
 use super::secret;
 use crate::context::Context;
@@ -64,7 +64,7 @@ pub async fn run(context: Context, resync_interval: Duration) {
     };
     let reconciler =
         Arc::new(Reconciler { connections: RegionConnectionCache::new(context.client.clone()), context });
-    let mut jobs: JoinSet<(ResourceKey, NextRun)> = JoinSet::new();
+    let mut jobs: JoinSet<(ResourceKey, NextReconcile)> = JoinSet::new();
     let mut drift_check: JoinSet<(Vec<ResourceKey>, ClientSettingsByRegion)> = JoinSet::new();
     let mut known_settings = ClientSettingsByRegion::new();
     let (mut resync_timer, mut gauge_timer) = (interval(resync_interval), interval(GAUGE_UPDATE_INTERVAL));

@@ -16,7 +16,7 @@ const MAX_TENANT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// When to run a resource's job again, unless the resource changes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextRun {
+pub enum NextReconcile {
     Never,
     RetryWithBackoff,
     After(Duration),
@@ -92,16 +92,16 @@ impl ReconcileQueue {
         None
     }
 
-    pub fn finish_job(&mut self, key: ResourceKey, next: NextRun, now: Instant) {
+    pub fn finish_job(&mut self, key: ResourceKey, next: NextReconcile, now: Instant) {
         self.lock_key_by_running_job.remove(&key);
         while let Some(blocked) = self.blocked_keys.pop() {
             self.ready_keys.push_front(blocked);
         }
         let failures = self.consecutive_failures.remove(&key).unwrap_or(0);
         let delay = match next {
-            NextRun::Never => return,
-            NextRun::After(delay) => delay,
-            NextRun::RetryWithBackoff => {
+            NextReconcile::Never => return,
+            NextReconcile::After(delay) => delay,
+            NextReconcile::RetryWithBackoff => {
                 self.consecutive_failures.insert(key.clone(), failures.saturating_add(1));
                 let limit = if key.kind == Kind::Tenant { MAX_TENANT_RETRY_DELAY } else { MAX_RETRY_DELAY };
                 MIN_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(failures)).min(limit)
@@ -139,9 +139,9 @@ mod tests {
         assert_eq!(start_all(&mut queue, now), ["a1", "b1"]);
         queue.push(key("b1"));
         assert!(start_all(&mut queue, now).is_empty());
-        queue.finish_job(key("a1"), NextRun::Never, now);
+        queue.finish_job(key("a1"), NextReconcile::Never, now);
         assert_eq!(start_all(&mut queue, now), ["a2"]);
-        queue.finish_job(key("b1"), NextRun::Never, now);
+        queue.finish_job(key("b1"), NextReconcile::Never, now);
         assert_eq!(start_all(&mut queue, now), ["b1"]);
     }
 
@@ -159,8 +159,8 @@ mod tests {
         queue.push(key("a"));
         let mut delays = Vec::new();
         for next in [
-            [NextRun::RetryWithBackoff; 8].as_slice(),
-            &[NextRun::After(Duration::from_secs(90)), NextRun::RetryWithBackoff],
+            [NextReconcile::RetryWithBackoff; 8].as_slice(),
+            &[NextReconcile::After(Duration::from_secs(90)), NextReconcile::RetryWithBackoff],
         ]
         .concat()
         {
@@ -179,7 +179,7 @@ mod tests {
         let (mut queue, now) = (ReconcileQueue::default(), Instant::now());
         queue.push(key("a"));
         start_all(&mut queue, now);
-        queue.finish_job(key("a"), NextRun::RetryWithBackoff, now);
+        queue.finish_job(key("a"), NextReconcile::RetryWithBackoff, now);
         queue.push(key("a"));
         assert_eq!(start_all(&mut queue, now), ["a"]);
         assert_eq!(queue.next_due_at(), None);

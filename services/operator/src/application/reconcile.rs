@@ -15,7 +15,7 @@ use super::connection::RegionConnectionCache;
 use super::failure::ReconcileFailure;
 use super::inventory::{DUPLICATE_REASON, JobAction, ReconcileJob, needs_finalizer};
 use super::item::{CachedResource, ResourceStatus, TargetObject};
-use super::queue::NextRun;
+use super::queue::NextReconcile;
 use super::secret;
 use crate::conditions::{self, READY_CONDITION};
 use crate::context::Context;
@@ -31,14 +31,15 @@ pub struct Reconciler {
 }
 
 impl Reconciler {
-    pub async fn run(&self, job: &ReconcileJob) -> NextRun {
+    pub async fn run(&self, job: &ReconcileJob) -> NextReconcile {
         let (item, started_at) = (job.resource.as_ref(), Instant::now());
         let work = async {
             match &job.action {
                 JobAction::Apply(target, resource) => self.apply(item, target, resource).await,
-                JobAction::ReportFailure(failure) => {
-                    self.report_failure(item, item.status.clone(), failure).await.map(|()| NextRun::Never)
-                }
+                JobAction::ReportFailure(failure) => self
+                    .report_failure(item, item.status.clone(), failure)
+                    .await
+                    .map(|()| NextReconcile::Never),
                 JobAction::Delete(target) => self.delete(item, target).await,
                 JobAction::RemoveFinalizer(reason) => {
                     self.remove_finalizer_and_keep_object(item, reason).await
@@ -50,23 +51,23 @@ impl Reconciler {
             Ok(Ok(next)) => next,
             // The resource has changed or is gone. The watch will report that shortly, so no warning is needed.
             Ok(Err(kube::Error::Api(status))) if status.is_conflict() || status.is_not_found() => {
-                NextRun::RetryWithBackoff
+                NextReconcile::RetryWithBackoff
             }
             Ok(Err(error)) => {
                 tracing::warn!(
                     "{}",
                     ReconcileFailure::from_kube_error(&format!("update {}", item.key), &error).message
                 );
-                NextRun::RetryWithBackoff
+                NextReconcile::RetryWithBackoff
             }
             Err(_) => {
                 tracing::warn!("reconciling {} timed out after {JOB_TIMEOUT:?}", item.key);
-                NextRun::RetryWithBackoff
+                NextReconcile::RetryWithBackoff
             }
         };
         self.context.metrics.record_reconciliation(
             item.key.kind.as_str(),
-            next != NextRun::RetryWithBackoff,
+            next != NextReconcile::RetryWithBackoff,
             started_at.elapsed(),
         );
         next
@@ -77,7 +78,7 @@ impl Reconciler {
         item: &CachedResource,
         target: &TargetObject,
         resource: &Resource,
-    ) -> kube::Result<NextRun> {
+    ) -> kube::Result<NextReconcile> {
         let api = item.key.api(&self.context.client);
         if needs_finalizer(item) {
             finalizer::add(&api, &item.object).await?;
@@ -94,7 +95,7 @@ impl Reconciler {
             Err(failure) => {
                 self.report_failure(item, status, &failure).await?;
                 // Do not retry a permanent failure. The periodic drift check notices if the failure goes away.
-                Ok(if failure.is_permanent { NextRun::Never } else { NextRun::RetryWithBackoff })
+                Ok(if failure.is_permanent { NextReconcile::Never } else { NextReconcile::RetryWithBackoff })
             }
         }
     }
@@ -105,7 +106,7 @@ impl Reconciler {
         target: &TargetObject,
         resource: &Resource,
         status: &mut ResourceStatus,
-    ) -> Result<NextRun, ReconcileFailure> {
+    ) -> Result<NextReconcile, ReconcileFailure> {
         let connection = self.connections.get(&target.region).await?;
         let change = connection.cluster.reconcile(resource).await?;
         status.object = Some(target.id.clone());
@@ -135,20 +136,20 @@ impl Reconciler {
             }
             None => {}
         }
-        let Ok(Spec::ServiceAccount(spec)) = &item.spec else { return Ok(NextRun::Never) };
+        let Ok(Spec::ServiceAccount(spec)) = &item.spec else { return Ok(NextReconcile::Never) };
         let key =
             Box::pin(secret::sync_secret(&self.context, &connection, item, spec, &target.id.name)).await?;
         status.key_id = Some(key.id);
-        Ok(key.time_until_next_key_change.map_or(NextRun::Never, NextRun::After))
+        Ok(key.time_until_next_key_change.map_or(NextReconcile::Never, NextReconcile::After))
     }
 
-    async fn delete(&self, cached: &CachedResource, target: &TargetObject) -> kube::Result<NextRun> {
+    async fn delete(&self, cached: &CachedResource, target: &TargetObject) -> kube::Result<NextReconcile> {
         // Read the resource again, because the cache may lack the status that the previous job wrote, or a late change
         // to the deletion policy.
         let api = cached.key.api(&self.context.client);
         let item = CachedResource::parse(cached.key.kind, api.get(&cached.key.name).await?);
         if item.metadata().uid != cached.metadata().uid {
-            return Ok(NextRun::Never);
+            return Ok(NextReconcile::Never);
         }
         if needs_finalizer(&item) && item.manages(target) {
             if let Err(failure) = Box::pin(self.delete_object(target)).await {
@@ -161,12 +162,12 @@ impl Reconciler {
                 );
                 self.report_failure(&item, item.status.clone(), &ReconcileFailure { message, ..failure })
                     .await?;
-                return Ok(NextRun::RetryWithBackoff);
+                return Ok(NextReconcile::RetryWithBackoff);
             }
             tracing::info!("{}: deleted {}", item.key, target.id);
         }
         finalizer::remove(&api, &item.object).await?;
-        Ok(NextRun::Never)
+        Ok(NextReconcile::Never)
     }
 
     async fn delete_object(&self, target: &TargetObject) -> Result<(), ReconcileFailure> {
@@ -196,7 +197,7 @@ impl Reconciler {
         &self,
         item: &CachedResource,
         reason: &str,
-    ) -> kube::Result<NextRun> {
+    ) -> kube::Result<NextReconcile> {
         finalizer::remove(&item.key.api(&self.context.client), &item.object).await?;
         if let Some(id) = &item.status.object {
             let note = format!("{id} was not deleted: {reason}");
@@ -204,7 +205,7 @@ impl Reconciler {
                 .publish_event(&item.object_reference(), EventType::Warning, "ObjectRetained", &note)
                 .await;
         }
-        Ok(NextRun::Never)
+        Ok(NextReconcile::Never)
     }
 
     async fn report_failure(

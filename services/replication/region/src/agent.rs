@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::config::RegionConfig;
 use crate::convert::heartbeat_to_wire;
-use crate::driver_clock::DriverClock;
+use crate::driver_clock::StallExcludingClock;
 use crate::driver_runner::PlacementDriverRunner;
 use crate::elections;
 use crate::inputs::{AgentEvent, ShardCatalog};
@@ -33,7 +33,7 @@ const LEADER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct RegionAgent {
     region: Region,
     events: mpsc::UnboundedReceiver<AgentEvent>,
-    clock: DriverClock,
+    clock: StallExcludingClock,
     driver: Option<PlacementDriverRunner>,
     next_heartbeat_at: Instant,
     /// The shards that the region should have, as last reported to the driver.
@@ -59,7 +59,7 @@ impl RegionAgent {
         let agent = Self {
             region: region.clone(),
             events,
-            clock: DriverClock::new(now),
+            clock: StallExcludingClock::new(now),
             driver: None,
             next_heartbeat_at: now,
             desired_shards: Vec::new(),

@@ -147,7 +147,8 @@ async fn execute_restore(
     clock: &dyn Clock,
 ) -> Result<(), String> {
     if let Some((node, witness)) =
-        find_reachable_suspect(catalog, restore.lost_nodes.iter().copied(), NODE_RESPONSE_TIMEOUT).await
+        find_live_suspect_and_witness(catalog, restore.lost_nodes.iter().copied(), NODE_RESPONSE_TIMEOUT)
+            .await
     {
         return Err(format!(
             "node {node} was replaced but is still running (node {witness} can reach it); stop node {node}"
@@ -203,7 +204,7 @@ pub async fn survey_surviving_data(
 ///
 /// All other nodes probe the suspects, so the result depends neither on a suspect's advertised address nor on who
 /// reported the suspect lost.
-pub async fn find_reachable_suspect(
+pub async fn find_live_suspect_and_witness(
     catalog: &CatalogHandle,
     suspects: impl IntoIterator<Item = NodeId>,
     timeout: Duration,

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 const MAX_CLOCK_ADVANCE_PER_READ: Duration = Duration::from_millis(100);
 
 /// A monotonic clock that excludes the time during which this process was stalled.
-pub(crate) struct DriverClock {
+pub(crate) struct StallExcludingClock {
     last_read_at: Instant,
     elapsed: Duration,
 }
 
-impl DriverClock {
+impl StallExcludingClock {
     pub fn new(now: Instant) -> Self {
         Self { last_read_at: now, elapsed: Duration::ZERO }
     }
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn caps_clock_advance_during_stall() {
         let start = Instant::now();
-        let mut clock = DriverClock::new(start);
+        let mut clock = StallExcludingClock::new(start);
         let readings = [20, 40, 5_040, 5_060].map(|ms| clock.read(start + Duration::from_millis(ms)).0);
         assert_eq!(readings, [20, 40, 140, 160]);
     }

@@ -41,7 +41,7 @@ mod stop_states;
 mod tests_support;
 
 pub use agent::RegionAgent;
-pub use auto_restore::{find_reachable_suspect, run_auto_restore, survey_surviving_data};
+pub use auto_restore::{find_live_suspect_and_witness, run_auto_restore, survey_surviving_data};
 pub use bootstrap::{
     BootstrapError, BootstrapPlan, Founder, build_peer_validator, join_cluster, join_region,
     report_feature_level, wait_until_removed_or_superseded,

@@ -55,14 +55,14 @@ pub struct EncodeArgs {
 
 /// Encodes the keys and values of events.
 pub struct EventEncoder {
-    key_encoder: Option<EventPartEncoder>,
-    value_encoder: Option<EventPartEncoder>,
+    key_encoder: Option<KeyOrValueEncoder>,
+    value_encoder: Option<KeyOrValueEncoder>,
     /// Whether the input consists of plain text lines.
     is_text_input: bool,
 }
 
 /// Encodes either keys or values.
-struct EventPartEncoder {
+struct KeyOrValueEncoder {
     part: EventPart,
     /// The subject and version, as shown in messages.
     subject_and_version: String,
@@ -91,9 +91,9 @@ impl EventEncoder {
             (contract.key_enforcement, contract.value_enforcement) = (0, 0);
         }
         let key_encoder =
-            Box::pin(EventPartEncoder::new(admin, stream, &contract, args, EventPart::Key)).await?;
+            Box::pin(KeyOrValueEncoder::new(admin, stream, &contract, args, EventPart::Key)).await?;
         let value_encoder =
-            Box::pin(EventPartEncoder::new(admin, stream, &contract, args, EventPart::Value)).await?;
+            Box::pin(KeyOrValueEncoder::new(admin, stream, &contract, args, EventPart::Value)).await?;
         Ok(Self { key_encoder, value_encoder, is_text_input })
     }
 
@@ -153,7 +153,7 @@ impl EventEncoder {
     }
 }
 
-impl EventPartEncoder {
+impl KeyOrValueEncoder {
     /// Returns `None` if neither the options nor the contract ask for encoding.
     async fn new(
         admin: &Admin,
@@ -247,9 +247,9 @@ mod tests {
 
     const ORDER: &str = r#"{"type":"record","name":"Order","fields":[{"name":"total","type":"long"}]}"#;
 
-    fn part_encoder(part: EventPart, format: Format, text: &str) -> EventPartEncoder {
+    fn part_encoder(part: EventPart, format: Format, text: &str) -> KeyOrValueEncoder {
         let schema = Schema::parse(format, text, &[]).unwrap();
-        EventPartEncoder {
+        KeyOrValueEncoder {
             part,
             subject_and_version: "s version 1".into(),
             schema_id: Some(7),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
 use meridian_metadata::placement::{JoinRequest, NodeState, PlacementChange};
-use meridian_region::{NodeLiveness, find_reachable_suspect, survey_surviving_data};
+use meridian_region::{NodeLiveness, find_live_suspect_and_witness, survey_surviving_data};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint_host, parse_uuid, v1};
@@ -296,7 +296,8 @@ impl Admin {
         timeout: Duration,
     ) -> Result<(), ApiError> {
         let timeout = timeout.min(LIVENESS_CHECK_TIMEOUT);
-        let Some((node, witness_node)) = find_reachable_suspect(self.catalog(), lost_nodes, timeout).await
+        let Some((node, witness_node)) =
+            find_live_suspect_and_witness(self.catalog(), lost_nodes, timeout).await
         else {
             return Ok(());
         };

@@ -417,7 +417,7 @@ impl Subscription {
     }
 
     /// Applies the pending updates of all peer watches.
-    fn drain_peer_updates(&mut self) {
+    fn apply_peer_lane_updates(&mut self) {
         let updates: Vec<(NodeId, LaneUpdates)> =
             self.peer_watches.iter().map(|(node, watch)| (*node, watch.take_updates())).collect();
         let mut sources_changed = false;
@@ -697,7 +697,7 @@ impl Subscription {
                     self.retry_ordered_ranges();
                 }
                 () = notify.notified() => {
-                    self.drain_peer_updates();
+                    self.apply_peer_lane_updates();
                     self.refresh_origin_end_offsets();
                 }
                 () = out.sender.closed() => return CloseReason::Disconnected,

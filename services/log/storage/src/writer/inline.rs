@@ -36,7 +36,7 @@ impl InlineWritePolicy {
     }
 
     /// Disables inline writing (by submitting threads), and returns the callback that triggered it, if one was set.
-    pub fn disable(&mut self) -> Option<InlineWriterWaker> {
+    pub fn disable_and_take_waker(&mut self) -> Option<InlineWriterWaker> {
         self.waker.take()
     }
 

@@ -418,7 +418,7 @@ impl SharedWriterState {
         queue.is_stopped = true;
         self.overlapping_writer_wakeup.notify_one();
         let dropped_submissions = queue.take();
-        let inline_notifier = queue.inline_write_policy.disable();
+        let inline_notifier = queue.inline_write_policy.disable_and_take_waker();
         drop(queue);
         drop((writer_state, dropped_submissions));
         self.queued_bytes.store(0, Ordering::Relaxed);

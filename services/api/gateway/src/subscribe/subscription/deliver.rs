@@ -399,7 +399,7 @@ impl Subscription {
             read_router: gateway.reads(),
             lane,
             start_offset: from_offset,
-            max_bytes: self.ordered_read_limit(lane, from_offset, self.merge_read_limit(lane, limit)),
+            max_bytes: self.ordered_read_limit(lane, from_offset, self.cap_read_bytes_for_merge(lane, limit)),
             read_mode: ReadMode::Subscription,
             source,
             remote_ranges_cache: (self.can_read_remote() && self.plan.has_known_start_offset(lane))

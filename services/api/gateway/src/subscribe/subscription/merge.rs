@@ -180,7 +180,7 @@ impl Subscription {
 
     /// Returns the byte limit for a read of `lane`. The result is lower than `limit` if the merge may have to hold back
     /// some of the batches until other lanes catch up.
-    pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
+    pub(super) fn cap_read_bytes_for_merge(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge_state else { return limit };
         let lanes = &merge.key_order_merge;
         match lanes.delivery_barrier(
@@ -257,7 +257,7 @@ impl Subscription {
                 self.look_up_partition_increase_time(lane).await;
             }
             self.drain_local_appends();
-            self.drain_peer_updates();
+            self.apply_peer_lane_updates();
             self.buffer_held_back_batches(lane, batches, end);
         }
         self.plan.has_confirmed_source(lane)

@@ -43,7 +43,7 @@ pub struct CaseRecord {
     /// Name of the case within the benchmark.
     #[serde(rename = "case")]
     pub case_name: String,
-    /// Which repetition of the case this is, starting at 1.
+    /// Repetition number of the case, starting at 1.
     #[serde(rename = "turn")]
     pub repetition: usize,
     /// Length of the measured period, in seconds.

@@ -55,7 +55,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let driver_pause_duration = Duration::from_millis(harness.rng.random_range(1500..4000));
                 harness.watch_for_competing_leaders(&mut claims, driver_pause_duration)?;
                 harness.cluster.node_mut(driver_node_index).signal(Signal::CONT);
-                harness.log_step(format!("{} goes on", harness.node_name(driver_node_index)));
+                harness.log_step(format!("{} resumes", harness.node_name(driver_node_index)));
                 harness.watch_for_competing_leaders(&mut claims, Duration::from_millis(1500))?;
                 let stall = harness.wait_acks_resume(fault_injected_at, RECOVERY_TIMEOUT)?;
                 harness.log_ack_stall("in all", stall);

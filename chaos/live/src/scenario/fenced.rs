@@ -53,7 +53,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 std::thread::sleep(PAUSE_DURATION);
                 harness.cluster.node_mut(leader).signal(Signal::CONT);
                 let resumed_at = harness.recorder.elapsed();
-                harness.log_step(format!("{} goes on", harness.node_name(leader)));
+                harness.log_step(format!("{} resumes", harness.node_name(leader)));
                 harness.wait_acks_resume(resumed_at, RECOVERY_TIMEOUT)?;
                 let current_leadership = harness.cluster.query_shard_leadership(US_REGION)?;
                 let current_epochs = current_leadership.latest_epoch_by_shard();

@@ -55,11 +55,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 }
                 // The offsets of any acknowledged events are not checked here, because the invariant checks cover them.
                 harness.log_step(format!(
-                "{name} goes on; of what it found waiting, {acked_count} acknowledged, {rejected_count} not"
-            ));
+                    "{name} resumes; pending publishes: {acked_count} acknowledged, {rejected_count} rejected"
+                ));
                 harness.wait_healthy()?;
                 let stall_after_resume = harness.wait_acks_resume(resumed_at, Duration::from_secs(20))?;
-                harness.log_ack_stall("since it goes on", stall_after_resume);
+                harness.log_ack_stall("since it resumed", stall_after_resume);
                 if stall_duration > MAX_ACK_STALL {
                     return Err(ChaosError::violation(format!(
                         "others acknowledged only after {stall_duration:.1?}"

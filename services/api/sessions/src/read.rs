@@ -88,7 +88,9 @@ pub struct FetchedLane {
     pub stable_offset: Offset,
     /// Base offsets of the batches whose transactions were not committed.
     pub aborted_batch_offsets: Vec<Offset>,
-    /// Stalled and skipped transactions to report to a read-committed reader, each identified by an offset.
+    /// Notices for a read-committed reader about transactions that block the lane (stalled), or that readers have
+    /// passed without knowing the outcome (skipped). The offset is the transaction's first offset in the lane, or zero
+    /// if the transaction is stalled or that offset is unknown.
     pub stalled_transactions: Vec<(State, Offset)>,
     /// Reserves the memory of `batches` in the node's budget until it is dropped.
     pub memory_permit: Box<dyn Any + Send + Sync>,

@@ -270,7 +270,7 @@ impl StreamHome {
         last_segment.map_or(Offset::ZERO, |segment| segment.end_offset(partition))
     }
 
-    /// Returns the number of offsets in each segment.
+    /// Returns the number of offsets in each [`Segment`] of the stream's order, summed over all partitions.
     pub fn segment_lengths(&self) -> impl Iterator<Item = u64> {
         let mut totals: BTreeMap<Origin, u64> = BTreeMap::new();
         self.segments.iter().map(move |segment| {

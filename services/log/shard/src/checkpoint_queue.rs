@@ -14,7 +14,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq};
 const MAX_CHECKPOINT_BATCH_FRAMES: usize = 1024;
 const MAX_CHECKPOINT_BATCH_BYTES: usize = 4 << 20;
 
-/// Where the frames that a replica receives come from.
+/// The source of the frames that a replica receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameSource {
     /// A cross-region link, which sends the origin's frames to the leader of a mirror.

@@ -19,7 +19,7 @@ use crate::metrics::RegionGauges;
 const AVAILABLE_CONDITION: &str = "Available";
 const CERTIFICATES_READY_CONDITION: &str = "CertificatesReady";
 
-/// What a reconciliation found out. A field is `None` if the reconciliation ended before determining it.
+/// The results of a reconciliation. A field is `None` if the reconciliation ended before determining it.
 #[derive(Default)]
 pub struct ReconcileFindings {
     pub state: Option<RegionState>,

@@ -14,7 +14,7 @@ const MAX_PAYLOADS_PER_REQUEST: usize = 1000;
 /// Limit of the JSON in one response. With the errors, the response stays within gRPC's default limit of 4 MiB.
 const MAX_JSON_BYTES_PER_RESPONSE: usize = 3 * 1024 * 1024;
 const MAX_ERROR_MESSAGE_BYTES: usize = 500;
-/// Payloads that are left after this time get an error.
+/// Time limit for decoding all payloads of one request. Each payload not yet decoded by then gets an error.
 const DECODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn decode_payloads(

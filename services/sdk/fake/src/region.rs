@@ -314,6 +314,7 @@ impl RegionState {
         })
     }
 
+    /// Stores a group member's positions, and returns the partitions that the member no longer owns.
     pub(super) fn commit(&mut self, request: &v1::CommitRequest, now_ms: u64) -> Result<Vec<u32>, ApiError> {
         let latest_hlc = self.latest_hlc;
         let fixed_assignment = self.test_hooks.as_ref().map(|hooks| hooks.assignment.clone());

@@ -171,7 +171,7 @@ func TestGroupStartAppliesOnlyOnCreation(t *testing.T) {
 		{Config: groupConfig(provider, `start = "2024-03-04T12:00:00Z"`), ConfigPlanChecks: expectAction(groupAddress, plancheck.ResourceActionUpdate),
 			PostApplyFunc: node.locked(func() {
 				if node.starts["billing"] != nil {
-					t.Errorf("a group that was there was made anew, at %v", node.starts["billing"])
+					t.Errorf("an existing group was recreated, at %v", node.starts["billing"])
 				}
 			})},
 		{ResourceName: groupAddress, ImportState: true, ImportStateId: "orders@billing", ImportStateVerify: true,

@@ -73,7 +73,7 @@ impl ReadyEventList {
 pub(super) struct RequestedLanes {
     poll_period_started_at: Option<Instant>,
     poll_period_number: u64,
-    /// The number of the latest poll period in which a worker requested all lanes.
+    /// The value of `poll_period_number` when a worker last requested all lanes.
     last_unfiltered_poll_period: u64,
     last_poll_period_by_lane: BTreeMap<Lane, u64>,
     last_poll_period_by_origin: BTreeMap<Origin, u64>,

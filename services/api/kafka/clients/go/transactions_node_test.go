@@ -41,7 +41,7 @@ func TestNodeDiesInTransaction(t *testing.T) {
 	waitUntil(ctx, t, "all is copied", func() bool {
 		err := service.run(ctx, t, admin)
 		if err != nil {
-			t.Logf("the service begins anew: %v", err)
+			t.Logf("the service restarts: %v", err)
 		}
 		return err == nil
 	})

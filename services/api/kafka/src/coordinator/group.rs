@@ -30,7 +30,8 @@ use super::{GROUPS_MEMORY_LIMIT_BYTES, GroupName};
 use crate::backend::Caller;
 use crate::error_codes;
 
-/// How long the first member waits for the backend to confirm that the group may run in this region.
+/// How long a Kafka group's first member waits for the proxy member to join the native group, which may be active in
+/// another region. Also limits the wait for a proxy member to leave.
 const FIRST_MEMBER_ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client that was told to retry still counts as joining.
 const PENDING_JOIN_TTL: Duration = Duration::from_secs(10);

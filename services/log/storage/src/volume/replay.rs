@@ -366,8 +366,9 @@ impl ShardReplay {
             let previous_header =
                 moved_frames.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
             previous_header.is_some_and(|previous_header| {
-                // Also accept a frame that a checkpoint covers, although its chain hash cannot be verified. If there is
-                // no unidentified damage, the missing truncation record must have been in a compacted file.
+                // A frame that a checkpoint covers has no predecessor to verify its chain hash against. Accept it if
+                // replay found no damage that could hide a record. The mismatch then has a harmless cause: compaction
+                // deleted the file with the record that truncated the previously read frame.
                 (hidden_damage_count == 0 && previous_header.last_seq() >= header.seq)
                     || (previous_header.last_seq() == header.seq.prev()
                         && header.follows_chain_hash(previous_header.chain_hash))

@@ -221,7 +221,7 @@ impl PartlyReadBatch {
     }
 }
 
-/// What the consumer has received for its caller: a batch, a gap or a mark.
+/// An item received for the consumer's caller: a batch, a gap or a mark.
 enum ReceivedItem {
     /// A batch is ready in `Consumer::current_batch`.
     Batch,

@@ -217,8 +217,8 @@ async fn scan_volumes(cluster: &Cluster) -> Result<Vec<VolumeFileStats>, BenchEr
 }
 
 impl VolumeFileStats {
-    /// Counts the volume's files in `dir`. `recycled_file_count` is the total number of recycled files, both those already reused
-    /// and those awaiting reuse.
+    /// Counts the volume's files in `dir`. `recycled_file_count` is the total number of recycled files, both those
+    /// already reused and those awaiting reuse.
     fn scan(dir: &Path, recycled_file_count: u64) -> Result<Self, BenchError> {
         let (mut active_file_seq, mut files_awaiting_reuse) = (0_u64, 0);
         for entry in std::fs::read_dir(dir).map_err(wrap_io_error("read the volume's directory"))? {

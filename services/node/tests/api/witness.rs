@@ -14,7 +14,7 @@ async fn wait_for_voters(node: &TestNode, voters: &[&TestNode]) {
     let expected = format!(" voters: {ids:?},");
     wait_until(&expected, async || {
         let status = node.admin_request("GET", "/raft").await;
-        status.contains(&expected) && status.contains("is_joint_consensus: false")
+        status.contains(&expected) && status.contains("is_changing: false")
     })
     .await;
 }

@@ -1,5 +1,7 @@
 //! Checks that crates depend only on lower layers and avoid their forbidden libraries.
 
+// Long because it is one table, with a rule for each crate.
+
 use crate::Violation;
 use crate::manifest::{WORKSPACE_HACK_CRATE, WorkspaceMetadata};
 

@@ -12,6 +12,7 @@ mod departures;
 mod disk;
 mod event;
 mod faults;
+mod feeds;
 mod labels;
 mod link_controls;
 mod links;
@@ -27,7 +28,6 @@ mod replicas;
 mod restore;
 mod retention;
 mod rows;
-mod sessions;
 mod skipping;
 mod stream_regions;
 mod topology;
@@ -343,7 +343,7 @@ impl SimCluster {
             SimEvent::SendFramesToFollower { pid, shard, to } => self.send_frames_to_follower(pid, shard, to),
             SimEvent::Heartbeat(pid) => self.heartbeat_tick(pid),
             SimEvent::LeadershipConfirmationTimeout(pid, shard, request) => {
-                sessions::on_leadership_confirmed(self, pid, shard, request, None)
+                feeds::on_leadership_confirmed(self, pid, shard, request, None)
             }
             SimEvent::PlacementGroupTick(group) => self.tick_placement_group(group),
             SimEvent::PlacementLeaderTick(group, leadership) => self.leadership_tick(group, leadership),
@@ -369,15 +369,13 @@ impl SimCluster {
             }
             SimEvent::LinkConnected(connection) => self.on_link_connected(connection),
             SimEvent::CloseConnection(connection) => self.close_link(connection),
-            SimEvent::LinkRequest(connection, request) => {
-                sessions::on_link_request(self, connection, *request)
-            }
+            SimEvent::LinkRequest(connection, request) => feeds::on_link_request(self, connection, *request),
             SimEvent::LinkReply(connection, reply) => self.on_link_reply(connection, *reply),
             SimEvent::FeedSessionTick(connection, count) => {
-                sessions::on_feed_session_tick(self, connection, count)
+                feeds::on_feed_session_tick(self, connection, count)
             }
             SimEvent::FeedSessionInput(connection, input) => {
-                sessions::step_feed_session(self, connection, *input)
+                feeds::step_feed_session(self, connection, *input)
             }
             SimEvent::ReportMirrorProgress(pid, shard) => self.report_mirror_progress(pid, shard),
             SimEvent::WriteAppliedSeq(pid, shard) => self.write_applied_seq(pid, shard),

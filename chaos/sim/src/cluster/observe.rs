@@ -6,7 +6,7 @@ use meridian_shard::{PublishAck, PublishRejection, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::{NodeId, Seq, ShardId};
 
-use super::{ProcessId, SimCluster, SimEvent, sessions};
+use super::{ProcessId, SimCluster, SimEvent, feeds};
 use crate::check::contiguity::ContiguityChecker;
 use crate::check::durable_ack::DurableAckChecker;
 use crate::check::monotonic_hlc::MonotonicHlcChecker;
@@ -250,7 +250,7 @@ pub(super) fn on_publish_rejected(
             respond_to_client(cluster, client, batch, Err(rejection));
         }
         Some(PendingRequest::ConfirmLeadership { .. }) => {
-            sessions::on_leadership_confirmed(cluster, pid, shard, request, None)
+            feeds::on_leadership_confirmed(cluster, pid, shard, request, None)
         }
         Some(PendingRequest::Read { .. }) | None => drop(host.pending_requests.remove(&request)),
     }
@@ -267,7 +267,7 @@ pub(super) fn on_read_confirmed(
         return;
     };
     if let Some(PendingRequest::ConfirmLeadership { .. }) = host.pending_requests.get(&request) {
-        return sessions::on_leadership_confirmed(cluster, pid, shard, request, Some(committed_seq));
+        return feeds::on_leadership_confirmed(cluster, pid, shard, request, Some(committed_seq));
     }
     if let Some(PendingRequest::Read { acked_seq }) = host.pending_requests.remove(&request) {
         let result = reads::check_read_sees_acked_frames(pid.node, shard, committed_seq, acked_seq);

@@ -5,7 +5,7 @@ use meridian_mirror::{ConnectionId, ConnectionsInput, FeedInput};
 use meridian_storage::ChainHash;
 use meridian_types::{NodeId, Seq, ShardId};
 
-use super::{ProcessId, SimCluster, SimEvent, sessions};
+use super::{ProcessId, SimCluster, SimEvent, feeds};
 
 /// Sometimes picks a node of a third region as the source of a link to `region`.
 pub(super) fn pick_relay(cluster: &mut SimCluster, pid: ProcessId, region: usize) -> Option<NodeId> {
@@ -77,7 +77,7 @@ pub(super) fn attempt_restricted_shard_fetch(cluster: &mut SimCluster) -> Option
     let mirror = cluster.pick_random(&mirrors).and_then(|node| cluster.running_process(node))?;
     let connection = cluster.open_connection(mirror, source, None)?;
     let source = cluster.running_process(source)?;
-    let mark = sessions::source_position(cluster.process(source)?.shard_hosts.get(&shard)?);
+    let mark = feeds::source_position(cluster.process(source)?.shard_hosts.get(&shard)?);
     let through_seq =
         Some(mark.last_readable_seq).filter(|seq| *seq > Seq::ZERO && cluster.percent_chance(30));
     cluster.coverage.record_hit(match through_seq {
@@ -91,8 +91,8 @@ pub(super) fn attempt_restricted_shard_fetch(cluster: &mut SimCluster) -> Option
         prev_chain_hash: ChainHash::GENESIS,
         source_position: Some(mark),
     };
-    sessions::step_feed_session(cluster, connection, FeedInput::CreditGranted(1 << 20));
-    sessions::step_feed_session(cluster, connection, fetch);
+    feeds::step_feed_session(cluster, connection, FeedInput::CreditGranted(1 << 20));
+    feeds::step_feed_session(cluster, connection, fetch);
     cluster.schedule_after(0, SimEvent::FeedSessionTick(connection, 1));
     close_connection_later(cluster, connection);
     Some(())

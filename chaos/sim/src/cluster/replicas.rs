@@ -12,7 +12,7 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LogEnd, NodeId, Seq, SetVersion, ShardId};
 
 use super::messages::message_epoch;
-use super::{Packet, ProcessId, SimCluster, SimEvent, damage, labels, observe, rows, sessions, skipping};
+use super::{Packet, ProcessId, SimCluster, SimEvent, damage, feeds, labels, observe, rows, skipping};
 use crate::check::Invariant;
 use crate::check::{log_positions, promises};
 use crate::host::{FollowerProgress, UnappliedFrame};
@@ -330,7 +330,7 @@ impl SimCluster {
             rows::check_state_rows(self, pid, shard);
         }
         self.step_replica(local_node, shard, ReplicaInput::Applied(through));
-        sessions::notify_feed_sessions(self, pid, shard);
+        feeds::notify_feed_sessions(self, pid, shard);
     }
 
     /// Handles the result of a shard election, which the node received from a driver or read from its own placement

@@ -8,7 +8,7 @@ use meridian_storage::{DroppedFrameRun, Frame, VolumeEntry, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 
-use super::{ProcessId, SimCluster, SimEvent, rows, sessions};
+use super::{ProcessId, SimCluster, SimEvent, feeds, rows};
 use crate::check::Invariant;
 
 /// Buffers `frames` and returns `None` if they must wait for a checkpoint to be written. Otherwise returns them.
@@ -193,6 +193,6 @@ fn skip_to_checkpoint(
         None => dropped_run,
     };
     cluster.step_replica(pid.node, shard, ReplicaInput::CheckpointInstalled(reported_run));
-    sessions::notify_feed_sessions(cluster, pid, shard);
+    feeds::notify_feed_sessions(cluster, pid, shard);
     true
 }

@@ -5,14 +5,14 @@
 //! [`Cut`]s, and the other regions' records are votes. Every decision depends only on the catalog's `StreamHome` and on
 //! the last record of each region.
 
+mod consecutive_cuts;
 mod cut;
 pub mod log;
 mod protocol;
-mod window;
 
+pub use consecutive_cuts::ConsecutiveCuts;
 pub use cut::Cut;
 pub use protocol::{
     LastOrderRecord, LastOrderRecords, OrderRecord, choose_voters, decided_cut_count, home_move_end_offsets,
     next_order_record,
 };
-pub use window::ConsecutiveCuts;

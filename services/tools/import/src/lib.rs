@@ -30,10 +30,10 @@ mod partition;
 mod plan;
 mod properties;
 mod readiness;
+mod resume_point;
 mod schemas;
 mod selection;
 mod settings;
-mod tail;
 
 pub use error::ImportError;
 pub use groups::{GroupMigrationState, GroupStatus};

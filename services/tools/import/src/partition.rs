@@ -19,8 +19,8 @@ use crate::journal::ImportJournal;
 use crate::journal_entry::{CopiedEventCount, JournalRecord};
 use crate::kafka::{FetchResult, KafkaClient, ListOffsetsTarget, TopicPartition};
 use crate::offset_map::{KafkaOffset, KafkaOffsetRun};
+use crate::resume_point::{self, CopyPosition, ImportProducerSession};
 use crate::schemas::SchemaCopier;
-use crate::tail::{self, CopyPosition, ImportProducerSession};
 
 /// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
@@ -229,9 +229,15 @@ impl PartitionCopier {
     ) -> Result<(), ImportError> {
         let ImportContext { client, journal, timeout, skip_options, .. } = &*self.context;
         let checkpoint = (recorded_count, skip_options.assume_deleted_events_were_imported);
-        let tail =
-            tail::find_copy_position(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout)
-                .await?;
+        let tail = resume_point::find_copy_position(
+            client,
+            &self.stream,
+            self.lane.partition,
+            latest,
+            checkpoint,
+            *timeout,
+        )
+        .await?;
         let next_offset = journal
             .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied_events));
         if next_offset.is_none() && tail.copied_events > 0 {

@@ -5,7 +5,7 @@ use meridian_types::limits::{DEFAULT_SHARDS, SHARDS};
 use meridian_types::{NodeId, RegionName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::rows::region_to_wire;
+use super::topology_messages::region_to_wire;
 use crate::admin::Admin;
 
 /// How far in the future a request's `history_from_ms` may be, to allow for the caller's clock running ahead.

@@ -8,7 +8,7 @@ use meridian_wire::v1::world_link::State;
 use meridian_wire::{ApiError, v1};
 
 use super::overview::get_world::cluster_overview;
-use super::rows::region_to_wire;
+use super::topology_messages::region_to_wire;
 use crate::admin::Admin;
 
 const JOIN_PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);

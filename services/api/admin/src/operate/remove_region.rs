@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::drain::{check_region_drained, query_log_ends};
 use super::losses::{compute_removal_losses, is_node_in_region, last_surviving_seqs};
-use super::rows::region_to_wire;
+use super::topology_messages::region_to_wire;
 use crate::admin::Admin;
 
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -131,11 +131,11 @@ impl ReachableRegion {
 /// The result of probing for a region to fail over to.
 pub(super) enum RegionProbeResult {
     /// The region in use responded.
-    CurrentRegionReachable,
+    CurrentRegionResponded,
     /// Another region responded.
-    OtherRegionReachable(ReachableRegion),
+    OtherRegionResponded(ReachableRegion),
     /// No probed region responded.
-    NoRegionReachable,
+    NoResponse,
 }
 
 impl FailoverRegions {
@@ -197,11 +197,11 @@ impl FailoverRegions {
                 first_reachable_region(&other_regions, &stream)
             );
             match reachable_region {
-                _ if is_current_reachable => RegionProbeResult::CurrentRegionReachable,
-                Some(target) => RegionProbeResult::OtherRegionReachable(target),
+                _ if is_current_reachable => RegionProbeResult::CurrentRegionResponded,
+                Some(target) => RegionProbeResult::OtherRegionResponded(target),
                 None => {
                     tokio::time::sleep(REGION_PROBE_INTERVAL).await;
-                    RegionProbeResult::NoRegionReachable
+                    RegionProbeResult::NoResponse
                 }
             }
         };

@@ -214,10 +214,10 @@ async fn send_batches_until_failover(
                 }
             }
             probe_result = await_and_clear(&mut probe) => match probe_result {
-                RegionProbeResult::CurrentRegionReachable => shared.core.lock().reset_failover_timer(shell::tokio_now()),
+                RegionProbeResult::CurrentRegionResponded => shared.core.lock().reset_failover_timer(shell::tokio_now()),
                 // Fail over only if the current region made no progress during the probe.
-                RegionProbeResult::OtherRegionReachable(target) if shared.is_failover_due(regions, shell::tokio_now()) => return Some(target),
-                RegionProbeResult::OtherRegionReachable(_) | RegionProbeResult::NoRegionReachable => {}
+                RegionProbeResult::OtherRegionResponded(target) if shared.is_failover_due(regions, shell::tokio_now()) => return Some(target),
+                RegionProbeResult::OtherRegionResponded(_) | RegionProbeResult::NoResponse => {}
             },
             _ = leader_updates.changed() => {}
             () = shared.wakers.wait_for_connect_task_wake() => {}

@@ -29,7 +29,7 @@ fn check_past_incarnation(evidence: &ScenarioEvidence, loss: &AcceptedLoss) -> V
         // where a retried event was stored earlier.
         if entry.elapsed_micros > loss.incarnation_ended_at_micros && !duplicate && loss.covers_lane(lane) {
             violations.push(format!(
-                "ended: {event_id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",
+                "ended: {event_id} was acknowledged at {offset} of {lane}, {:.1} s after its incarnation ended",
                 (entry.elapsed_micros - loss.incarnation_ended_at_micros) as f64 / 1e6
             ));
         }

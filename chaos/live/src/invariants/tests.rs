@@ -291,6 +291,6 @@ fn detects_ack_from_ended_incarnation() {
             });
         })
     };
-    assert_violation(&verdict_with_ack(false), "after that was over");
+    assert_violation(&verdict_with_ack(false), "after its incarnation ended");
     assert_eq!(verdict_with_ack(true).violations, [""; 0], "a retry is acked with the original position");
 }

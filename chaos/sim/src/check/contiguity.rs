@@ -70,7 +70,7 @@ impl ContiguityChecker {
         }
         if base_sequence != expected_epoch_and_sequence.1 {
             return Err(format!(
-                "producer {producer_id} in epoch {epoch} has sequence {base_sequence} in {lane}, where {} comes next: a hole or a twin",
+                "producer {producer_id} in epoch {epoch} has sequence {base_sequence} in {lane}, where {} comes next: a gap or a duplicate",
                 expected_epoch_and_sequence.1
             ));
         }

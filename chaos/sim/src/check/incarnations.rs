@@ -43,7 +43,7 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
                 .filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
             {
                 return Err(format!(
-                    "the batch of producer {id} in epoch {epoch} with sequence {base_sequence} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a twin",
+                    "the batch of producer {id} in epoch {epoch} with sequence {base_sequence} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a duplicate",
                     header.seq
                 ));
             }

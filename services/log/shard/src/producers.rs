@@ -394,7 +394,7 @@ mod tests {
         let SequenceCheck::DuplicateFromPastIncarnation(past_origin, original) =
             check_sequence(&mut producers, 0, 20, 10)
         else {
-            panic!("a twin")
+            panic!("a duplicate")
         };
         assert_eq!((past_origin, original.base_offset), (origin, Offset(20)));
         assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::OutOfSequence(30));

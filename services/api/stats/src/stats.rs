@@ -208,7 +208,7 @@ impl StatsCollector {
         wall_clock_offset_ms(self.admin().clock().now().0, self.0.clock.now_ms())
     }
 
-    /// Returns this node's figures for a tenant, in one message of any size.
+    /// Returns this node's statistics for a tenant in one message, which may exceed the size limit of a response.
     pub(crate) async fn read_stats(&self, tenant: TenantId) -> Result<v1::ReadStatsResponse, ApiError> {
         self.admin().check_serves_reads()?;
         let sizes = self.0.stream_sizes.clone().get(Box::pin(self.clone().scan_stream_sizes()));

@@ -32,6 +32,7 @@ impl TlsOptions {
     }
 }
 
+#[doc(hidden)]
 impl From<&TlsOptions> for TlsFiles {
     fn from(options: &TlsOptions) -> Self {
         options.files.clone()

@@ -149,7 +149,7 @@ impl Admin {
     async fn has_nodes_too_old_for_placement(&self) -> Result<bool, SdkError> {
         match self.topology().await {
             Ok(topology) => Ok(topology.supported_feature_level < FeatureLevel::V0_3.number()),
-            // The fake server has no topology.
+            // The fake server does not implement the topology call, and has no old nodes.
             Err(SdkError::Foreign { .. }) => Ok(false),
             Err(error) => Err(error),
         }

@@ -163,11 +163,10 @@ pub async fn plan_prune(
             is_kept_by_policy,
         });
         if is_kept_by_policy {
-            let packs_to_remove =
-                streams.into_iter().flat_map(|StreamEntry { id, packs: packs_to_remove, .. }| {
-                    packs_to_remove.into_iter().map(move |pack| (id, pack.backup_number, pack.blake3))
-                });
-            needed_packs.extend(packs_to_remove);
+            let kept_packs = streams.into_iter().flat_map(|StreamEntry { id, packs, .. }| {
+                packs.into_iter().map(move |pack| (id, pack.backup_number, pack.blake3))
+            });
+            needed_packs.extend(kept_packs);
         }
     }
     all_backups.reverse();

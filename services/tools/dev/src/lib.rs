@@ -171,11 +171,11 @@ impl std::fmt::Display for DevEvent {
             Self::Ready { node, pid, startup_time } => {
                 write!(f, "{node}: ready after {:.1} s, process {pid}", startup_time.as_secs_f64())
             }
-            Self::NotReady { node, time_waited: startup_time } => {
+            Self::NotReady { node, time_waited } => {
                 write!(
                     f,
                     "{node}: not ready after {:.0} s; still waiting. Check the node's log",
-                    startup_time.as_secs_f64()
+                    time_waited.as_secs_f64()
                 )
             }
             Self::NodeExited { node, reason } => write!(f, "{node}: died: {reason}"),

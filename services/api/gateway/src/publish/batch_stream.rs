@@ -207,7 +207,7 @@ impl RequestBurst {
                 return Some((permit, message));
             }
         }
-        // This drops the shard handles, which would prevent their shards from stopping while the client is idle.
+        // Drop the shard handles. Otherwise an idle client would prevent their shards from stopping.
         *self = Self::default();
         None
     }

@@ -283,20 +283,39 @@ async fn group_spreads_new_partitions_after_committing_backlog() {
     }
 }
 
-/// Consumes as `member` and checks the order of each key's events. Returns once the whole group has handled `events`
-/// events and the number of partitions that `member` owns is in `allowed_partition_counts`.
+/// Consumes as `member` and checks the order of each key's events, until `is_done` returns true.
 async fn consume_until(
     member: &mut GroupConsumer,
     order_checker: &Mutex<KeyOrderChecker>,
-    events: usize,
-    allowed_partition_counts: &[usize],
+    is_done: impl Fn(&GroupConsumer) -> bool,
 ) {
-    let count_handled_events = || order_checker.lock().unwrap().0.values().sum::<usize>();
-    while count_handled_events() < events || !allowed_partition_counts.contains(&member.partitions().len()) {
+    while !is_done(member) {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(20), member.next()).await {
             order_checker.lock().unwrap().check(&event.unwrap().unwrap());
         }
     }
+}
+
+/// Consumes as both members until the group has handled `events` events, and the number of partitions that each member
+/// owns is in `allowed_partition_counts`.
+///
+/// Neither member stops before the other, because a member releases its revoked partitions only when it polls again.
+async fn consume_until_rebalanced(
+    [first, second]: [&mut GroupConsumer; 2],
+    order_checker: &Mutex<KeyOrderChecker>,
+    events: usize,
+    allowed_partition_counts: &[usize],
+) {
+    let has_its_share = Mutex::new([false; 2]);
+    let is_done = |index: usize, member: &GroupConsumer| {
+        let mut has_its_share = has_its_share.lock().unwrap();
+        has_its_share[index] = allowed_partition_counts.contains(&member.partitions().len());
+        *has_its_share == [true; 2] && order_checker.lock().unwrap().0.values().sum::<usize>() >= events
+    };
+    tokio::join!(
+        consume_until(first, order_checker, |member| is_done(0, member)),
+        consume_until(second, order_checker, |member| is_done(1, member))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -307,12 +326,8 @@ async fn running_group_preserves_key_order_and_rebalances() {
     let join_group = async || client.group_consumer("a", "g", options()).await.unwrap();
     let (mut fast_member, mut slow_member) = (join_group().await, join_group().await);
     let order_checker = Mutex::new(KeyOrderChecker::default());
-    let consume_initial_events = async {
-        tokio::join!(
-            consume_until(&mut fast_member, &order_checker, events_per_step, &[2]),
-            consume_until(&mut slow_member, &order_checker, events_per_step, &[2])
-        )
-    };
+    let consume_initial_events =
+        consume_until_rebalanced([&mut fast_member, &mut slow_member], &order_checker, events_per_step, &[2]);
     tokio::time::timeout(TEST_TIMEOUT, consume_initial_events)
         .await
         .expect("both members have two partitions");
@@ -325,17 +340,17 @@ async fn running_group_preserves_key_order_and_rebalances() {
         }
     };
     tokio::select! {
-        () = consume_until(&mut fast_member, &order_checker, usize::MAX, &[]) => {}
+        () = consume_until(&mut fast_member, &order_checker, |_| false) => {}
         () = add_partitions_and_publish => {}
     }
 
     let expected_events = 5 * events_per_step;
-    let consume_remaining_events = async {
-        tokio::join!(
-            consume_until(&mut fast_member, &order_checker, expected_events, &[4, 5]),
-            consume_until(&mut slow_member, &order_checker, expected_events, &[4, 5])
-        )
-    };
+    let consume_remaining_events = consume_until_rebalanced(
+        [&mut fast_member, &mut slow_member],
+        &order_checker,
+        expected_events,
+        &[4, 5],
+    );
     tokio::time::timeout(TEST_TIMEOUT, consume_remaining_events)
         .await
         .expect("all events are handled, and the partitions are spread");

@@ -25,7 +25,7 @@ pub enum Command {
     List(ListTransactionsArgs),
     /// Skip a stream's stalled Kafka transactions to unblock the readers in one region. These readers never receive the
     /// skipped events, even if the transactions were committed. Meridian clients are notified of the gap; Kafka
-    /// consumers are not.
+    /// consumers receive one error.
     Skip(SkipTransactionsArgs),
 }
 

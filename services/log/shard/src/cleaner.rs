@@ -189,11 +189,24 @@ impl VolumeCleaner {
         Ok((report, files_to_compact))
     }
 
+    /// Returns whether disk space is low or the disk is full.
+    fn is_urgent(&self) -> bool {
+        self.is_space_low || self.writer.is_disk_full()
+    }
+
+    /// Returns how long a pass may compact files. The remaining files are compacted in a later pass.
+    ///
+    /// A pass that releases files ends by waiting for the grace period. If space is low, it may compact for as long as
+    /// that. A short scan interval would otherwise free only a file or two per grace period, and publishes would wait.
+    pub fn compaction_time_limit(&self) -> Duration {
+        let CleanerConfig { lane_scan_interval, file_removal_grace_period, .. } = self.config;
+        if self.is_urgent() { lane_scan_interval.max(file_removal_grace_period) } else { lane_scan_interval }
+    }
+
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
     pub fn next_scan_delay(&self, elapsed: Duration) -> Duration {
-        let is_urgent = self.is_space_low || self.writer.is_disk_full();
         let min_scan_interval = self.config.lane_scan_interval;
-        if is_urgent {
+        if self.is_urgent() {
             min_scan_interval
         } else {
             (elapsed * SCAN_DELAY_TO_DURATION_RATIO)

@@ -547,10 +547,9 @@ impl ShardHost {
         }
         // Flush the index first, because a file may be compacted only after its frames are durably indexed.
         self.flush_index().await;
-        let compaction_start = Instant::now();
+        let (compaction_start, time_limit) = (Instant::now(), cleaner.lock().compaction_time_limit());
         for file in due_files {
-            // Stop compacting when the next retention scan is due. The remaining files are compacted in a later pass.
-            if compaction_start.elapsed() > config.lane_scan_interval {
+            if compaction_start.elapsed() > time_limit {
                 break;
             }
             match run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.compact(file)).await {

@@ -223,3 +223,39 @@ fn completely_full_disk_recovers_after_trim() {
     drop(runtime);
     node.shut_down(process);
 }
+
+/// The test ends during the first grace period, so it counts the files of a single pass.
+#[test]
+fn short_scan_interval_does_not_limit_compaction_when_space_is_low() {
+    const CONFIG: CleanerConfig = CleanerConfig {
+        lane_scan_interval: Duration::from_micros(1),
+        file_removal_grace_period: Duration::from_secs(3600),
+        ..FAST_CLEANER_CONFIG
+    };
+    let mut node = SimNode::new(24);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = start_with_capacity(&mut node, u64::MAX);
+        assert!(process.wait_ready().await);
+        for batch_index in 0..600 {
+            publish_and_wait(&process, lane(STREAM, partition_in_shard(0)), batch_index).await;
+        }
+        node.disk.set_capacity(node.disk.used_bytes() + 3 * FILE);
+        let (host, compacted_files) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
+        let cleaner_task = tokio::spawn({
+            let retention: RetentionLookup = Arc::new(|_| {
+                Some(LaneRetention { max_retained_bytes: Some(20_000), ..LaneRetention::default() })
+            });
+            let compacted_files = compacted_files.clone();
+            let on_report = move |report: meridian_shard::CleanupReport| {
+                compacted_files.fetch_add(report.compacted_file_count, Ordering::Relaxed);
+            };
+            async move { host.run_cleaner(CONFIG, retention, DiskFullPolicy::Reject, on_report).await }
+        });
+        wait_until("ten files are compacted", || compacted_files.load(Ordering::Relaxed) >= 10).await;
+        cleaner_task.abort();
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}

@@ -414,8 +414,11 @@ impl TestCluster {
     }
 
     fn send_signal(&self, name: &str, signal: Signal) {
-        if let Some(pid) = self.node(name).pid {
-            signals::send_signal_to_node(pid, &self.config_path(name), signal);
+        let node = self.node(name);
+        let Some(pid) = node.pid else { return };
+        // A child keeps its PID until it is reaped. Its command line is empty for a moment after it is spawned.
+        if node.child.is_some() || signals::is_node_process(pid, &self.config_path(name)) {
+            signals::send_signal(pid, signal);
         }
     }
 
@@ -496,6 +499,8 @@ impl TestCluster {
                 None => None,
             };
             if let Some(status) = exit_status {
+                let node = self.node_mut(name);
+                (node.pid, node.child) = (None, None);
                 panic!("{name} exited ({status}) before it was ready:\n{}", self.log_tail(name));
             }
             assert!(Instant::now() < deadline, "{name} is not ready in time:\n{}", self.log_tail(name));

@@ -24,17 +24,10 @@ pub(crate) fn is_process_stopped(pid: u32) -> bool {
 }
 
 /// Returns whether `pid` is the node with this configuration file. The PID alone may have been reused.
-fn is_node_process(pid: u32, config: &Path) -> bool {
+pub(crate) fn is_node_process(pid: u32, config: &Path) -> bool {
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let config = config.as_os_str().as_encoded_bytes();
     cmdline.split(|byte| *byte == 0).any(|argument| argument == config)
-}
-
-/// Sends a signal to the node with this configuration file, if it is still running.
-pub(crate) fn send_signal_to_node(pid: u32, config: &Path, signal: Signal) {
-    if is_node_process(pid, config) {
-        send_signal(pid, signal);
-    }
 }
 
 /// Sends a signal to a process that the test started.

@@ -22,6 +22,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::runtime::Runtime;
 
 pub use config::{FatalErrorHandler, RaftGroupConfig, aborting_fatal_error_handler};
@@ -70,15 +71,41 @@ pub struct RaftGroup<M: StateMachine> {
     runtime: Option<Runtime>,
 }
 
-impl<M: StateMachine> RaftGroup<M> {
+// The two `start` functions are neither generic nor `async`, so that openraft's generic code is compiled in this crate,
+// which development builds optimise. Compiled in the caller's crate, it takes half of the API tests' CPU time.
+impl CatalogGroup {
     /// Opens the store and starts Raft. The state is readable on return, even without a quorum.
     ///
-    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`aborting_fatal_error_handler`] does,
-    /// because the disk's contents are then unknown.
+    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as
+    /// [`aborting_fatal_error_handler`] does, because the disk's contents are then unknown.
     ///
     /// # Errors
     /// [`RaftStartError`]. The stored data is then unchanged.
-    pub async fn start(
+    pub fn start(
+        config: RaftGroupConfig,
+        channels: Arc<dyn PeerChannels>,
+        on_fatal: FatalErrorHandler,
+    ) -> BoxFuture<'static, Result<Self, RaftStartError>> {
+        Box::pin(Self::open_and_start(config, channels, on_fatal))
+    }
+}
+
+impl PlacementGroup {
+    /// Starts a region's placement group, like [`CatalogGroup::start`].
+    ///
+    /// # Errors
+    /// [`RaftStartError`]. The stored data is then unchanged.
+    pub fn start(
+        config: RaftGroupConfig,
+        channels: Arc<dyn PeerChannels>,
+        on_fatal: FatalErrorHandler,
+    ) -> BoxFuture<'static, Result<Self, RaftStartError>> {
+        Box::pin(Self::open_and_start(config, channels, on_fatal))
+    }
+}
+
+impl<M: StateMachine> RaftGroup<M> {
+    async fn open_and_start(
         config: RaftGroupConfig,
         channels: Arc<dyn PeerChannels>,
         on_fatal: FatalErrorHandler,

@@ -121,13 +121,8 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
                 ),
             });
         }
-        let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost_nodes.contains(voter)).count();
-        if surviving_voters > plan.voters.len() / 2 {
-            eprintln!(
-                "the region still has a majority of its voting nodes ({surviving_voters} of {}). In this \
-                 state, a restore is allowed only if a shard has lost a majority of its replicas",
-                plan.voters.len()
-            );
+        if let Some(warning) = dry_run_warning(&plan) {
+            eprintln!("{warning}");
         }
         return Ok(CommandExitCode::Ok);
     }
@@ -148,6 +143,25 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
         node_names.format_node_list(&plan.lost_nodes)
     );
     Ok(CommandExitCode::Ok)
+}
+
+/// Explains why the catalog may reject the restore.
+fn dry_run_warning(plan: &RegionRestorePlan) -> Option<String> {
+    if plan.founders.is_empty() {
+        return Some(format!(
+            "the restore would be rejected, because region {} would have no nodes; add new nodes first with \
+             `meridian node add`",
+            plan.region
+        ));
+    }
+    let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost_nodes.contains(voter)).count();
+    (surviving_voters > plan.voters.len() / 2).then(|| {
+        format!(
+            "the region still has a majority of its voting nodes ({surviving_voters} of {}). In this \
+             state, a restore is allowed only if a shard has lost a majority of its replicas",
+            plan.voters.len()
+        )
+    })
 }
 
 /// Queries every node through the connected node, because the nodes' advertised addresses may not be reachable from
@@ -517,6 +531,17 @@ mod tests {
             plan.shards[0].to_table_row("us", &NodeNames::default()).ends_with(" to frame 9  node 7 of eu"),
             "with its unit"
         );
+    }
+
+    #[test]
+    fn dry_run_warns_of_a_restore_that_may_be_rejected() {
+        let warning = |lost_nodes: &[u32]| {
+            let reports = [node_report(7, "eu", [9, 4], 3)];
+            dry_run_warning(&build_restore_plan(&topology(&[]), "us", lost_nodes, &reports).unwrap())
+        };
+        assert!(warning(&[1]).unwrap().contains("still has a majority"));
+        assert_eq!(warning(&[1, 2, 3]), None);
+        assert!(warning(&[1, 2, 3, 4]).unwrap().contains("region us would have no nodes"));
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub struct RegionConnection {
     owner_api_key: String,
 }
 
-/// What an application needs to connect to a region, apart from its key.
+/// An application's settings for connecting to a region, apart from its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
     pub endpoint: String,

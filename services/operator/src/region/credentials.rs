@@ -15,7 +15,7 @@ const CA_BUNDLE_SECRET_ENTRY: &str = "ca.crt";
 const ENDPOINT_SECRET_ENTRY: &str = "endpoint";
 const CLUSTER_SEED_SECRET_ENTRY: &str = "cluster.json";
 
-/// What a client needs to call a region as an owner.
+/// The credentials for calling a region as an owner.
 #[derive(Clone, PartialEq, Eq)]
 pub struct OwnerCredentials {
     pub api_key: String,

@@ -35,7 +35,7 @@ pub struct ConditionProblem {
 
 #[derive(Clone, Debug, Default)]
 pub struct DeletionProgress {
-    /// What the cluster's removal of the region is waiting for.
+    /// The reason why the cluster has not finished removing the region.
     pub wait_reason: Option<String>,
     /// Another region that the cluster has removed, and whose resource still needs to query this region to confirm
     /// that.
@@ -58,7 +58,7 @@ pub struct PodView {
     pub is_refreshing_config: bool,
     /// Why the pod cannot be scheduled or started.
     pub startup_problem: Option<String>,
-    /// What the pod has failed to do within the progress deadline. If the node is running, it may merely be slow.
+    /// The step that the pod has not completed within the progress deadline. If the node is running, it may merely be slow.
     pub progress_deadline_problem: Option<String>,
 }
 
@@ -121,7 +121,7 @@ pub struct PlacementView {
     pub feature_level: u32,
     /// The releases that the region's nodes run.
     pub release_versions: BTreeSet<String>,
-    /// What a joining region is waiting for.
+    /// The reason why a joining region is not active yet.
     pub join_wait_reason: Option<String>,
 }
 

@@ -42,6 +42,7 @@ pub(crate) async fn list_schema_versions(
         let page = Some(query.build_page(schemas)).filter(|page| may_be_empty || !page.versions.is_empty());
         page.ok_or_else(|| ErrorCode::VersionNotFound.error("no version matches"))
     });
+    // A disconnected region lists the versions that it has, even if there are none. Consumers rely on this.
     Ok(page.await.unwrap_or_default())
 }
 

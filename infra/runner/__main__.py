@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from . import steps
-from .changes import affected_crates, crates_from_metadata, matches
+from .changes import Crate, affected_crates, crate_of, crates_from_metadata, has_doctest, matches
 from .execute import INTERRUPTED, run_step, run_steps
 from .results import Outcome, Result, succeeded, summary
 from .steps import SLOW_SUITES, SUITES, Step
@@ -37,6 +37,13 @@ def changed_files(base: str) -> list[str]:
     names = output_of("git", "diff", "--name-only", "--no-renames", "-z", f"{base}^{{commit}}", "--")
     names += output_of("git", "ls-files", "--others", "--exclude-standard", "-z")
     return [os.fsdecode(name) for name in names.split(b"\0") if name]
+
+
+def crates_with_doctests(crates: Sequence[Crate]) -> set[str]:
+    names = output_of("git", "ls-files", "--cached", "--others", "--exclude-standard", "-z", "--", "*/src/*.rs")
+    files = [Path(os.fsdecode(name)) for name in names.split(b"\0") if name]
+    documented = [file for file in files if file.is_file() and has_doctest(file.read_text(errors="replace"))]
+    return {crate.name for file in documented if (crate := crate_of(str(file), crates))}
 
 
 def source_digest() -> str:
@@ -98,8 +105,9 @@ def check(base: str | None) -> bool:
         sys.exit(f'cannot compare with "{base}": no such commit. Name one with `make check BASE=commit`.')
     files = changed_files(base or "HEAD")
     metadata = json.loads(output_of("cargo", "metadata", "--locked", "--no-deps", "--format-version", "1"))
-    crates = affected_crates(files, crates_from_metadata(metadata))
-    plan = steps.check_plan(files, crates)
+    workspace = crates_from_metadata(metadata)
+    crates = affected_crates(files, workspace)
+    plan = steps.check_plan(files, crates, crates_with_doctests(workspace))
     if not plan and not base:
         print("No step covers an uncommitted change, so the last commit is checked.")
         return check("HEAD~1")

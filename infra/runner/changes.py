@@ -1,5 +1,6 @@
 """Maps changed files to the workspace crates whose tests they can affect."""
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -57,6 +58,18 @@ def matches(files: Iterable[str], patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(file, pattern) for file in files for pattern in patterns)
 
 
+def crate_of(file: str, crates: Sequence[Crate]) -> Crate | None:
+    # Crates can be nested: chaos/sim is inside chaos.
+    enclosing = [crate for crate in crates if file.startswith(f"{crate.folder}/")]
+    return max(enclosing, key=lambda crate: len(crate.folder), default=None)
+
+
+def has_doctest(source: str) -> bool:
+    """Whether Rust source includes its documentation from a file, or has a code block in it that is not text."""
+    opening_fences = re.findall(r"^\s*//[/!]\s*```(.*)", source, re.MULTILINE)[::2]
+    return "doc = include_str!" in source or any(language != "text" for language in opening_fences)
+
+
 def affected_crates(files: Sequence[str], crates: Sequence[Crate]) -> set[str]:
     """The changed crates and their dependents. A change to integration tests affects no dependent."""
     if matches(files, WORKSPACE_FILES):
@@ -64,9 +77,7 @@ def affected_crates(files: Sequence[str], crates: Sequence[Crate]) -> set[str]:
     rebuilt = {name for name, patterns in EXTRA_SOURCES.items() if matches(files, patterns)}
     retested = {name for name, patterns in EXTRA_TEST_INPUTS.items() if matches(files, patterns)}
     for file in files:
-        # Crates can be nested: chaos/sim is inside chaos.
-        enclosing = [crate for crate in crates if file.startswith(f"{crate.folder}/")]
-        if owner := max(enclosing, key=lambda crate: len(crate.folder), default=None):
+        if owner := crate_of(file, crates):
             (retested if file.startswith(f"{owner.folder}/tests/") else rebuilt).add(owner.name)
     while dependents := {crate.name for crate in crates if crate.dependencies & rebuilt} - rebuilt:
         rebuilt |= dependents

@@ -46,6 +46,7 @@ ALL_BUT_BENCHES = f"--workspace --exclude {BENCHES}"
 # nextest filtersets.
 CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-live::live))"
 SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
+COMMAND_CLUSTER_TESTS = "(binary_id(meridian-cli::cli) & test(/^(secure_cluster|tutorial)::/))"
 # Each of these tests takes more than half a minute. Only the slow suites run them.
 LONG_TEST_PREFIXES = (
     "damage::repair_counts_against_the_link_limit_and_ignores_a_pause",
@@ -299,7 +300,7 @@ def lint_plan() -> list[Step]:
     return with_needs([*QUICK_LINTS, TIDY, clippy("--workspace"), *SLOW_LINTS])
 
 
-def check_plan(files: Sequence[str], crates: Collection[str]) -> list[Step]:
+def check_plan(files: Sequence[str], crates: Collection[str], with_doctests: Collection[str] = ()) -> list[Step]:
     """Plans `make check` for the changed `files` and the `crates` that they affect."""
     steps = [step for step in [*QUICK_LINTS, *QUICK_TESTS, *SLOW_LINTS] if matches(files, step.covers)]
 
@@ -308,13 +309,17 @@ def check_plan(files: Sequence[str], crates: Collection[str]) -> list[Step]:
 
     built = select(set(crates) - {BENCHES})
     if built:
+        omitted = f"{CHAOS_TESTS} | {SIMULATION_TESTS}"
+        # The node's API tests cover a change that is confined to the server.
+        if all(matches([file], SERVER) for file in files):
+            omitted += f" | {COMMAND_CLUSTER_TESTS}"
         # These tests mostly wait, so more of them can run at once than in `make test`.
-        command = nextest(f"not ({CHAOS_TESTS} | {SIMULATION_TESTS})") + " --no-tests pass --test-threads 9"
+        command = nextest(f"not ({omitted})") + " --no-tests pass --test-threads 9"
         steps.append(rust_tests("rust-tests", command, built))
     if crates:
         steps.append(clippy(select(crates)))
-    # The CLI crate has no library, and so no doctests.
-    if libraries := select(set(crates) - {BENCHES, "meridian-cli"}):
+    # Rustdoc takes seconds even for a crate without doctests. The CLI crate has no library, and so no doctests.
+    if libraries := select((set(crates) & set(with_doctests)) - {BENCHES, "meridian-cli"}):
         steps.append(doctests(libraries))
     return with_needs(steps)
 

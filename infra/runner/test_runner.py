@@ -51,8 +51,27 @@ class ChangesTest(unittest.TestCase):
         self.assertEqual(affected("Cargo.lock"), {crate.name for crate in CRATES})
         self.assertEqual(affected("services/storage-notes.md"), set())
 
+    def test_only_code_blocks_that_are_not_text_are_doctests(self):
+        diagram = "//! ```text\n//! a -> b\n//! ```\n"
+        self.assertFalse(changes.has_doctest(diagram))
+        self.assertTrue(changes.has_doctest(diagram + "    /// ```\n    /// run();\n    /// ```\n"))
+        self.assertTrue(changes.has_doctest("/// ```no_run\n/// run();\n/// ```\n"))
+        self.assertTrue(changes.has_doctest('#![doc = include_str!("../README.md")]'))
+
 
 class PlansTest(unittest.TestCase):
+    def test_check_runs_doctests_only_of_affected_crates_that_have_some(self):
+        self.assertNotIn("doctests", names(steps.check_plan([], ["gateway"], ["sdk"])))
+        self.assertIn("--doc -p sdk --", steps.check_plan([], ["gateway", "sdk"], ["sdk", "typed"])[-1].command)
+
+    def test_check_omits_the_commands_cluster_tests_if_only_the_server_changed(self):
+        def omits(*files):
+            return any(steps.COMMAND_CLUSTER_TESTS in step.command for step in steps.check_plan(files, ["node"]))
+
+        self.assertTrue(omits("services/api/gateway/src/lib.rs"))
+        self.assertFalse(omits("services/api/gateway/src/lib.rs", "services/cli/src/main.rs"))
+        self.assertFalse(omits("docs/get-started/tutorial.md"))
+
     def test_check_runs_only_what_covers_the_change(self):
         self.assertEqual(names(steps.check_plan(["README.md"], [])), ["links"])
         self.assertEqual(steps.check_plan([], []), [])

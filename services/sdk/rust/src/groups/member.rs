@@ -191,6 +191,9 @@ pub(super) struct Member {
     stream_partition_count: u32,
     generation: u64,
     owned_partitions: BTreeMap<Partition, OwnedPartition>,
+    /// How far this member had delivered each lane when it lost the partition. The coordinator does not flag these
+    /// events if the session expired only here, and the member then gets the partition back.
+    delivered_end_by_lost_lane: BTreeMap<Lane, Offset>,
     paused_partitions: BTreeSet<Partition>,
     active_region: String,
     /// When the last successful heartbeat was sent. `None` if the member has not joined.
@@ -220,6 +223,7 @@ impl Member {
             stream_partition_count: 0,
             generation: 0,
             owned_partitions: BTreeMap::new(),
+            delivered_end_by_lost_lane: BTreeMap::new(),
             paused_partitions: BTreeSet::new(),
             active_region: String::new(),
             session_renewed_at: None,
@@ -329,6 +333,7 @@ impl Member {
         if assignment.cursor.stream != self.stream {
             // The stream was recreated, so the owned partitions no longer exist.
             self.lose_all_partitions();
+            self.delivered_end_by_lost_lane.clear();
             self.stream = assignment.cursor.stream;
         }
         self.generation = assignment.generation;
@@ -419,6 +424,11 @@ impl Member {
             let should_remove = is_lost(*partition, owned);
             if should_remove {
                 lost_partitions.push(*partition);
+                for (&origin, offsets) in &owned.offsets {
+                    let lane = Lane { stream: self.stream, partition: *partition, origin };
+                    let delivered_end = self.delivered_end_by_lost_lane.entry(lane).or_default();
+                    *delivered_end = offsets.delivered_end_offset.max(*delivered_end);
+                }
             }
             !should_remove
         });
@@ -575,7 +585,8 @@ impl Member {
         owned_partition.offsets.entry(lane.origin).or_default().delivered_end_offset = next_offset;
         self.last_delivered_lane = Some(lane);
         let may_be_redelivery = hlc < owned_partition.may_be_redelivered_before
-            || owned_partition.possibly_redelivered_region == Some(lane.origin.region);
+            || owned_partition.possibly_redelivered_region == Some(lane.origin.region)
+            || self.delivered_end_by_lost_lane.get(&lane).is_some_and(|end| next_offset <= *end);
         Some(DeliveryInfo { assignment_epoch: owned_partition.epoch, may_be_redelivery })
     }
 

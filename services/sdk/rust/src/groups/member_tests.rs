@@ -234,6 +234,26 @@ fn stops_delivery_when_session_expires_locally() {
 }
 
 #[test]
+fn flags_own_redeliveries_after_sessions_that_expired_only_locally() {
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
+    let deliver_and_expire = |fixture: &mut Fixture, next_offsets: &[u64]| {
+        let (version, now) = (fixture.member.read_plan_version(), fixture.now);
+        let deliver =
+            |next: &u64| fixture.member.record_delivery((lane(0), Offset(*next), Hlc(9)), version, now);
+        let flags: Vec<bool> =
+            next_offsets.iter().map(deliver).map(|info| info.unwrap().may_be_redelivery).collect();
+        fixture.advance_clock(SESSION_TIMEOUT);
+        // The coordinator saw no timeout, and repeats the assignment.
+        let heartbeat = fixture.next_heartbeat();
+        fixture.respond(heartbeat.id, 1, &[assigned_partition(0, 1)]);
+        flags
+    };
+    assert_eq!(deliver_and_expire(&mut fixture, &[11, 12]), [false, false]);
+    assert_eq!(deliver_and_expire(&mut fixture, &[11]), [true]);
+    assert_eq!(deliver_and_expire(&mut fixture, &[11, 12, 13]), [true, true, false]);
+}
+
+#[test]
 fn ignores_response_to_older_heartbeat() {
     let mut fixture = Fixture::joined_with_partitions(&[0, 1]);
     fixture.advance_clock(SECOND);

@@ -65,7 +65,7 @@ def crate_of(file: str, crates: Sequence[Crate]) -> Crate | None:
 
 
 def has_doctest(source: str) -> bool:
-    """Whether Rust source includes its documentation from a file, or has a code block in it that is not text."""
+    """Whether Rust source may have a doctest: a code block not marked `text`, or documentation from a file."""
     opening_fences = re.findall(r"^\s*//[/!]\s*```(.*)", source, re.MULTILINE)[::2]
     return "doc = include_str!" in source or any(language != "text" for language in opening_fences)
 

@@ -310,7 +310,7 @@ def check_plan(files: Sequence[str], crates: Collection[str], with_doctests: Col
     built = select(set(crates) - {BENCHES})
     if built:
         omitted = f"{CHAOS_TESTS} | {SIMULATION_TESTS}"
-        # The node's API tests cover a change that is confined to the server.
+        # These tests are slow, and the node's API tests exercise much of the same server code.
         if all(matches([file], SERVER) for file in files):
             omitted += f" | {COMMAND_CLUSTER_TESTS}"
         # These tests mostly wait, so more of them can run at once than in `make test`.

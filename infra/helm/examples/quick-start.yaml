@@ -49,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: publish
-          image: meridian:0.3.0
+          image: meridian:0.4.0
           args: [publish, greetings, --file, /events/events.json]
           envFrom:
             - secretRef: {name: greeter}

@@ -4,7 +4,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>meridian</groupId>
   <artifactId>meridian-client</artifactId>
-  <version>0.3.0</version>
+  <version>0.4.0</version>
   <name>Meridian client</name>
   <description>Publishes and consumes events on Meridian, a globally distributed event bus.</description>
   <licenses>

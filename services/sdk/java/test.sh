@@ -10,7 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")"
 root=$(realpath ../../..)
 out=$MERIDIAN_BUILD/java
-name=meridian-client-0.3.0
+name=meridian-client-0.4.0
 jar=$out/target/$name.jar
 quick=(-XX:TieredStopAtLevel=1 -XX:+UseSerialGC)
 export MAVEN_OPTS="${quick[*]} ${MAVEN_OPTS:-}"

@@ -183,7 +183,7 @@ variable "shared_zones" {
 }
 
 variable "package" {
-  description = "Meridian package to install: the URL of a .deb file, or a package name (`meridian`, `meridian=0.3.0`) in a repository that the image or `cloud_config` sets up."
+  description = "Meridian package to install: the URL of a .deb file, or a package name (`meridian`, `meridian=0.4.0`) in a repository that the image or `cloud_config` sets up."
   type        = string
 }
 

@@ -33,6 +33,8 @@ pub enum FeatureLevel {
     Billing = 12,
     /// The features of release 0.3, which `docs/operate/upgrading.md` lists.
     V0_3 = 13,
+    /// The features of release 0.4.
+    V0_4 = 14,
 }
 
 impl FeatureLevel {
@@ -42,4 +44,4 @@ impl FeatureLevel {
 }
 
 /// The number of the highest level that this build knows.
-pub const MAX_FEATURE_LEVEL: u32 = FeatureLevel::V0_3.number();
+pub const MAX_FEATURE_LEVEL: u32 = FeatureLevel::V0_4.number();

@@ -6,12 +6,13 @@ use super::crd::RegionSpec;
 use super::observation::ConditionProblem;
 
 /// The highest feature level of each release, as in docs/operate/upgrading.md. Later releases support them all.
-const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 3] = [
+const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 4] = [
     ((0, 1), FeatureLevel::NodeMembershipChanges),
     ((0, 2), FeatureLevel::Billing),
     ((0, 3), FeatureLevel::V0_3),
+    ((0, 4), FeatureLevel::V0_4),
 ];
-/// The level of every cluster that the operator bootstraps or joins.
+/// The lowest level of any cluster that the operator bootstraps or joins.
 const MIN_FEATURE_LEVEL: u32 = FeatureLevel::V0_3.number();
 
 /// Checks `spec.version`, or else the image's tag. A tag that is not a release number passes.
@@ -70,6 +71,7 @@ mod tests {
         for image in ["meridian:0.3.0-rc1", "meridian:1.0.0", "meridian:main", "registry:5000/meridian"] {
             assert_eq!(check(image, None, 13), Ok(()), "{image}");
         }
+        assert_eq!(check("meridian:0.4.0", None, 14), Ok(()));
     }
 
     #[test]

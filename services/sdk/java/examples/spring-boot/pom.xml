@@ -20,7 +20,7 @@
     <dependency>
       <groupId>meridian</groupId>
       <artifactId>meridian-client</artifactId>
-      <version>0.3.0</version>
+      <version>0.4.0</version>
     </dependency>
   </dependencies>
 

@@ -21,7 +21,7 @@ from .reasons import Reason
 from .schemas import Avro, Json, Protobuf, Reference, Schema
 from .worker import AsyncQueueWorker, QueueWorker, Reject, Retry, WorkerOptions
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "Ack", "AsyncClient", "AsyncConsumer", "AsyncGroupConsumer", "AsyncPublisher", "AsyncQueueWorker", "Avro",
     "Client", "ClosedError", "Consumer", "ConsumerOptions", "DecodeError", "Delivery", "Event", "EventOptions",

@@ -108,7 +108,7 @@ class Connection {
       'content-type': 'application/grpc',
       te: 'trailers',
       // A stream's list of clients shows this name.
-      'user-agent': `${encodeURIComponent(basename(process.argv[1] ?? 'node'))} meridian-node/0.3.0`,
+      'user-agent': `${encodeURIComponent(basename(process.argv[1] ?? 'node'))} meridian-node/0.4.0`,
       ...(key && { authorization: `Bearer ${key}` }),
     });
     const end = (error?: MeridianError) => {

@@ -106,7 +106,7 @@ final class Cluster {
 
   Connection connect(Node node) {
     Connection connection = new Connection(this, node, channels.apply(node.endpoint).directExecutor().disableRetry()
-        .maxInboundMessageSize(Rpc.MAX_MESSAGE_BYTES).userAgent("meridian-java/0.3.0").build());
+        .maxInboundMessageSize(Rpc.MAX_MESSAGE_BYTES).userAgent("meridian-java/0.4.0").build());
     connections.add(connection);
     if (isClosed()) {
       connection.close();

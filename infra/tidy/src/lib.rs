@@ -18,7 +18,7 @@ pub use cycles::{ImportCycle, KNOWN_CYCLIC_MODULES, check_cycles, find_cycles};
 pub use features::{FeaturesByPackage, check_workspace_hack_dependents, check_workspace_hack_features};
 pub use layers::{LAYER_RULES, LayerRule, check_layers};
 pub use manifest::WorkspaceMetadata;
-pub use sizes::check_crate_and_type_sizes;
+pub use sizes::{check_crate_size, check_type_sizes};
 pub use sources::{IO_FREE_MODULE_PATHS, check_source};
 pub use unused::{check_unused_dependencies, check_workspace_dependencies};
 

@@ -8,30 +8,45 @@ const MAX_CRATE_LINES: usize = 15_000;
 const MAX_IMPL_FILES_PER_TYPE: usize = 10;
 
 /// Checks the crate whose `src` directory is `dir`. `files` maps paths below that directory to their text.
-pub fn check_crate_and_type_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
-    let mut line_count = 0;
+///
+/// The limit is advisory, because a crate's subject matters more than its size.
+pub fn check_crate_size(dir: &str, files: &BTreeMap<String, String>) -> Option<Violation> {
+    let line_count: usize = non_test_sources(files).map(|(_, source)| source.lines().count()).sum();
+    (line_count > MAX_CRATE_LINES).then(|| Violation {
+        location: dir.to_owned(),
+        message: format!(
+            "{line_count} lines of non-test source, more than {MAX_CRATE_LINES}: consider splitting the crate"
+        ),
+    })
+}
+
+/// Checks the types of a crate. The arguments are those of [`check_crate_size`].
+pub fn check_type_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
     let mut impl_files_by_type: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (path, text) in files.iter().filter(|(path, _)| !is_test_file(path)) {
-        let non_test_source = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
-        line_count += non_test_source.lines().count();
-        for name in non_test_source.lines().filter_map(parse_impl_type_name) {
+    for (path, source) in non_test_sources(files) {
+        for name in source.lines().filter_map(parse_impl_type_name) {
             impl_files_by_type.entry(name).or_default().insert(path);
         }
     }
-    let mut messages = Vec::new();
-    if line_count > MAX_CRATE_LINES {
-        messages.push(format!(
-            "{line_count} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"
-        ));
-    }
-    for (name, paths) in impl_files_by_type.iter().filter(|(_, paths)| paths.len() > MAX_IMPL_FILES_PER_TYPE)
-    {
-        messages.push(format!(
-            "{name} has impl blocks in {} files, but the limit is {MAX_IMPL_FILES_PER_TYPE}: use functions or a new type",
-            paths.len()
-        ));
-    }
-    messages.into_iter().map(|message| Violation { location: dir.to_owned(), message }).collect()
+    impl_files_by_type
+        .iter()
+        .filter(|(_, paths)| paths.len() > MAX_IMPL_FILES_PER_TYPE)
+        .map(|(name, paths)| Violation {
+            location: dir.to_owned(),
+            message: format!(
+                "{name} has impl blocks in {} files, but the limit is {MAX_IMPL_FILES_PER_TYPE}: use functions or a new type",
+                paths.len()
+            ),
+        })
+        .collect()
+}
+
+/// The path and text of each file, without test files and test modules.
+fn non_test_sources(files: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
+    files
+        .iter()
+        .filter(|(path, _)| !is_test_file(path))
+        .map(|(path, text)| (path.as_str(), text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text)))
 }
 
 fn is_test_file(path: &str) -> bool {
@@ -54,7 +69,8 @@ mod tests {
 
     fn violation_count(files: usize, file_suffix: &str, text: &str) -> usize {
         let files = (0..files).map(|index| (format!("{index}{file_suffix}.rs"), text.to_owned())).collect();
-        check_crate_and_type_sizes("services/x/src", &files).len()
+        let dir = "services/x/src";
+        check_type_sizes(dir, &files).len() + usize::from(check_crate_size(dir, &files).is_some())
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Checks this repository against its rules.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use meridian_tidy::{
     FeaturesByPackage, IO_FREE_MODULE_PATHS, KNOWN_CYCLIC_MODULES, LAYER_RULES, Violation, WorkspaceMetadata,
-    check_crate_and_type_sizes, check_cycles, check_layers, check_source, check_unused_dependencies,
+    check_crate_size, check_cycles, check_layers, check_source, check_type_sizes, check_unused_dependencies,
     check_workspace_dependencies, check_workspace_hack_dependents, check_workspace_hack_features,
     find_cycles,
 };
@@ -126,13 +127,19 @@ fn sources_by_crate() -> BTreeMap<String, BTreeMap<String, String>> {
 }
 
 #[test]
-fn crates_and_types_stay_within_their_size_limits() {
-    assert_no_violations(
-        &sources_by_crate()
-            .iter()
-            .flat_map(|(dir, files)| check_crate_and_type_sizes(dir, files))
-            .collect::<Vec<_>>(),
-    );
+fn types_stay_within_their_size_limit() {
+    let violations: Vec<Violation> =
+        sources_by_crate().iter().flat_map(|(dir, files)| check_type_sizes(dir, files)).collect();
+    assert_no_violations(&violations);
+}
+
+#[test]
+fn large_crates_are_reported_as_advice() {
+    for advice in sources_by_crate().iter().filter_map(|(dir, files)| check_crate_size(dir, files)) {
+        // The test harness captures `eprintln!`, and may have left its own line unfinished.
+        let line = format!("\nADVICE: {advice}\n");
+        std::io::stderr().write_all(line.as_bytes()).unwrap();
+    }
 }
 
 #[test]

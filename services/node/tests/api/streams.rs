@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use meridian_sdk::{Client, ClientOptions};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::Reason::*;
 use meridian_wire::v1;
@@ -369,6 +370,14 @@ async fn stream_update_returns_after_reachable_nodes_apply_it() {
         let mut request = tonic::Request::new(update_request_for("four"));
         request.set_timeout(Duration::from_millis(900));
         nodes[0].streams().update_stream(request).await.is_ok()
+    })
+    .await;
+    // The Rust client sends its timeout as the deadline.
+    let options = ClientOptions { retry_for: Duration::from_millis(900), ..ClientOptions::default() };
+    let endpoints = vec![format!("http://{}", nodes[0].config.listen.client)];
+    let admin = Client::connect(endpoints, options).unwrap().admin();
+    wait_until("the Rust client meets a short timeout without ap", async || {
+        Box::pin(admin.update_stream("a", settings_with_team_label(1, "five"), 0)).await.is_ok()
     })
     .await;
 }

@@ -11,7 +11,7 @@ use meridian_wire::v1::{self, StreamSettings};
 use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
-use crate::calls::{all_rows, call, call_delete};
+use crate::calls::{all_rows, call, call_delete, call_with_deadline};
 use crate::client::{
     CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, stream_client,
 };
@@ -221,7 +221,7 @@ impl Admin {
             has_region_retention: true,
             has_min_regions: true,
         };
-        let response = call!(self.call_stream_service, update_stream, request);
+        let response = call_with_deadline!(self.call_stream_service, update_stream, request);
         match response {
             Ok(response) => {
                 check_regions_and_priority_applied(stream, Some(&settings), response.value.stream.as_ref())?;
@@ -291,7 +291,7 @@ impl Admin {
     pub async fn trim_stream(&self, stream: &str, before: &Cursor) -> Result<(), SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::TrimStreamRequest { stream, before: before.to_bytes().into() };
-        call!(self.call_stream_service, trim_stream, request).map(|_| ())
+        call_with_deadline!(self.call_stream_service, trim_stream, request).map(|_| ())
     }
 
     /// Lists the stream deletions that some node may not have applied yet, with any events that this region accepted
@@ -318,7 +318,7 @@ impl Admin {
     ) -> Result<(), SdkError> {
         let tenant = self.client.tenant().await?.into();
         let request = v1::SettleDeletionRequest { tenant, stream_id: stream.0, strays };
-        call!(self.call_stream_service, settle_deletion, request).map(|_| ())
+        call_with_deadline!(self.call_stream_service, settle_deletion, request).map(|_| ())
     }
 
     /// Returns the cluster's regions and nodes, as seen by one node of this region.
@@ -359,7 +359,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn add_node(&self, request: v1::AddNodeRequest) -> Result<bool, SdkError> {
         let request = v1::AddNodeRequest { timeout_ms: self.request_timeout_ms(), ..request };
-        Ok(call!(self.call_cluster_service, add_node, request)?.value.added)
+        Ok(call_with_deadline!(self.call_cluster_service, add_node, request)?.value.added)
     }
 
     /// Moves all replicas and shard leaders off a node so that it can be removed. With `undo`, returns the node to
@@ -380,7 +380,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), SdkError> {
         let request = v1::RemoveNodeRequest { node: node.0 };
-        call!(self.call_cluster_service, remove_node, request).map(|_| ())
+        call_with_deadline!(self.call_cluster_service, remove_node, request).map(|_| ())
     }
 
     /// Moves one replica of a shard to another node.

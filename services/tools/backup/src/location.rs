@@ -11,7 +11,7 @@ use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 
 use crate::BackupError;
-use crate::s3::S3Settings;
+use crate::s3::{S3Client, S3Settings};
 
 const S3_SCHEME: &str = "s3://";
 /// Uploads are split into chunks of this size, so that a slow connection still shows progress.
@@ -23,6 +23,8 @@ const LOST_AND_FOUND: &str = "lost+found";
 #[derive(Clone)]
 pub struct BackupLocation {
     store: Arc<dyn ObjectStore>,
+    /// The client for uploads, if the location is an S3-compatible store.
+    s3: Option<Arc<S3Client>>,
     /// The prefix of all object names.
     root: Path,
     name: Arc<str>,
@@ -80,7 +82,7 @@ impl BackupLocation {
         })?;
         // Remove a deleted stream's directory together with its last file.
         let store = store.with_fsync(true).with_automatic_cleanup(true);
-        Ok(Self { store: Arc::new(store), root: Path::default(), name: location_text.into() })
+        Ok(Self { store: Arc::new(store), s3: None, root: Path::default(), name: location_text.into() })
     }
 
     fn open_s3(
@@ -96,9 +98,11 @@ impl BackupLocation {
                 "{location_text} does not specify a bucket: expected {S3_SCHEME}BUCKET/PREFIX"
             )));
         }
-        let store = S3Settings::from_env().client(bucket, idle_timeout);
-        let store = store.map_err(|error| BackupError::InvalidInput(format!("{location_text}: {error}")))?;
-        Ok(Self { store: Arc::new(store), root, name: location_text.into() })
+        let client = S3Settings::from_env().client(bucket, idle_timeout);
+        let client =
+            client.map_err(|error| BackupError::InvalidInput(format!("{location_text}: {error}")))?;
+        let store = Arc::new(client.store.clone());
+        Ok(Self { store, s3: Some(Arc::new(client)), root, name: location_text.into() })
     }
 
     /// Returns the location as the user specified it.
@@ -132,22 +136,26 @@ impl BackupLocation {
         read_future.await.map_err(self.store_error_mapper("read", name))
     }
 
+    async fn put(&self, name: &str, payload: PutPayload, mode: PutMode) -> object_store::Result<()> {
+        let (path, options) = (self.object_path(name), PutOptions::from(mode));
+        match &self.s3 {
+            Some(client) => Box::pin(client.put(&path, payload, options)).await.map(drop),
+            None => self.store.put_opts(&path, payload, options).await.map(drop),
+        }
+    }
+
     /// Writes an object, replacing any with the same name. Intended for content-addressed objects, for which a repeated
     /// write is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
         let payload = PutPayload::from_iter(parts.into_iter().flat_map(split_into_chunks));
-        self.store
-            .put(&self.object_path(name), payload)
-            .await
-            .map(drop)
-            .map_err(self.store_error_mapper("write", name))
+        self.put(name, payload, PutMode::Overwrite).await.map_err(self.store_error_mapper("write", name))
     }
 
     /// Creates an object. Returns `false` if it already exists with different content.
     pub(crate) async fn write_if_absent(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
         let payload = PutPayload::from_iter(split_into_chunks(bytes.clone()));
-        match self.store.put_opts(&self.object_path(name), payload, PutOptions::from(PutMode::Create)).await {
-            Ok(_) => Ok(true),
+        match self.put(name, payload, PutMode::Create).await {
+            Ok(()) => Ok(true),
             // Identical content counts as success, because an interrupted attempt of this call may have written the
             // object.
             Err(object_store::Error::AlreadyExists { .. }) => Ok(self.read(name).await? == Some(bytes)),

@@ -1,10 +1,12 @@
 //! Configures the client of an S3-compatible store from the `AWS_…` environment variables.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use object_store::RetryConfig;
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::path::Path;
+use object_store::{ObjectStore as _, PutOptions, PutPayload, PutResult, RetryConfig};
 
 use crate::http::StoreHttpConnector;
 
@@ -21,6 +23,45 @@ const CREDENTIAL_SOURCES: [&[&str]; 5] = [
     &["AWS_METADATA_ENDPOINT"],
 ];
 
+/// A client that adds a checksum to uploads, because a bucket with Object Lock requires one. It omits the checksum if
+/// the store does not support it.
+pub(crate) struct S3Client {
+    /// The client without the default checksum.
+    pub store: AmazonS3,
+    checksum_store: AmazonS3,
+    sends_checksums: AtomicBool,
+}
+
+impl S3Client {
+    pub async fn put(
+        &self,
+        path: &Path,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> object_store::Result<PutResult> {
+        if !self.sends_checksums.load(Ordering::Relaxed) {
+            return self.store.put_opts(path, payload, options).await;
+        }
+        let rejection = match self.checksum_store.put_opts(path, payload.clone(), options.clone()).await {
+            Err(error) if may_be_unsupported_checksum(&error) => error,
+            result => return result,
+        };
+        match self.store.put_opts(path, payload, options).await {
+            // The checksum was not the cause. Report the first error, because the second may only ask for a checksum.
+            Err(error) if may_be_unsupported_checksum(&error) => Err(rejection),
+            result => result.inspect(|_| self.sends_checksums.store(false, Ordering::Relaxed)),
+        }
+    }
+}
+
+/// Whether `error` has a status with which stores reject an unknown header. A checksum mismatch does not count, because
+/// it means that the upload was corrupted. `object_store` exposes the status only in the message.
+fn may_be_unsupported_checksum(error: &object_store::Error) -> bool {
+    let message = error.to_string();
+    ["400 Bad Request", "403 Forbidden", "501 Not Implemented"].iter().any(|status| message.contains(*status))
+        && !["BadDigest", "ChecksumMismatch"].iter().any(|code| message.contains(*code))
+}
+
 impl S3Settings {
     pub fn from_env() -> Self {
         let env_vars = std::env::vars_os();
@@ -36,7 +77,7 @@ impl S3Settings {
     }
 
     /// Builds the client. It connects at its first request.
-    pub fn client(&self, bucket: &str, timeout: Duration) -> Result<AmazonS3, String> {
+    pub fn client(&self, bucket: &str, timeout: Duration) -> Result<S3Client, String> {
         if !self.has_credentials() {
             let credential_sources_text = CREDENTIAL_SOURCES.map(|names| names.join(" with ")).join(", ");
             return Err(format!(
@@ -45,12 +86,11 @@ impl S3Settings {
             ));
         }
         let mut builder = AmazonS3Builder::new();
-        // Send checksums by default, because a bucket with Object Lock rejects uploads without one. As in the AWS
-        // SDKs, setting this variable to `when_required` turns them off.
+        // As in the AWS SDKs, `when_required` turns the default checksum off. So does an explicit algorithm.
         let checksum_mode = self.0.get("AWS_REQUEST_CHECKSUM_CALCULATION");
-        if !checksum_mode.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required")) {
-            builder = builder.with_checksum_algorithm(Checksum::SHA256);
-        }
+        let is_checksum_overridden = checksum_mode
+            .is_some_and(|mode| mode.eq_ignore_ascii_case("when_required"))
+            || self.0.contains_key("AWS_CHECKSUM_ALGORITHM");
         for (name, value) in &self.0 {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
                 builder = builder.with_config(key, value);
@@ -64,7 +104,11 @@ impl S3Settings {
         let retry_config = RetryConfig { retry_timeout: timeout, ..RetryConfig::default() };
         let builder =
             builder.with_bucket_name(bucket).with_http_connector(connector).with_retry(retry_config);
-        builder.build().map_err(|error| error.to_string())
+        let store = builder.clone().build().map_err(|error| error.to_string())?;
+        let builder =
+            builder.with_credentials(store.credentials().clone()).with_checksum_algorithm(Checksum::SHA256);
+        let checksum_store = builder.build().map_err(|error| error.to_string())?;
+        Ok(S3Client { store, checksum_store, sends_checksums: AtomicBool::new(!is_checksum_overridden) })
     }
 }
 
@@ -75,8 +119,6 @@ mod tests {
     use std::sync::mpsc::{Receiver, channel};
 
     use meridian_tls::{CertificateAuthority, ValidityPeriod};
-    use object_store::path::Path;
-    use object_store::{ObjectStoreExt as _, PutPayload};
 
     use super::*;
 
@@ -103,7 +145,17 @@ mod tests {
                 reader
                     .read_exact(&mut vec![0; content_length.map_or(0, |text| text.parse().unwrap())])
                     .unwrap();
-                let body = match request_head.split(' ').nth(1).unwrap_or_default() {
+                let path = request_head.split(' ').nth(1).unwrap_or_default();
+                let has_checksum = request_head.contains("x-amz-checksum-sha256");
+                let status = match (path, has_checksum) {
+                    ("/bucket/unsupported" | "/bucket/corrupted", true) | ("/bucket/denied", false) => {
+                        "400 Bad Request"
+                    }
+                    ("/bucket/denied", true) => "403 Forbidden",
+                    _ => "200 OK",
+                };
+                let body = match path {
+                    "/bucket/corrupted" => "<Code>BadDigest</Code>",
                     "/latest/api/token" => "session",
                     "/latest/meta-data/iam/security-credentials/" => "role",
                     "/latest/meta-data/iam/security-credentials/role" | "/pod" => CREDENTIALS,
@@ -111,7 +163,7 @@ mod tests {
                 };
                 let _ = request_heads.send(request_head);
                 let headers = format!("Connection: close\r\nETag: \"1\"\r\nContent-Length: {}", body.len());
-                let _ = write!(&stream, "HTTP/1.1 200 OK\r\n{headers}\r\n\r\n{body}");
+                let _ = write!(&stream, "HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}");
             }
         });
         (url, received_heads)
@@ -119,10 +171,14 @@ mod tests {
 
     /// Builds a client that ignores the process environment. Every address, including the credential fallback, points
     /// to the mock.
-    fn client(mock_url: &str, extra_variables: &[(&str, &str)]) -> AmazonS3 {
+    fn client(mock_url: &str, extra_variables: &[(&str, &str)]) -> S3Client {
         let endpoint_variables = ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_STS"];
         let variables = [&endpoint_variables.map(|name| (name, mock_url))[..], extra_variables].concat();
         settings(&variables).client("bucket", Duration::from_secs(5)).unwrap()
+    }
+
+    async fn upload(client: &S3Client, name: &str) -> object_store::Result<PutResult> {
+        client.put(&Path::from(name), PutPayload::from_static(b"abc"), PutOptions::default()).await
     }
 
     #[tokio::test]
@@ -146,7 +202,7 @@ mod tests {
             [(&[][..], "x-aws-ec2-metadata-token: session"), (&pod_env_vars[..], "authorization: pod-token")]
         {
             let client = client(&url, &[&store_variables[..], role].concat());
-            assert_eq!(client.credentials().get_credential().await.unwrap().key_id, "ROLE");
+            assert_eq!(client.store.credentials().get_credential().await.unwrap().key_id, "ROLE");
             let last_request = request_heads.try_iter().last().unwrap();
             assert!(last_request.contains(header), "{last_request}");
         }
@@ -159,7 +215,7 @@ mod tests {
         let checksum = "x-amz-checksum-sha256: ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=".to_lowercase();
         for (mode, is_sent) in [("", true), ("when_required", false)] {
             let client = client(&url, &[("AWS_REQUEST_CHECKSUM_CALCULATION", mode)]);
-            client.put(&Path::from("a"), PutPayload::from_static(b"abc")).await.unwrap();
+            upload(&client, "a").await.unwrap();
             let upload_request = request_heads.try_iter().last().unwrap();
             assert!(
                 upload_request.starts_with("put /bucket/a ") && upload_request.contains("credential=role/"),
@@ -167,6 +223,25 @@ mod tests {
             );
             assert_eq!(upload_request.contains(&checksum), is_sent, "{upload_request}");
         }
+    }
+
+    #[tokio::test]
+    async fn checksums_are_omitted_only_if_the_store_does_not_support_them() {
+        let (url, request_heads) = mock_server();
+        let client = client(&url, &[]);
+        let sent_checksums = || -> Vec<bool> {
+            let uploads = request_heads.try_iter().filter(|head| head.starts_with("put /bucket/"));
+            uploads.map(|head| head.contains("x-amz-checksum-sha256")).collect()
+        };
+        let error = upload(&client, "denied").await.unwrap_err();
+        assert!(matches!(error, object_store::Error::PermissionDenied { .. }), "{error}");
+        assert_eq!(sent_checksums(), [true, false]);
+        upload(&client, "corrupted").await.unwrap_err();
+        assert_eq!(sent_checksums(), [true]);
+        upload(&client, "unsupported").await.unwrap();
+        assert_eq!(sent_checksums(), [true, false]);
+        upload(&client, "unsupported").await.unwrap();
+        assert_eq!(sent_checksums(), [false]);
     }
 
     /// This test builds no client, so a failure cannot cause a network request.

@@ -5,7 +5,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{
-    LogFormat, LogSection, check_log_filter, expand_gateway_log_directives, format_known_log_targets,
+    LogFormat, LogSection, check_log_filter, expand_renamed_log_targets, format_known_log_targets,
     unknown_log_targets,
 };
 use crate::recent_warnings::RecentWarningsLayer;
@@ -39,7 +39,7 @@ pub fn init(log: &LogSection) -> Result<(), LogInitError> {
     } else {
         format!("{filter_directives},{}=warn", module_path!())
     };
-    let filter = EnvFilter::try_new(expand_gateway_log_directives(&filter_directives))
+    let filter = EnvFilter::try_new(expand_renamed_log_targets(&filter_directives))
         .map_err(|error| LogInitError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let result = match log.format {

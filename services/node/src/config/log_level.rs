@@ -110,21 +110,88 @@ pub fn check_log_filter(level: &str) -> Result<(), String> {
     }
 }
 
-/// Crates that were part of `meridian_gateway` in release 0.2.0.
-const CRATES_SPLIT_FROM_GATEWAY: [&str; 6] =
-    ["admin", "groups", "metering", "reads", "sessions", "transport"];
+/// Log targets of release 0.2.0 and their current names, without the prefix `meridian_`.
+const RENAMED_LOG_TARGETS: &[(&str, &str)] = &[
+    ("gateway", "admin"),
+    ("gateway", "groups"),
+    ("gateway", "metering"),
+    ("gateway", "reads"),
+    ("gateway", "sessions"),
+    ("gateway", "transport"),
+    ("gateway::access", "admin::access"),
+    ("gateway::admission::key_use", "gateway::admission::key_usage"),
+    ("gateway::billing::watch", "metering::billing::gauges"),
+    ("gateway::gateway::transaction_log", "groups::transaction_log"),
+    ("gateway::groups", "groups"),
+    ("gateway::groups::ask", "groups::routing"),
+    ("gateway::groups::coordinate::standing", "groups::coordinate::failover"),
+    ("gateway::groups::forget", "groups::compaction"),
+    ("gateway::groups::queue::care", "groups::queue::maintenance"),
+    ("gateway::groups::queue::events_at", "groups::queue::fetch"),
+    ("gateway::groups::queue::wake", "groups::queue::resume"),
+    ("gateway::groups::transactions::ending", "groups::transactions::completion"),
+    ("gateway::groups::transactions::watch", "groups::transactions::monitor"),
+    ("gateway::operate", "admin::operate"),
+    ("gateway::operate::overview::own_region", "admin::operate::overview::local_region"),
+    ("gateway::quotas::keeping", "metering::quota_task"),
+    ("gateway::region", "reads"),
+    ("gateway::region::read_server", "admin::read_server"),
+    ("gateway::streams", "admin::streams"),
+    ("gateway::transport", "transport"),
+    ("gateway::usage", "metering::usage"),
+    ("gateway::usage::books", "metering::usage::ledger"),
+    ("gateway::usage::clerk", "metering::usage::usage_writer"),
+    ("gateway::usage::counts", "metering::usage::counter_reports"),
+    ("kafka::coordinator::seat", "kafka::coordinator::proxy_member"),
+    ("kafka::coordinator::share::sharing", "kafka::coordinator::share::session"),
+    ("kafka::listener::trouble", "kafka::listener::error"),
+    ("metadata::group::keeper", "metadata::group::membership"),
+    ("metadata::group::spread", "metadata::group::propagation"),
+    ("node::descriptors", "node::fd_limit"),
+    ("node::serve::admin", "node::serve::memory"),
+    ("node::serve::surroundings", "node::serve::node_info"),
+    ("node::socket_buffers", "wan::socket_buffers"),
+    ("node::telemetry::reported", "node::telemetry::logging_exporter"),
+    ("region::driving", "region::driver_runner"),
+    ("region::founding", "region::bootstrap"),
+    ("region::missed", "region::gap_recorder"),
+    ("region::nodes", "region::membership"),
+    ("region::restoring", "region::auto_restore"),
+    ("shard::digesting", "shard::digest_worker"),
+    ("shard::dropping", "shard::cleaner"),
+    ("shard::passed_time", "shard::retention_clock"),
+    ("shard::pressure", "shard::disk_pressure"),
+    ("storage::volume::files", "storage::volume::file_cache"),
+];
 
-/// Copies each log filter directive for `meridian_gateway` to the crates in `CRATES_SPLIT_FROM_GATEWAY`. A crate's own
-/// directive takes precedence.
-pub fn expand_gateway_log_directives(level: &str) -> String {
-    let level_suffixes =
-        level.split(',').filter_map(|directive| directive.trim().strip_prefix("meridian_gateway"));
-    let inherited_directives = level_suffixes
-        .filter(|suffix| suffix.is_empty() || suffix.starts_with('='))
-        .flat_map(|suffix| CRATES_SPLIT_FROM_GATEWAY.map(|name| format!("meridian_{name}{suffix},")));
-    // Put the inherited directives first, so that a crate's own directive overrides them: the last directive for a
-    // target wins.
-    inherited_directives.collect::<String>() + level
+/// Copies each log filter directive for a target in `RENAMED_LOG_TARGETS` to the target's current name. A directive
+/// for the current name takes precedence.
+pub fn expand_renamed_log_targets(level: &str) -> String {
+    let mut directives: Vec<(&str, &str)> = level
+        .split(',')
+        .filter_map(|directive| directive.trim().strip_prefix("meridian_"))
+        .filter(|directive| !directive.contains('['))
+        .map(|directive| directive.split_once('=').unwrap_or((directive, "trace")))
+        .collect();
+    // The last directive for a target wins. So the most specific copies come last, followed by the original directives.
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut expanded = Vec::new();
+    for &(target, target_level) in &directives {
+        for &(old, new) in RENAMED_LOG_TARGETS {
+            if let Some(submodule) = target.strip_prefix(old) {
+                // The modules of a crate that was split have their own entries.
+                if submodule.is_empty() || (old.contains("::") && submodule.starts_with("::")) {
+                    expanded.push(format!("meridian_{new}{submodule}={target_level}"));
+                }
+            } else if old.starts_with(target) && !directives.iter().any(|(other, _)| new.starts_with(*other))
+            {
+                // The directive names a parent of the old module, and no directive covers the new one.
+                expanded.push(format!("meridian_{new}={target_level}"));
+            }
+        }
+    }
+    expanded.push(level.to_owned());
+    expanded.join(",")
 }
 
 #[cfg(test)]
@@ -133,7 +200,7 @@ mod tests {
 
     #[test]
     fn gateway_log_level_also_applies_to_related_crates() {
-        let filter = expand_gateway_log_directives("info,meridian_gateway=debug,meridian_admin=off");
+        let filter = expand_renamed_log_targets("info,meridian_gateway=debug,meridian_admin=off");
         let filter = EnvFilter::try_new(filter).unwrap().to_string().to_lowercase();
         assert!(
             filter.contains("meridian_groups=debug") && filter.contains("meridian_admin=off"),
@@ -141,9 +208,32 @@ mod tests {
         );
         assert!(!filter.contains("meridian_admin=debug"), "{filter}");
         assert_eq!(
-            expand_gateway_log_directives("meridian_gateway::audit=debug"),
+            expand_renamed_log_targets("meridian_gateway::audit=debug"),
             "meridian_gateway::audit=debug"
         );
+    }
+
+    #[test]
+    fn module_names_of_earlier_releases_still_select_their_lines() {
+        for (level, target, is_enabled) in [
+            ("meridian_region::driving=debug", "meridian_region::driver_runner", true),
+            ("meridian_region::driving=debug", "meridian_region::agent", false),
+            ("debug,meridian_region::driving=off", "meridian_region::driver_runner", false),
+            ("meridian_node", "meridian_wan::socket_buffers", true),
+            ("meridian_gateway::groups::queue=debug", "meridian_groups::queue::reader", true),
+            ("meridian_gateway::groups::queue=debug", "meridian_groups::routing", false),
+            ("meridian_gateway::region=debug", "meridian_admin::read_server", true),
+            ("meridian_gateway::groups=off,meridian_gateway=debug", "meridian_groups::routing", false),
+            ("meridian_gateway=debug,meridian_admin=off", "meridian_admin::operate::nodes", false),
+        ] {
+            let expanded = expand_renamed_log_targets(level);
+            let filter: tracing_subscriber::filter::Targets = expanded.parse().unwrap();
+            assert_eq!(
+                filter.would_enable(target, &tracing::Level::DEBUG),
+                is_enabled,
+                "{target}: {expanded}"
+            );
+        }
     }
 
     #[test]

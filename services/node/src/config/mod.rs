@@ -32,7 +32,7 @@ pub use error::ConfigError;
 pub use extra_listener::ExtraListener;
 pub use host_port::{HostPort, HostPortError};
 pub use log_level::{
-    check_log_filter, expand_gateway_log_directives, format_known_log_targets, unknown_log_targets,
+    check_log_filter, expand_renamed_log_targets, format_known_log_targets, unknown_log_targets,
 };
 pub use memory::ClusterSize;
 pub use memory_fit::{MIN_NODE_MEMORY, NonConfigurableLimits, ScalableLimits};

@@ -197,7 +197,7 @@ fn stream_settings(
                 entry.value.as_deref(),
             )
         })
-        .and_then(|()| settings::write_topic_configs(&configs, &mut settings, replica_count(cluster)))
+        .and_then(|()| settings::write_topic_configs(&configs, &mut settings))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     Ok(settings)
 }

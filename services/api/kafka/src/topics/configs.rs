@@ -279,9 +279,7 @@ async fn alter_resource_configs<C: Caller>(
     };
     let change_result = alteration.changes.iter().try_for_each(apply_change);
     change_result
-        .and_then(|()| {
-            settings::write_topic_configs(&configs, &mut settings, replica_count(&caller.cluster_info()))
-        })
+        .and_then(|()| settings::write_topic_configs(&configs, &mut settings))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     if validate_only {
         return check_can_manage(caller, topic.stream().name.as_str()).await;

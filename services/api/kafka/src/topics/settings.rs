@@ -22,6 +22,10 @@ pub(super) const DEFAULT_PARTITION_COUNT: u32 = 4;
 /// The shortest retention that the backend accepts.
 const MIN_RETENTION_MS: u64 = 60_000;
 
+/// The highest accepted `min.insync.replicas`: a majority of three replicas. It does not depend on the region's size,
+/// because a topic's configuration applies to all regions, and production scripts also run against a single node.
+const MIN_INSYNC_REPLICAS_LIMIT: i64 = 2;
+
 /// Explicitly set configuration values, by Kafka name.
 pub(super) type ConfigValues = BTreeMap<String, String>;
 
@@ -200,7 +204,7 @@ fn find_config_def(name: &str) -> Result<&'static ConfigDef, String> {
     definition.ok_or_else(|| format!("unknown topic configuration {name:?}"))
 }
 
-fn validate_config_value(name: &str, value: &str, replica_count: usize) -> Result<(), String> {
+fn validate_config_value(name: &str, value: &str) -> Result<(), String> {
     let invalid_value_error = |reason: &str| Err(format!("invalid value {value:?} for {name}: {reason}"));
     let (is_valid, expected) = match find_config_def(name)?.kind {
         ConfigType::Boolean => (value.parse::<bool>().is_ok(), "true or false"),
@@ -232,11 +236,10 @@ fn validate_config_value(name: &str, value: &str, replica_count: usize) -> Resul
         REMOTE_STORAGE_ENABLE_KEY if value == "true" => {
             invalid_value_error("tiered storage is not supported; all events are stored on the nodes")
         }
-        MIN_INSYNC_REPLICAS_KEY if !(1..=majority(replica_count) as i64).contains(&numeric_value) => {
+        MIN_INSYNC_REPLICAS_KEY if !(1..=MIN_INSYNC_REPLICAS_LIMIT).contains(&numeric_value) => {
             invalid_value_error(&format!(
-                "expected 1 to {}. An event is acknowledged once a majority of its replicas has it. To wait \
-             for other regions, set min_regions on the stream",
-                majority(replica_count)
+                "expected 1 to {MIN_INSYNC_REPLICAS_LIMIT}. An event is acknowledged once a majority of its \
+                 replicas has it. To wait for other regions, set min_regions on the stream"
             ))
         }
         _ => Ok(()),
@@ -308,21 +311,20 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues 
     configs
 }
 
-/// Replaces the topic configuration in `settings` with `configs`. `replica_count` is the replication factor.
+/// Replaces the topic configuration in `settings` with `configs`.
 ///
 /// # Errors
 /// A message that names the invalid value and what is expected.
 pub(super) fn write_topic_configs(
     configs: &ConfigValues,
     settings: &mut v1::StreamSettings,
-    replica_count: usize,
 ) -> Result<(), String> {
     // Validate only the changed values. A stored value that an earlier release accepted may now be invalid, and must
     // not block changes to other settings.
     let previous_configs = read_topic_configs(settings);
     let mut changed_configs =
         configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
-    changed_configs.try_for_each(|(name, value)| validate_config_value(name, value, replica_count))?;
+    changed_configs.try_for_each(|(name, value)| validate_config_value(name, value))?;
     let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY_KEY)).delete;
     let retention_limit_of = |name: &str| {
         let limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
@@ -408,9 +410,7 @@ pub(super) fn describe_topic_config(settings: &v1::StreamSettings, replica_count
             MAX_MESSAGE_BYTES_KEY => message_bytes(&settings.labels).map(|bytes| bytes.to_string()),
             // The stored value may be invalid if an earlier release wrote it, or if it was set directly as a label.
             // Use the default in that case.
-            name => {
-                configs.remove(name).filter(|value| validate_config_value(name, value, replica_count).is_ok())
-            }
+            name => configs.remove(name).filter(|value| validate_config_value(name, value).is_ok()),
         };
         let is_explicitly_set = explicit_value.is_some();
         let value = explicit_value.or_else(|| default.clone())?;
@@ -524,7 +524,7 @@ mod tests {
     fn clamps_low_retention_but_reports_requested_value() {
         let requested = configs(&[(RETENTION_MS_KEY, "1000"), (RETENTION_BYTES_KEY, "0")]);
         let mut settings = v1::StreamSettings::default();
-        write_topic_configs(&requested, &mut settings, 3).unwrap();
+        write_topic_configs(&requested, &mut settings).unwrap();
         assert_eq!((settings.retention_ms, settings.retention_bytes), (Some(60_000), Some(1)));
         assert_eq!(read_topic_configs(&settings), requested);
         settings.retention_ms = Some(90_000);
@@ -539,7 +539,7 @@ mod tests {
         let labels = [("team", "shop"), ("kafka.segment.ms", "7"), ("kafka.own", "x")];
         let mut settings =
             v1::StreamSettings { partitions: 3, labels: configs(&labels), ..Default::default() };
-        write_topic_configs(&configs(entries), &mut settings, 3)?;
+        write_topic_configs(&configs(entries), &mut settings)?;
         assert_eq!(settings.labels.get("team").map(String::as_str), Some("shop"));
         assert_eq!(settings.labels.get("kafka.own").map(String::as_str), Some("x"));
         Ok(settings)
@@ -599,11 +599,13 @@ mod tests {
             let error = settings_with(&[(name, value)]).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
-        assert!(settings_with(&[("min.insync.replicas", "2")]).is_ok());
-        assert!(
-            validate_config_value("min.insync.replicas", "2", 1).is_err(),
-            "one node cannot keep two replicas"
-        );
+    }
+
+    #[test]
+    fn single_node_accepts_and_reports_two_insync_replicas() {
+        let entries = describe_topic_config(&settings_with(&[(MIN_INSYNC_REPLICAS_KEY, "2")]).unwrap(), 1);
+        let entry = entries.iter().find(|entry| entry.name == MIN_INSYNC_REPLICAS_KEY).unwrap();
+        assert_eq!((entry.value.as_str(), entry.default.as_deref()), ("2", Some("1")));
     }
 
     #[test]
@@ -613,7 +615,7 @@ mod tests {
         let mut settings = v1::StreamSettings { labels, ..Default::default() };
         let mut entries = read_topic_configs(&settings);
         apply_config_change(&mut entries, RETENTION_MS_KEY, CONFIG_OPERATION_SET, Some("60000")).unwrap();
-        write_topic_configs(&entries, &mut settings, 3).unwrap();
+        write_topic_configs(&entries, &mut settings).unwrap();
         let config_entries = describe_topic_config(&settings, 3);
         let find_config_value =
             |name| config_entries.iter().find(|item| item.name == name).map(|item| item.value.as_str());

@@ -1,16 +1,17 @@
 //! Kafka consumer groups: IDs that several teams use, rejected joins, and coordinator restarts.
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, ConsumerProtocolSubscription, DescribeGroupsRequest, GroupId,
-    HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, OffsetCommitRequest,
-    SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest,
+    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, ConsumerProtocolSubscription,
+    DescribeGroupsRequest, GroupId, HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest,
+    OffsetCommitRequest, SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_access::{AUDIT_STREAM_NAME, AuditEvent, AuditStage};
@@ -55,9 +56,13 @@ async fn connect_as_service(node: &TestNode, name: &str, resource: &str) -> Kafk
 
 /// Joins the group `app` with JoinGroup version 3, which needs no second request for a member id.
 pub async fn join_group(client: &mut KafkaClient, topic: &'static str) -> JoinGroupResponse {
+    join_group_with_topics(client, &[topic]).await
+}
+
+async fn join_group_with_topics(client: &mut KafkaClient, topics: &[&'static str]) -> JoinGroupResponse {
     let mut metadata = BytesMut::new();
     metadata.put_i16(0);
-    let topics = vec![StrBytes::from_static_str(topic)];
+    let topics = topics.iter().copied().map(StrBytes::from_static_str).collect();
     ConsumerProtocolSubscription::default().with_topics(topics).encode(&mut metadata, 0).unwrap();
     let range_protocol = JoinGroupRequestProtocol::default()
         .with_name(StrBytes::from_static_str("range"))
@@ -173,7 +178,7 @@ async fn restart(node: &mut TestNode) {
 pub async fn sync_group(
     client: &mut KafkaClient,
     join_response: &JoinGroupResponse,
-    assignment: &'static str,
+    assignment: impl Into<Bytes>,
 ) -> Vec<u8> {
     let own_assignment = SyncGroupRequestAssignment::default()
         .with_member_id(join_response.member_id.clone())
@@ -201,6 +206,34 @@ async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrByte
         client.call(9, request.clone()).await.topics[0].partitions[0].error_code
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn alias_is_not_assigned_together_with_its_listed_topic() {
+    let encode_assignment = |topics: &[&'static str]| {
+        let partitions = topics.iter().copied().map(to_topic_name);
+        let partitions =
+            partitions.map(|name| TopicPartition::default().with_topic(name).with_partitions(vec![0]));
+        let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(partitions.collect());
+        let mut encoded = BytesMut::new();
+        encoded.put_i16(1);
+        assignment.encode(&mut encoded, 1).unwrap();
+        encoded.to_vec()
+    };
+    let node = start_kafka_node().await;
+    let mut client = connect(&node, &read_owner_key(&node)).await;
+    let topics = ["orders", "us.orders", "us.logs"];
+    let join_response = join_group_with_topics(&mut client, &topics).await;
+    assert_eq!(join_response.error_code, 0);
+    // Like KafkaJS, this leader assigns its own topics, and ignores the subscriptions in the response.
+    let assignment = sync_group(&mut client, &join_response, encode_assignment(&topics)).await;
+    assert_eq!(assignment, encode_assignment(&["orders", "us.logs"]));
+    for topic in ["orders", "us.logs"] {
+        assert_eq!(
+            commit(&mut client, topic, &join_response.member_id, join_response.generation_id).await,
+            0
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -106,6 +106,29 @@ def test_other_regions_are_read_as_topics(name: str, topic: str, members: list[M
     assert values([event for event in received if event.topic != topic]) == list(range(100))
 
 
+@pytest.mark.parametrize(("name", "protocol"), GROUP_CASES)
+def test_one_subscription_for_all_regions(name: str, protocol: str, topic: str, members: list[Member]) -> None:
+    """The subscription names the local region's events twice, but the group receives them once."""
+    library = LIBRARIES[name]
+    library.create(topic, 2)
+    library.publish("us", topic, numbered(0, 50))
+    deadline = time.monotonic() + 30
+    while topic not in library.topics("eu"):
+        assert time.monotonic() < deadline, "the topic did not appear in eu"
+    library.publish("eu", topic, numbered(50, 100))
+    subscription = [topic, f"us.{topic}", f"eu.{topic}"]
+    members.append(library.member("eu", topic, subscription, protocol))
+    received = poll_until(members, lambda events: len(events) >= 100)
+    # The second member resumes its partitions from the committed offsets.
+    members.append(library.member("eu", topic, subscription, protocol))
+    received += poll_until(members, lambda _: partition_counts(members) == [2, 2])
+    library.publish("us", topic, numbered(100, 150))
+    library.publish("eu", topic, numbered(150, 200))
+    received += poll_until(members, lambda events: len(events) >= 100)
+    assert values(received) == list(range(200))
+    assert {event.topic for event in received} == {topic, f"us.{topic}"}
+
+
 @pytest.mark.parametrize("client", ["kafka-python", "librdkafka", "librdkafka-oauthbearer"])
 def test_secure(client: str, topic: str, members: list[Member]) -> None:
     """An API key is accepted as the SASL password or as the OAuth token."""

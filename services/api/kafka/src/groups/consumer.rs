@@ -21,6 +21,7 @@ use meridian_coordination::kafka::modern::{
 };
 use uuid::Uuid;
 
+use super::aliases::RedundantAliases;
 use super::{copy_to_arc_str, partitions_by_topic, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
@@ -143,8 +144,13 @@ async fn handle_heartbeat<C: Caller>(
             readable_topics.insert(name);
         }
     }
-    // Drop topic names that are aliases for the same lanes, because a group has only one position per lane.
-    names::remove_redundant_aliases(&mut topics);
+    let group = membership.find_or_create_group(&context.attributes)?;
+    if topics.iter().any(names::Topic::is_alias) {
+        let other_topics = group.with_members(|members| topics_of_other_members(members, member));
+        let group_topics = other_topics.iter().map(|name| &**name).chain(readable_topics.iter().copied());
+        let aliases = RedundantAliases::among(caller, group_topics);
+        topics.retain(|topic| !aliases.contains(&topic.name()));
+    }
     let partition_count_by_topic =
         topics.iter().map(|topic| (topic.id(), topic.stream().partition_count.cast_signed())).collect();
     // Remove the topics that the member may see but not read from the pattern's matches, so that their permissions are
@@ -177,10 +183,20 @@ async fn handle_heartbeat<C: Caller>(
             owned_partitions.iter().flat_map(to_partitions).collect()
         }),
     };
-    let group = membership.find_or_create_group(&context.attributes)?;
     let response = group.handle_heartbeat(context, heartbeat).await?;
     membership.save(caller).await?;
     Ok(response)
+}
+
+/// Returns the topics to which the members other than `member_id` subscribe, by name or by pattern.
+fn topics_of_other_members(members: &ProtocolMembership, member_id: &Arc<str>) -> HashSet<Arc<str>> {
+    let mut topic_names = HashSet::new();
+    let ProtocolMembership::ConsumerProtocol(modern) = members else { return topic_names };
+    for (_, member) in modern.members().iter().filter(|(id, _)| *id != member_id) {
+        let matched_names = member.pattern_match.iter().flat_map(|matched| matched.topic_names.iter());
+        topic_names.extend(member.topic_names.iter().chain(matched_names).cloned());
+    }
+    topic_names
 }
 
 /// Returns the topic names and the topic pattern to which a member subscribes after this heartbeat. A field that the

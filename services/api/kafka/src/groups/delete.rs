@@ -18,7 +18,7 @@ use super::native_groups::{
     delete_group, get_consumer_group, get_group_or_queue, group_stream_name, list_consumer_groups,
     list_groups_and_queues, resume_positions, stream_ref,
 };
-use super::share::share_group_has_members;
+use super::share::{load_share_group_settings, share_group_has_members};
 use super::{error_code, permissions};
 use crate::coordinator::GroupName;
 use crate::session::Session;
@@ -60,7 +60,12 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     }
     let native_groups = if groups.is_empty() { queues } else { groups };
     if native_groups.is_empty() {
-        return Err(ResponseError::GroupIdNotFound);
+        // A share group that has been configured can be deleted before it has a queue. Its settings always remain.
+        return match load_share_group_settings(caller, &name.name).await {
+            Ok(Some(_)) => Ok(()),
+            Err(error) if error.reason.is_passing() => Err(to_group_error(error)),
+            Ok(None) | Err(_) => Err(ResponseError::GroupIdNotFound),
+        };
     }
     // A Kafka group consists of one native (Meridian) group per stream. Check their deletion protection before
     // deleting any, so that the Kafka group is never partly deleted. The first needs no check: if it is protected, its

@@ -1,15 +1,16 @@
 //! Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup, the APIs of Kafka's classic group protocol.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{
-    ConsumerProtocolSubscription, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
-    LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
+    HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest,
+    LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_coordination::kafka::classic::{
@@ -18,13 +19,12 @@ use meridian_coordination::kafka::classic::{
 use meridian_coordination::kafka::member_attributes::MemberAttribute;
 use uuid::Uuid;
 
+use super::aliases::{RedundantAliases, topics_in_subscription};
 use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str, error_code, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::group::ProtocolMembership;
-use crate::messages;
+use crate::coordinator::group::{Group, ProtocolMembership};
 use crate::session::Session;
-use crate::topic::names;
 
 /// Session timeouts that clients may request.
 const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 1_000..=1_800_000;
@@ -41,7 +41,7 @@ async fn send_to_group<C: Caller>(
     session: &Session<C>,
     group: &str,
     member: &str,
-    request: GroupRequest,
+    mut request: GroupRequest,
 ) -> GroupResponse {
     let caller = session.caller();
     let group_response = async {
@@ -49,6 +49,11 @@ async fn send_to_group<C: Caller>(
         let membership = session.groups().load(caller, &name).await?;
         let group =
             session.groups().find_for_member(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
+        if let GroupRequest::Sync { assignments, .. } = &mut request
+            && !assignments.is_empty()
+        {
+            unassign_redundant_aliases(caller, &group, assignments);
+        }
         let is_heartbeat = matches!(request, GroupRequest::Heartbeat { .. });
         let group_response = group.handle_classic(request).await;
         if !is_heartbeat {
@@ -75,7 +80,14 @@ pub(crate) async fn join_group<C: Caller>(
 ) -> JoinGroupResponse {
     let response = JoinGroupResponse::default().with_member_id(request.member_id.clone());
     match handle_join(session, version, &request).await.unwrap_or_else(GroupResponse::Rejected) {
-        GroupResponse::JoinResult(join_result) => {
+        GroupResponse::JoinResult(mut join_result) => {
+            if *join_result.protocol_type == *CONSUMER_PROTOCOL_TYPE {
+                let subscriptions = join_result.members.iter().map(|(_, subscription)| subscription.clone());
+                let aliases = RedundantAliases::in_subscriptions(session.caller(), subscriptions);
+                for (_, subscription) in &mut join_result.members {
+                    aliases.remove_from_subscription(subscription);
+                }
+            }
             let members = join_result.members.into_iter().map(|(member_ids, metadata)| {
                 JoinGroupResponseMember::default()
                     .with_member_id(str_bytes(member_ids.member_id))
@@ -139,7 +151,6 @@ async fn handle_join<C: Caller>(
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut context =
         permissions::authorize_member(session, &name, &join_request.identity.member_id, &topics).await?;
-    check_no_duplicate_topic_alias(session.caller(), &name, &topics)?;
     if *join_request.protocol_type != *CONSUMER_PROTOCOL_TYPE {
         context.attributes.insert(MemberAttribute::Protocol(join_request.protocol_type.clone()));
     }
@@ -155,35 +166,27 @@ async fn handle_join<C: Caller>(
 fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
     let first_protocol =
         join.join_settings.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
-    let mut protocol_metadata = first_protocol.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
-    // Later versions only append fields, so decode as version 0.
-    let subscription = protocol_metadata
-        .try_get_i16()
-        .ok()
-        .and_then(|_| messages::decode_message(protocol_metadata, 0).ok());
-    subscription.map(|subscription: ConsumerProtocolSubscription| subscription.topics).unwrap_or_default()
+    first_protocol.map(|protocol| topics_in_subscription(protocol.metadata.clone())).unwrap_or_default()
 }
 
-/// Rejects a subscription to two names for the same lanes. The client's assignor would assign both, so the group would
-/// process each event twice and the two topics would overwrite each other's committed offsets.
-fn check_no_duplicate_topic_alias<C: Caller>(
+/// Removes the group's [`RedundantAliases`] from the assignments that its leader has sent.
+fn unassign_redundant_aliases<C: Caller>(
     caller: &C,
-    group: &GroupName,
-    topic_names: &[&str],
-) -> Result<(), ResponseError> {
-    let mut topics: Vec<_> = topic_names
-        .iter()
-        .filter_map(|name| names::resolve_topic_name(name, |stream| caller.cached_stream(stream)))
-        .collect();
-    let Some(alias) = names::remove_redundant_aliases(&mut topics).pop() else { return Ok(()) };
-    // Log the reason, because a JoinGroup response cannot carry an error message.
-    tracing::warn!(
-        group = %group.name,
-        topic = %alias.name(),
-        "rejected a Kafka consumer that subscribes to the same events under two topic names; remove one of the \
-         names from its subscription"
-    );
-    Err(ResponseError::InvalidTopicException)
+    group: &Group<C>,
+    assignments: &mut [(Arc<str>, Bytes)],
+) {
+    let subscriptions: Vec<Bytes> = group.with_members(|members| {
+        let ProtocolMembership::Classic(classic) = members else { return Vec::new() };
+        let (protocol_type, protocol) = classic.protocol_type_and_name();
+        if **protocol_type != *CONSUMER_PROTOCOL_TYPE {
+            return Vec::new();
+        }
+        classic.members().values().map(|member| member.protocol_metadata(protocol)).collect()
+    });
+    let aliases = RedundantAliases::in_subscriptions(caller, subscriptions.into_iter());
+    for (_, assignment) in assignments {
+        aliases.remove_from_assignment(assignment);
+    }
 }
 
 /// Handles SyncGroup. Responds when the leader has sent the assignments.

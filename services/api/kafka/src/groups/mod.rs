@@ -4,6 +4,7 @@
 //! Kafka group's offsets for a stream are stored in that stream's Meridian consumer group of the same name (the *native
 //! group*).
 
+mod aliases;
 mod commit;
 mod consumer;
 mod delete;

@@ -107,6 +107,8 @@ impl Fixture {
             group.lock().committed_offsets.clear();
             Ok(v1::ResetGroupResponse::default())
         });
+        backend
+            .on_rpc(|_: v1::ListShareGroupSettingsRequest| Ok(v1::ListShareGroupSettingsResponse::default()));
         backend.on_rpc(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
         let session = Session::new(backend.caller(), IpAddr::V4(Ipv4Addr::LOCALHOST), Arc::default());
         Self { backend, session: session.for_request(Some(str_bytes("shop"))), native_group }
@@ -350,12 +352,70 @@ async fn offset_committed_under_alias_is_fetched_under_any_name() {
 }
 
 #[tokio::test]
-async fn classic_member_cannot_subscribe_to_two_names_for_one_lane() {
+async fn classic_leader_sees_each_lane_under_one_name() {
+    for (names, expected) in [
+        (["orders", "us.orders", "eu.orders"], ["orders", "eu.orders"]),
+        (["us-v1.orders", "us.orders", "eu.orders"], ["us.orders", "eu.orders"]),
+    ] {
+        let fixture = Fixture::new();
+        let member = fixture.join_with_topics("billing", "", &names).await.member_id;
+        let response = fixture.join_with_topics("billing", &member, &names).await;
+        assert_eq!(response.error_code, 0);
+        let topics = aliases::topics_in_subscription(response.members[0].metadata.clone());
+        assert_eq!(topics, expected.map(str_bytes));
+    }
+}
+
+#[tokio::test]
+async fn consumer_protocol_assigns_alias_only_if_no_member_uses_the_listed_name() {
     let fixture = Fixture::new();
-    let rejection = fixture.join_with_topics("billing", "", &["orders", "us.orders"]).await;
-    assert_eq!(rejection.error_code, ResponseError::InvalidTopicException.code());
-    let response = fixture.join_with_topics("billing", "", &["us.orders", "eu.orders", "us.orders"]).await;
-    assert_eq!(response.error_code, ResponseError::MemberIdRequired.code());
+    let heartbeat_of = |member: &str| {
+        ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group_id("billing"))
+            .with_member_id(str_bytes(member))
+    };
+    let mut epoch = 0;
+    for (member, topic, assigned_topics) in [("a", "orders", 1), ("b", "us.orders", 0)] {
+        let request = heartbeat_of(member)
+            .with_rebalance_timeout_ms(1000)
+            .with_subscribed_topic_names(Some(vec![TopicName(str_bytes(topic))]))
+            .with_topic_partitions(Some(Vec::new()));
+        let response = consumer_group_heartbeat(&fixture.session, 1, request).await;
+        epoch = response.member_epoch;
+        assert_eq!(response.assignment.unwrap().topic_partitions.len(), assigned_topics, "{topic}");
+    }
+    consumer_group_heartbeat(&fixture.session, 1, heartbeat_of("a").with_member_epoch(-1)).await;
+    let response =
+        consumer_group_heartbeat(&fixture.session, 1, heartbeat_of("b").with_member_epoch(epoch)).await;
+    assert_eq!(response.assignment.unwrap().topic_partitions[0].partitions, [0, 1]);
+}
+
+#[tokio::test]
+async fn share_group_assigns_each_lane_under_one_name() {
+    let fixture = Fixture::new();
+    fixture.backend.on_rpc(|_: v1::GetGroupRequest| Ok(v1::GetGroupResponse::default()));
+    let request = kafka_protocol::messages::ShareGroupHeartbeatRequest::default()
+        .with_group_id(group_id("billing"))
+        .with_member_id(str_bytes("m"))
+        .with_subscribed_topic_names(Some(
+            ["us.orders", "orders"].map(|name| TopicName(str_bytes(name))).into(),
+        ));
+    let assignment = share_group_heartbeat(&fixture.session, 1, request).await.assignment.unwrap();
+    let assigned = assignment.topic_partitions.iter();
+    let assigned =
+        assigned.map(|topic| topic_by_id(fixture.session.caller(), topic.topic_id).unwrap().name());
+    assert_eq!(assigned.collect::<Vec<_>>(), ["orders"]);
+}
+
+#[tokio::test]
+async fn deleting_a_configured_share_group_without_a_queue_succeeds() {
+    let fixture = Fixture::new();
+    fixture.backend.on_rpc(|request: v1::ListShareGroupSettingsRequest| {
+        let settings = vec![v1::ShareGroupSettings { group: request.group, lease_ms: 15_000, max_tries: 0 }];
+        Ok(v1::ListShareGroupSettingsResponse { settings })
+    });
+    let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id("mails")]);
+    assert_eq!(delete_groups(&fixture.session, 2, request).await.results[0].error_code, 0);
 }
 
 #[tokio::test]

@@ -101,15 +101,16 @@ async fn handle_heartbeat<C: Caller>(
     });
     let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
+    let mut topics: Vec<_> = topic_names
+        .into_iter()
+        .filter_map(|topic_name| names::resolve_topic_name(topic_name, |stream| caller.cached_stream(stream)))
+        .filter(|topic| context.streams.contains_key(&topic.stream().id))
+        .collect();
+    names::remove_redundant_aliases(&mut topics);
     let mut assigned_topics = BTreeMap::new();
-    for topic_name in topic_names {
-        let topic = names::resolve_topic_name(topic_name, |stream| caller.cached_stream(stream));
-        let Some(topic) = topic.filter(|topic| context.streams.contains_key(&topic.stream().id)) else {
-            continue;
-        };
-        let is_new_topic =
-            assigned_topics.insert(topic.id(), topic.stream().partition_count.cast_signed()).is_none();
-        if is_new_topic && !previous_profile.assigned_partition_counts.contains_key(&topic.id()) {
+    for topic in topics {
+        assigned_topics.insert(topic.id(), topic.stream().partition_count.cast_signed());
+        if !previous_profile.assigned_partition_counts.contains_key(&topic.id()) {
             prepare_share_group_queue(caller, &topic.stream().name, &name).await?;
         }
     }

@@ -41,7 +41,7 @@ pub enum Command {
     /// Change a stream's settings. Settings that you omit are unchanged. The partition count can only increase.
     Update(UpdateStreamArgs),
     /// Move the home of a home stream or an ordered stream to another region. A home stream's publishers pause until
-    /// that region has all events; an ordered stream's readers pause briefly. Nothing is lost. Safe to repeat.
+    /// that region has all events; an ordered stream's readers pause briefly. A planned move loses nothing. Safe to repeat.
     Move(MoveHomeArgs),
     /// Delete a stream and its events in every region.
     Delete(DeleteStreamArgs),

@@ -57,7 +57,8 @@ pub struct MoveHomeArgs {
     #[arg(long, value_name = "REGION")]
     to: RegionName,
     /// Do not wait for the current home, for example because it is down. Events that the new home does not have are
-    /// appended when they arrive, with the header `meridian-late`. An ordered stream never needs this option.
+    /// appended when they arrive, with the header `meridian-late`. Committed Kafka transactions can be lost.
+    /// An ordered stream never needs this option.
     #[arg(long)]
     force: bool,
     /// Skip the confirmation prompt of --force. Without a terminal, the command proceeds unless standard input is "no".

@@ -22,7 +22,7 @@ export function AutomaticFailoverDialog({ stream, onClose }: { stream: Stream; o
     >
       <p>
         {automaticFailover
-          ? 'If a majority of the regions and witnesses cannot reach the home, another region takes over by a forced move. Events that it has not mirrored arrive later, and are marked as late. This requires three regions or witnesses.'
+          ? 'If a majority of the regions and witnesses cannot reach the home, another region takes over by a forced move. Events that it has not mirrored arrive later, and are marked as late. Committed Kafka transactions can be lost. This requires three regions or witnesses.'
           : 'If the home becomes unreachable, publishing fails until the home returns or you move it.'}
       </p>
     </ActionDialog>

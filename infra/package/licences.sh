@@ -5,8 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 package=${1:-meridian-cli}
 sources=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*)
-crates=$(cargo tree --locked --offline -p "$package" -e normal,no-proc-macro --prefix none --no-dedupe -f '{p}|{l}' |
-    sed -n 's/ (.*)|/|/; s/^\([^ ]*\) v\([^ |]*\)|/\1|\2|/p' | grep -v '^meridian-' | sort -u)
+crates=$(cargo tree --locked --offline -p "$package" -e normal,no-proc-macro --prefix none -f '{p}|{l}' |
+    sed -n 's/ (\*)$//; s/ (.*)|/|/; s/^\([^ ]*\) v\([^ |]*\)|/\1|\2|/p' | grep -v '^meridian-' | sort -u)
 
 declare -A text users
 echo "Third-party libraries in the ${package%-cli} binary, and their licences:"

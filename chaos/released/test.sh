@@ -1,0 +1,146 @@
+#!/usr/bin/env bash
+# Runs an earlier release's tests against $MERIDIAN_BIN: `test.sh RELEASE COMPONENT`. scenarios.txt lists the valid pairs.
+set -euo pipefail
+: "${MERIDIAN_BUILD:?run this by make}" "${MERIDIAN_BIN:?run this by make}"
+declare -A commits=(
+    [0.1.0]=f488d9db27c182593e2310203380219780b3544f
+    [0.2.0]=beab0eab1ee2583d7e53acdb829f369c2302d20a
+    [0.3.0]=43ce93590268fcd8cc7e89fbddfd0f7d4ad130cc
+)
+release=${1:-} component=${2:-}
+here=$(realpath "$(dirname "$0")")
+root=$(realpath "$here/../..")
+
+fail() {
+    echo "$1" >&2
+    exit 1
+}
+skip() {
+    echo "SKIPPED: $component of release $release: $1"
+    exit 0
+}
+
+# edit SED_SCRIPT FILE… edits extracted files, and fails if none of them changes.
+edit() {
+    local before
+    before=$(cksum "${@:2}")
+    sed -i -E "$@"
+    [[ $(cksum "${@:2}") != "$before" ]] || fail "release $release: $1 matches nothing in ${*:2}"
+}
+
+# Disables the tests in exclusions.txt. They are renamed, because the released scripts already use the runners' filters.
+exclude_tests() {
+    local file name
+    while read -r _ _ file name _; do
+        edit "s/^(func|def|async def) $name\(/\1 excluded_$name(/" "$file"
+    done < <(grep "^$release $component " "$here/exclusions.txt")
+}
+
+# Makes the released provider's tests apply their configurations with the current provider.
+use_current_provider() (
+    rm -rf services/sdk/go terraform/provider/internal/current
+    cp -r "$root/services/sdk/go" services/sdk
+    cd terraform/provider
+    cp "$root"/terraform/provider/{go.mod,go.sum,main.go} .
+    cp -r "$root/terraform/provider/internal/provider" internal/current
+    rm internal/current/*_test.go
+    edit 's,/internal/provider",/internal/current",' main.go
+    cp "$here/current_test.go.in" internal/provider/current_test.go
+    edit 's/WithError\(New\(/WithError(newCurrent(/' internal/provider/*_test.go
+    [[ $release != 0.2.0 ]] || edit 's/resource\.Test\(t, resource/testWithAnyWording(t, resource/' internal/provider/*_test.go
+)
+
+# Applies the released example with the released and then the current modules, and checks every node.toml that it generates.
+test_modules() {
+    command -v terraform >/dev/null || skip 'this machine has no terraform'
+    export CHECKPOINT_DISABLE=1 TF_CLI_CONFIG_FILE=/dev/null
+    cd terraform/examples/three-regions
+    rm -rf .terraform terraform.tfstate
+    for modules in "$tree" "$root"; do
+        edit "s,\"[^\"]*/modules/region\",\"$modules/terraform/modules/region\"," main.tf
+        terraform init -no-color >/dev/null
+        terraform apply -no-color -input=false -auto-approve >/dev/null
+        terraform output -json configurations >configurations.json
+        for node in {us,eu,ap}-{1,2,3}; do
+            python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$node" <configurations.json >"$node.toml"
+            "$MERIDIAN_BIN" config check "$node.toml"
+        done
+    done
+}
+
+# test_rust TREE builds a released program with the client crate of TREE, and runs it.
+# The program's workspace has the current lock file, features and profiles, so it reuses the builds of third-party crates.
+# Meridian's crates are outside that workspace, so Cargo identifies them by absolute path and overwrites none of the checkout's builds.
+test_rust() {
+    local name=released-${release//./-}-$component package=$tree/services/sdk/program features='"fake", "opentelemetry"' targets
+    case $release in
+    0.1.0)
+        [[ $1 == "$root" ]] || features=''
+        targets="lib = { name = 'meridian_chaos', path = '$tree/chaos/src/lib.rs' }
+test = [{ name = '$name', path = '$tree/chaos/tests/kills.rs' }]"
+        ;;
+    0.2.0) targets="test = [{ name = '$name', path = '../rust/tests/scenarios/main.rs' }]" ;;
+    *) targets="example = [{ name = '$name', path = '../rust/examples/conformance_agent.rs' }]" ;;
+    esac
+    mkdir -p "$package"
+    cp "$root/Cargo.lock" "$package"
+    cat >"$package/Cargo.toml" <<END
+package = { name = '$name', edition = '2024' }
+$targets
+[dependencies]
+meridian-sdk = { path = '$1/services/sdk/rust', features = [$features] }
+$(printf '%s.workspace = true\n' meridian-workspace-hack bytes nix parking_lot rand serde serde_json tempfile tokio toml)
+$(sed -n "s,path = \",&$root/,; /^\[workspace.dependencies\]/,\$p" "$root/Cargo.toml")
+END
+    # Cargo reads .cargo/config.toml from the working directory.
+    cd "$root"
+    local options=(--quiet --manifest-path "$package/Cargo.toml" --config=profile.dev.package.meridian-{sdk,wire}.opt-level=0)
+    [[ $targets == example* ]] || exec cargo test "${options[@]}" --test "$name"
+    cargo build "${options[@]}" --example "$name"
+    MERIDIAN_AGENT_RUST=$CARGO_TARGET_DIR/debug/examples/$name "$tree/services/sdk/conformance/test.sh" rust
+}
+
+grep -q "^$release $component " "$here/scenarios.txt" || fail "usage: test.sh RELEASE COMPONENT, with a pair from $here/scenarios.txt"
+commit=${commits[$release]}
+git -C "$root" cat-file -e "$commit" 2>/dev/null || skip "this clone lacks commit ${commit:0:8}; run git fetch --unshallow"
+
+CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$MERIDIAN_BUILD/target}")
+: "${ROCKSDB_LIB_DIR:=$MERIDIAN_BUILD/rocksdb-dev}"
+MERIDIAN_BIN=$(realpath "$MERIDIAN_BIN")
+MERIDIAN_BUILD=$(realpath -m "$MERIDIAN_BUILD/released/$release")
+export CARGO_TARGET_DIR ROCKSDB_LIB_DIR
+tree=$MERIDIAN_BUILD/source/$component
+mkdir -p "$tree"
+cd "$tree"
+# Extracting again undoes the last run's edits, and keeps its installed packages.
+git -C "$root" archive "$commit" | tar -x
+exclude_tests
+
+kafka=services/api/kafka
+if [[ $release == 0.2.0 ]]; then
+    kafka=services/kafka
+    # This release's scripts also run linters, which are slow and say nothing about the server.
+    edit 's/go vet |gofmt -l |[./]*infra\/staticcheck.sh|npx biome |"[^ ]*\/(ruff|mypy)" |(ruff|mypy) /true /g' \
+        {"$kafka/clients",services/sdk/{examples,go},terraform/provider}/test.sh
+fi
+# Go's test cache does not notice a new server binary.
+GOFLAGS="$(go env GOFLAGS 2>/dev/null || true) -count=1"
+export GOFLAGS
+
+case $component in
+go | python | typescript | java)
+    "services/sdk/$component/test.sh"
+    [[ $release == 0.2.0 ]] || services/sdk/conformance/test.sh "$component"
+    ;;
+examples) services/sdk/examples/test.sh ;;
+kafka-*) "$kafka/clients/test.sh" "${component#kafka-}" ;;
+terraform-provider) terraform/provider/test.sh ;;
+terraform-configurations)
+    use_current_provider
+    terraform/provider/test.sh
+    ;;
+terraform-modules) test_modules ;;
+rust) test_rust "$tree" ;;
+rust-source) test_rust "$root" ;;
+*) fail "scenarios.txt lists the unknown component $component" ;;
+esac

@@ -78,5 +78,30 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".")
         .codec_path("crate::BoundedCodec")
         .compile_fds(descriptors)?;
+    let generated_file = out_dir.join("meridian.v1.rs");
+    std::fs::write(&generated_file, erase_unary_message_types(&std::fs::read_to_string(&generated_file)?))?;
     Ok(())
+}
+
+/// Rewrites the unary methods of tonic's clients and servers to use `src/unary.rs`. tonic has no option for this.
+fn erase_unary_message_types(code: &str) -> String {
+    const CODEC: &str = "crate::BoundedCodec::default()";
+    const CALLS: [(&str, &str); 2] = [
+        ("grpc.unary(method, req)", "grpc.unary(crate::unary::UnaryHandler::new(method), req)"),
+        (
+            "self.inner.unary(req, path, codec).await",
+            "crate::unary::decode_response(self.inner.unary(req.map(crate::unary::OutgoingMessage::new), path, codec).await?)",
+        ),
+    ];
+    // Each method creates its codec, and then makes one call.
+    let (preamble, methods) = code.split_once(CODEC).expect("tonic's output has changed: update CODEC");
+    let methods = methods.split(CODEC).map(|method| {
+        if !method.contains(".unary(") {
+            return format!("{CODEC}{method}");
+        }
+        let call = CALLS.iter().find(|(call, _)| method.contains(call));
+        let (call, replacement) = call.expect("tonic's output has changed: update CALLS");
+        format!("crate::unary::UnaryCodec{}", method.replace(call, replacement))
+    });
+    std::iter::once(preamble.to_owned()).chain(methods).collect()
 }

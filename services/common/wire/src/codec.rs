@@ -39,7 +39,7 @@ const EVENTS_FIELD_NUMBER: u32 = 2;
 /// Field number of `Event.headers`.
 const HEADERS_FIELD_NUMBER: u32 = 3;
 
-/// The codec that all services use.
+/// The codec of streaming calls.
 #[derive(Clone, Debug)]
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
@@ -87,13 +87,20 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // Check the element counts of a `PublishRequest` before decoding it. The check needs the whole message in one
-        // slice, which tonic's contiguous buffer provides.
-        if TypeId::of::<U>() == TypeId::of::<PublishRequest>() && bytes.chunk().len() == bytes.remaining() {
-            count_events_and_headers(bytes.chunk())?;
+        // The check needs the whole message in one slice, which tonic's contiguous buffer provides.
+        if bytes.chunk().len() == bytes.remaining() {
+            check_limits::<U>(bytes.chunk())?;
         }
         self.0.decode(bytes)
     }
+}
+
+/// Checks that an encoded `M` can be decoded in bounded memory.
+pub(crate) fn check_limits<M: 'static>(message: &[u8]) -> Result<(), ApiError> {
+    if TypeId::of::<M>() == TypeId::of::<PublishRequest>() {
+        count_events_and_headers(message)?;
+    }
+    Ok(())
 }
 
 /// Decodes a complete message.

@@ -11,6 +11,7 @@ mod error;
 pub mod fault;
 pub mod residency;
 mod rpc;
+mod unary;
 pub mod verify_report;
 
 pub use codec::{

@@ -8,6 +8,7 @@ mod discovery;
 mod in_process;
 mod liveness;
 mod nodes;
+mod retries;
 mod routes;
 mod state;
 mod stubs;
@@ -576,75 +577,25 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let started_at = Instant::now();
-        let deadline = started_at + self.inner.options.retry_for;
-        let mut backoff = self.backoff();
+        let mut retries = retries::Retries::new(self);
         let mut retried = false;
-        let mut errors = NodeErrors::default();
         loop {
-            let node = self.current_node();
-            let channel = self.shared_channel(node);
-            // The last attempt starts at the call's deadline, so it must be allowed to exceed it.
-            let attempt_deadline =
-                (Instant::now() + attempt_timeout).min(deadline.max(Instant::now() + min_attempt_timeout));
-            let authorization = channel.authorization();
-            let mut liveness = LivenessMonitor::new(channel.clone());
-            let result = async {
-                tokio::select! {
-                    biased;
-                    result = call((node, channel)) => result,
-                    timeout_status = liveness.wait_until_unresponsive() => Err(timeout_status),
-                }
+            let attempt = retries.start_attempt(attempt_timeout, min_attempt_timeout);
+            let failure = tokio::select! {
+                biased;
+                result = call((attempt.node, attempt.channel.clone())) => match result {
+                    Ok(response) => {
+                        self.mark_healthy(attempt.node);
+                        return Ok(CallOutcome { value: response.into_inner(), retried });
+                    }
+                    Err(status) => retries::AttemptFailure::Status(status),
+                },
+                failure = attempt.wait_for_failure() => failure,
             };
-            let fault = match tokio::time::timeout_at(attempt_deadline, result).await {
-                Ok(Ok(response)) => {
-                    self.mark_healthy(node);
-                    return Ok(CallOutcome { value: response.into_inner(), retried });
-                }
-                Ok(Err(status)) => {
-                    let fault =
-                        self.retry_if_key_rotated(fault::classify_status(&status), authorization.as_ref());
-                    errors.record_failure(node, &fault);
-                    fault
-                }
-                // The deadline may have cut this attempt short, so prefer an earlier attempt's error.
-                Err(_) => CallFailure::from_transport_failure(
-                    errors.most_informative_message().unwrap_or("request timed out"),
-                ),
-            };
-            let CallFailure::Retryable { retry_after, ref description, .. } = fault else {
-                return Err(SdkError::from_failure(fault, self.endpoints(), started_at.elapsed()));
-            };
-            if let Some(error) = self.fatal_connect_error() {
-                return Err(error);
-            }
+            let retry_at = retries.on_failure(&attempt, failure)?;
+            tokio::time::sleep_until(retry_at).await;
             retried = true;
-            tracing::debug!(endpoints = self.endpoints(), fault = description, "call failed, retrying");
-            if Instant::now() >= deadline {
-                let final_fault =
-                    errors.most_informative_message().map_or(fault, CallFailure::from_transport_failure);
-                return Err(SdkError::from_failure(final_fault, self.endpoints(), started_at.elapsed()));
-            }
-            self.on_call_failed(node, Some(&fault));
-            let retry_delay =
-                if self.has_fatal_connect_error(node) { Duration::ZERO } else { backoff.next_delay() };
-            let retry_delay = retry_delay.max(retry_after.unwrap_or_default());
-            tokio::time::sleep_until((Instant::now() + retry_delay).min(deadline)).await;
         }
-    }
-
-    /// Adds a gRPC deadline to a request if the client's timeout is short, so that the server stops waiting for an
-    /// unreachable node in time to respond.
-    pub(crate) fn request_with_deadline<T>(&self, message: T) -> tonic::Request<T> {
-        /// The server's own limits end its wait well before this time.
-        const LONG_TIMEOUT: Duration = Duration::from_secs(10);
-        let options = &self.inner.options;
-        let timeout = options.attempt_timeout.min(options.retry_for.max(MIN_LAST_ATTEMPT_TIMEOUT));
-        let mut request = tonic::Request::new(message);
-        if timeout < LONG_TIMEOUT {
-            request.set_timeout(timeout);
-        }
-        request
     }
 
     /// Makes one attempt to create an idempotent producer.

@@ -598,6 +598,20 @@ impl Client {
         }
     }
 
+    /// Adds a gRPC deadline to a request if the client's timeout is short, so that the server stops waiting for an
+    /// unreachable node in time to respond.
+    pub(crate) fn request_with_deadline<T>(&self, message: T) -> tonic::Request<T> {
+        /// The server's own limits end its wait well before this time.
+        const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+        let options = &self.inner.options;
+        let timeout = options.attempt_timeout.min(options.retry_for.max(MIN_LAST_ATTEMPT_TIMEOUT));
+        let mut request = tonic::Request::new(message);
+        if timeout < LONG_TIMEOUT {
+            request.set_timeout(timeout);
+        }
+        request
+    }
+
     /// Makes one attempt to create an idempotent producer.
     pub(crate) async fn try_init_producer(
         &self,

@@ -246,9 +246,9 @@ fn open_cluster_from_release(release: &str) -> TestCluster {
     })
 }
 
-/// Returns the ID in the `meridian-founding` response header, which the node in region `us` sends to the cluster's
+/// Checks the ID in the `meridian-founding` response header, which the node in region `us` sends to the cluster's
 /// owner.
-fn founding_id(cluster: &TestCluster) -> String {
+fn check_founding_id(cluster: &TestCluster) {
     let key = std::fs::read_to_string(cluster.test_file_path("keys/owner")).expect("the archive has the key");
     let mut request = tonic::Request::new(v1::GetTopologyRequest::default());
     let authorization = format!("Bearer {}", key.trim()).parse().expect("a key is ASCII");
@@ -258,7 +258,9 @@ fn founding_id(cluster: &TestCluster) -> String {
         client.expect("the node is ready").get_topology(request).await.expect("it answers")
     });
     let id = response.metadata().get("meridian-founding").expect("every response has the header");
-    id.to_str().expect("the header is ASCII").to_owned()
+    let archived_id =
+        std::fs::read_to_string(cluster.test_file_path("read/founding")).expect("the archive has the ID");
+    assert_eq!(id.to_str().expect("the header is ASCII"), archived_id.trim());
 }
 
 /// Starts all nodes, which must be stopped.
@@ -378,13 +380,13 @@ fn cluster_of_release_0_1_0_gains_a_region() {
     }
 }
 
-#[test]
-fn data_of_release_0_2_0_opens_and_keeps_working() {
-    let mut cluster = open_cluster_from_release("0.2.0");
+/// Checks an archive of `tests/stored/pack.sh` from release 0.2.0 or later, whose feature level is `level`. Disables
+/// authentication, and returns the address of a Kafka listener in region `us`.
+fn check_release_and_continue(cluster: &mut TestCluster, level: u32) -> String {
     let usage_reports_path = cluster.node_dir("us").join("usage-reports");
     let packed_reports =
         std::fs::read(cluster.test_file_path("read/usage-reports")).expect("the archive has a copy");
-    check_recorded_commands(&cluster);
+    check_recorded_commands(cluster);
 
     // The remaining checks use clients without an API key.
     for region in cluster.regions() {
@@ -399,15 +401,39 @@ fn data_of_release_0_2_0_opens_and_keeps_working() {
         std::fs::read(usage_reports_path).ok() != Some(packed_reports),
         "the usage reports were not read"
     );
-    start_all(&mut cluster);
-    assert_eq!(feature_level(&cluster), 12);
-    wait_for_index_format(&cluster, 4);
+    start_all(cluster);
+    assert_eq!(feature_level(cluster), level);
+    wait_for_index_format(cluster, 4);
 
-    let listener = check_events_and_continue(&mut cluster);
-    // Reuse a transactional ID that is already in the archived data of release 0.2.0.
-    let events_before = consume(&cluster, "us", "payments", "start");
+    let listener = check_events_and_continue(cluster);
+    // Reuse a transactional ID that is already in the archived data.
+    let events_before = consume(cluster, "us", "payments", "start");
     kafka::commit_empty_transaction(&listener, "payments");
-    assert_eq!(consume(&cluster, "us", "payments", "start"), events_before);
+    assert_eq!(consume(cluster, "us", "payments", "start"), events_before);
+    listener
+}
+
+#[test]
+fn data_of_release_0_2_0_opens_and_keeps_working() {
+    check_release_and_continue(&mut open_cluster_from_release("0.2.0"), 12);
+}
+
+/// The recorded commands also restore backups in formats 1 and 2.
+#[test]
+fn data_of_release_0_3_0_opens_and_keeps_working() {
+    let mut cluster = open_cluster_from_release("0.3.0");
+    check_founding_id(&cluster);
+    let listener = check_release_and_continue(&mut cluster, 13);
+
+    let group = kafka::describe_group(&listener, "kafka-member");
+    assert!(group.contains("Stable") && group.contains("rdkafka"), "the member is missing: {group:?}");
+    let share_groups = tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let client = Client::connect(cluster.endpoints("us"), ClientOptions::default()).expect("endpoints");
+        client.admin().list_share_group_settings().await.expect("the node is running")
+    });
+    let limits: Vec<_> = share_groups.iter().map(|share| (share.group.as_str(), share.max_tries)).collect();
+    assert_eq!(limits, [("kafka-share", 7)]);
+    assert_eq!(feature_level(&cluster), 13, "the cluster can no longer be downgraded");
 }
 
 /// To simulate a node of release 0.2.0, the test admits a node but never starts it, which also keeps the cluster at
@@ -474,16 +500,23 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
 fn data_of_feature_level_13_opens() {
     let cluster = open_cluster_from_release("level-13");
     check_recorded_commands(&cluster);
-    let archived_founding_id =
-        std::fs::read_to_string(cluster.test_file_path("read/founding")).expect("the archive has the ID");
-    assert_eq!(founding_id(&cluster), archived_founding_id.trim());
+    check_founding_id(&cluster);
 }
 
-/// Opens the archive of `tests/stored/pack-regions.sh`. Its recorded commands cover the regions, links, restrictions,
-/// shards, an invoice, `verify` of every stream, and the events of the streams that have one lane.
 #[test]
 fn data_with_changed_regions_opens() {
-    let cluster = open_cluster_from_release("level-13-regions");
+    check_changed_regions("level-13-regions");
+}
+
+#[test]
+fn data_of_release_0_3_0_with_changed_regions_opens() {
+    check_changed_regions("0.3.0-regions");
+}
+
+/// Opens an archive of `tests/stored/pack-regions.sh`. Its recorded commands cover the regions, links, restrictions,
+/// shards, an invoice, `verify` of every stream, and the events of the streams that have one lane.
+fn check_changed_regions(archive: &str) {
+    let cluster = open_cluster_from_release(archive);
     // The other nodes know an added node's addresses only from the catalog, which still has the archive's ports.
     let config = cluster.config_path("sa");
     let config = config.to_str().expect("a path in UTF-8");

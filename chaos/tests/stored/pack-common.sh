@@ -37,6 +37,7 @@ stop() {
 # Writes the archive. Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.
 pack() {
     rm "$data"/*/log
+    sed -i "s|$data/||" "$data/cluster.json"
     find "$data" \( -name LOG -o -name 'LOG.old.*' \) -delete
     cp -r --sparse=always "$data" "$folder/packed"
     tar -C "$folder/packed" --sparse --sort=name --owner=0 --group=0 --mtime='2000-01-01' -c . | gzip -9n >"$archive"

@@ -20,7 +20,8 @@
 # From feature level 13 on, also:
 #
 #   read/founding        the founding id that nodes send to clients
-#   backup/              a backup of another cluster, with a group, a queue and an invoice
+#   backup/              a backup in format 1 of another cluster, with a group, a queue and an invoice
+#   backup-2/            a backup in format 2, with a home stream, an ordered stream, a restricted stream and a schema
 #
 # Nothing that is recorded may depend on the date on which the archive is opened.
 set -euo pipefail
@@ -179,6 +180,23 @@ mv "$data/us-1/owner.key" "$data/keys/owner"
 export MERIDIAN_API_KEY_FILE=$data/keys/owner
 start "$data"
 
+if has_level_13; then
+    # These streams come first, so that the backup contains no others.
+    meridian stream create homed --partitions 1 --home eu
+    meridian stream create ordered --partitions 1 --order global --home eu
+    meridian stream create restricted --partitions 1 --regions us,eu
+    echo '{"type":"record","name":"Order","fields":[{"name":"id","type":"long"}]}' | meridian schema register restricted-value -
+    meridian schema contract restricted --owner checkout --value-enforcement payload
+    echo '{"id":1}' | meridian publish restricted --region us
+    for stream in homed ordered; do
+        seq 2 | meridian publish "$stream" --region ap
+        meridian stream move "$stream" --to us
+        seq 3 4 | meridian publish "$stream" --region eu
+        meridian verify "$stream" --wait 60s
+    done
+    meridian backup create "$data/backup-2" --region us
+fi
+
 # This fills the first file of each volume, which the test has the current build settle.
 meridian stream create large --partitions 1
 if is_release; then events 24 0 900000 | publish large ap none; fi
@@ -260,6 +278,9 @@ if has_level_13; then
     meridian grant create service:mailer consumer default/orders
     meridian tenant home set service:checkout shop
     grpc AccessService/CreateServiceAccount '\x0a\x0eservice:mailer\x18\x01' | grep -x 'grpc-status: 0'
+
+    meridian grant create 'group:/Order Team' developer 'orders*'
+    meridian tenant update shop --kafka-topics home --kafka-groups global
 
     meridian stream create protected --partitions 1 --deletion-protection --skip-stalled-transactions-after 20m
     for stream in tasks failed-tasks prices stalled; do
@@ -358,24 +379,32 @@ for stream in orders grown large; do
 done
 if has_level_13; then
     # Leave a transaction open. Its timeout restarts whenever eu does, so it stays open while the archive is tested.
-    "$python" - "$kafka_eu" "$MERIDIAN_API_KEY_FILE" <<'PYTHON'
+    # Also store a share group's settings, and leave a member in a Kafka group.
+    "$python" - "$kafka" "$MERIDIAN_API_KEY_FILE" "$kafka_eu" <<'PYTHON'
 import os
 import sys
 from pathlib import Path
 
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
-producer = Producer(
-    {
-        "bootstrap.servers": sys.argv[1],
-        "security.protocol": "SASL_PLAINTEXT",
-        "sasl.mechanism": "PLAIN",
-        "sasl.username": "owner",
-        "sasl.password": Path(sys.argv[2]).read_text().strip(),
-        "transactional.id": "stalled",
-        "transaction.timeout.ms": 900_000,
-    }
-)
+config = {
+    "bootstrap.servers": sys.argv[1],
+    "security.protocol": "SASL_PLAINTEXT",
+    "sasl.mechanism": "PLAIN",
+    "sasl.username": "owner",
+    "sasl.password": Path(sys.argv[2]).read_text().strip(),
+}
+admin = AdminClient(config)
+limit = ConfigEntry("share.delivery.count.limit", "7", incremental_operation=AlterConfigOpType.SET)
+group = ConfigResource("group", "kafka-share", incremental_configs=[limit])
+admin.incremental_alter_configs([group])[group].result(60)
+
+consumer = Consumer({**config, "group.id": "kafka-member", "auto.offset.reset": "earliest", "session.timeout.ms": 300_000})
+consumer.subscribe(["homed"])
+assert consumer.poll(60).error() is None
+
+producer = Producer({**config, "bootstrap.servers": sys.argv[3], "transactional.id": "stalled", "transaction.timeout.ms": 900_000})
 producer.init_transactions(60)
 producer.begin_transaction()
 producer.produce("stalled", "never committed")
@@ -410,7 +439,8 @@ for stream in orders capped; do
     meridian verify "$stream" --wait 60s
 done
 record . audit --since 2020-01-01
-record . stream list
+# An ordered stream may fail over while the nodes start.
+record 'map(del(.home | select(.global_order) | .region, .term))' stream list
 record . stream list --tenant shop
 record . tenant list
 record . service-account list
@@ -450,6 +480,11 @@ if has_level_13; then
     record . consume prices --latest-by-key --until-caught-up --region us
     record 'map(del(.age_ms))' transaction list
     record . consume stalled --until-caught-up --region us
+    record . schema get restricted-value
+    record . schema contract restricted
+    for stream in homed ordered restricted; do
+        record . consume "$stream" --until-latest --region eu
+    done
 fi
 # These commands come last, because they add to the usage and to the audit stream that are recorded above.
 record . consume sales --tenant shop --until-latest --region ap
@@ -466,11 +501,18 @@ if has_level_13; then
     record '{groups}' backup restore backup --stream restored --as again --region us
     record '{lag: {events: .lag.events}}' group describe again readers --region us
     record '{lag: {events: .lag.events}, queue: {settings: {max_tries: .queue.settings.max_tries}}}' queue describe again workers --region us
+    record . backup verify backup-2
+    for stream in homed ordered restricted; do
+        record '{}' backup restore backup-2 --stream "$stream" --as "$stream-again" --region us
+        record '{value, timestamp}' consume "$stream-again" --until-latest --region eu
+        record 'del(.id, .created_at_ms, .version, .home.term, .home.segments)' stream describe "$stream-again"
+    done
 fi
 stop
 
 # Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.
 rm "$data"/*/log
+sed -i "s|$data/||" "$data/cluster.json"
 find "$data" \( -name LOG -o -name 'LOG.old.*' \) -delete
 cp -r --sparse=always "$data" "$folder/packed"
 tar -C "$folder/packed" --sparse --sort=name --owner=0 --group=0 --mtime='2000-01-01' -c . | gzip -9n >"$archive"

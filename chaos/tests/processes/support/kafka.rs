@@ -14,6 +14,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// This constant and those below are pairs of a Kafka API key and the request version to send.
 const PRODUCE_KEY_AND_VERSION: (i16, i16) = (0, 3);
 const FETCH_KEY_AND_VERSION: (i16, i16) = (1, 4);
+const DESCRIBE_GROUPS_API: (i16, i16) = (15, 0);
 const INIT_PRODUCER_ID_API: (i16, i16) = (22, 0);
 const ADD_PARTITIONS_TO_TXN: (i16, i16) = (24, 0);
 const END_TXN_API: (i16, i16) = (26, 0);
@@ -22,6 +23,14 @@ const TRANSACTIONAL_ID: &str = "stored";
 /// Commits an empty transaction in partition 0 of a topic, which writes a marker.
 pub fn commit_empty_transaction(address: &str, topic: &str) {
     Transaction::begin(address, topic).end(true);
+}
+
+/// Returns the `DescribeGroups` response for a group as text, in which only the string fields are readable.
+pub fn describe_group(address: &str, group: &str) -> String {
+    // Response layout: group count i32, error i16, group.
+    let response =
+        request_until_ok(address, DESCRIBE_GROUPS_API, &[&1_i32.to_be_bytes(), &encode_string(group)], |_| 4);
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 /// An open transaction.

@@ -10,7 +10,7 @@ release package bench bench-full: export ROCKSDB_LIB_DIR := $(MERIDIAN_BUILD)/ro
 RUNNER := exec python3 -B -m infra.runner
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release demo check test test-full lint fmt sim sim-mutants chaos bench bench-full package image provider sdk clean
+.PHONY: help setup build release demo check test rotation test-full lint fmt sim sim-mutants chaos bench bench-full package image provider sdk clean
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -29,13 +29,16 @@ release: ## Builds an optimised binary, and symlinks it as bin/meridian.
 demo: build ## Runs three regions over a simulated WAN, kills one region, and verifies the data. EVENTS=file.ndjson [KEY=field] uses your events.
 	@bin/meridian demo $(if $(EVENTS),--events "$(EVENTS)") $(if $(KEY),--key-field "$(KEY)")
 
-check: setup ## Lints and tests your changes, without the slow suites. BASE=commit sets the commit to compare against.
+check: setup ## Lints and tests your changes, without the scenarios. BASE=commit sets the commit to compare against.
 	@$(RUNNER) check $(if $(BASE),--base "$(BASE)")
 
-test: setup ## Runs all linters, all unit and integration tests, and a short end-to-end test of each component.
+test: setup ## Runs all linters, the unit and API tests, and the shortest scenarios.
 	@$(RUNNER) test
 
-test-full: setup ## Runs `make test` and the slow suites, and resumes an unfinished run. SUITE=name runs one suite; SUITE=list lists them.
+rotation: setup ## Runs the failed, affected and least recently passed scenarios that fit into MINUTES (default 30).
+	@$(RUNNER) rotation $(if $(MINUTES),--minutes "$(MINUTES)")
+
+test-full: setup ## Runs `make test` and all scenarios, and resumes an unfinished run. SUITE=name runs one suite or scenario; SUITE=list lists them.
 	@$(RUNNER) test-full $(if $(SUITE),--suite "$(SUITE)")
 
 lint: setup ## Runs all linters and type checkers.

@@ -34,7 +34,7 @@ const (
 	orderedStream  streamKind = "ordered"
 )
 
-// The seed selects a layout. A short run uses the first two.
+// The seed selects a layout. infra/runner/scenarios.py has a scenario for each.
 var layouts = []struct {
 	kind    streamKind
 	regions string

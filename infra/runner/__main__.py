@@ -1,6 +1,7 @@
 """Command line of the runner. The Makefile calls it from the repository root, and sets its environment."""
 
 import argparse
+import contextlib
 import fcntl
 import hashlib
 import json
@@ -10,18 +11,22 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from . import steps
+from . import plans, rotation
+from .budgets import BUDGETS, over_budget
 from .changes import Crate, affected_crates, crate_of, crates_from_metadata, has_doctest, matches
 from .execute import INTERRUPTED, run_step, run_steps
+from .history import History, Record
 from .results import Outcome, Result, succeeded, summary
-from .steps import SLOW_SUITES, SUITES, Step
+from .scenarios import GATE, ON_DEMAND, ROTATION, SCENARIOS, select, suites_of
+from .steps import BENCHES, Step, with_needs
 
 BUILD = Path(os.environ["MERIDIAN_BUILD"])
 TARGET = Path(os.environ["CARGO_TARGET_DIR"])
 LOGS = BUILD / "logs"
+HISTORY = History(BUILD / "history")
 ALLOW_SKIPS = os.environ.get("CI") != "true"
 
 
@@ -39,7 +44,17 @@ def changed_files(base: str) -> list[str]:
     return [os.fsdecode(name) for name in names.split(b"\0") if name]
 
 
-def crates_with_doctests(crates: Sequence[Crate]) -> set[str]:
+def workspace_crates() -> list[Crate]:
+    return crates_from_metadata(
+        json.loads(output_of("cargo", "metadata", "--locked", "--no-deps", "--format-version", "1"))
+    )
+
+
+def crates_with_doctests() -> set[str]:
+    """Rustdoc takes seconds even for a crate without doctests."""
+    crates = [
+        crate for crate in workspace_crates() if crate.name != BENCHES and Path(crate.folder, "src/lib.rs").exists()
+    ]
     names = output_of("git", "ls-files", "--cached", "--others", "--exclude-standard", "-z", "--", "*/src/*.rs")
     files = [Path(os.fsdecode(name)) for name in names.split(b"\0") if name]
     documented = [file for file in files if file.is_file() and has_doctest(file.read_text(errors="replace"))]
@@ -66,11 +81,19 @@ def progress_folder() -> Path:
     return folder
 
 
+def is_commit(name: str) -> bool:
+    return subprocess.call(["git", "cat-file", "-e", f"{name}^{{commit}}"], stderr=subprocess.DEVNULL) == 0
+
+
 def run_logged(step: Step) -> Result:
-    return run_step(step, LOGS)
+    commit = output_of("git", "rev-parse", "HEAD").decode().strip()
+    result = run_step(step, LOGS)
+    HISTORY.update(step.name, lambda record: record.after(result, commit, time.time()))
+    return result
 
 
-def run(plan: Sequence[Step], omitted: Sequence[str], run_one: Callable[[Step], Result] = run_logged) -> bool:
+@contextlib.contextmanager
+def exclusive_run() -> Iterator[None]:
     LOGS.mkdir(parents=True, exist_ok=True)
     # Runs share the logs, the binary and the tests' temporary folder.
     with (BUILD / "runner.lock").open("w") as lock:
@@ -84,30 +107,32 @@ def run(plan: Sequence[Step], omitted: Sequence[str], run_one: Callable[[Step], 
         # Tests leave gigabytes of node data in this directory.
         for leftover in (TARGET / "tmp").glob("*"):
             shutil.rmtree(leftover, ignore_errors=True)
-        started = time.monotonic()
-        results = run_steps(plan, run_one)
-    print(summary(results, omitted, time.monotonic() - started))
+        yield
+
+
+def report(results: Sequence[Result], omitted: Sequence[str], started: float) -> bool:
+    print(summary(results, omitted, over_budget(results, BUDGETS), time.monotonic() - started))
     if INTERRUPTED.is_set():
         print("Interrupted")
     elif failed := [str(LOGS / f"{result.step}.log") for result in results if result.outcome is Outcome.FAILED]:
         print(f"FAILED: see {', '.join(failed)}")
     elif not ALLOW_SKIPS and any(result.skips for result in results):
         print("FAILED: nothing may be skipped in CI")
-    return succeeded(results, ALLOW_SKIPS)
+    return succeeded(results, ALLOW_SKIPS) and not INTERRUPTED.is_set()
 
 
-def suite_command(suites: Sequence[Step]) -> str:
-    return f"make test-full SUITE={','.join(suite.name for suite in suites)}"
+def run(plan: Sequence[Step], omitted: Sequence[str], run_one: Callable[[Step], Result] = run_logged) -> bool:
+    with exclusive_run():
+        started = time.monotonic()
+        return report(run_steps(plan, run_one), omitted, started)
 
 
 def check(base: str | None) -> bool:
-    if base and subprocess.call(["git", "cat-file", "-e", f"{base}^{{commit}}"], stderr=subprocess.DEVNULL) != 0:
+    if base and not is_commit(base):
         sys.exit(f'cannot compare with "{base}": no such commit. Name one with `make check BASE=commit`.')
     files = changed_files(base or "HEAD")
-    metadata = json.loads(output_of("cargo", "metadata", "--locked", "--no-deps", "--format-version", "1"))
-    workspace = crates_from_metadata(metadata)
-    crates = affected_crates(files, workspace)
-    plan = steps.check_plan(files, crates, crates_with_doctests(workspace))
+    crates = affected_crates(files, workspace_crates())
+    plan = plans.check_plan(files, crates, crates_with_doctests())
     if not plan and not base:
         print("No step covers an uncommitted change, so the last commit is checked.")
         return check("HEAD~1")
@@ -115,23 +140,46 @@ def check(base: str | None) -> bool:
         f"Files changed since {base or 'HEAD'}: {len(files)}. Affected crates: {', '.join(sorted(crates)) or 'none'}."
     )
     omitted = ["the simulation, end-to-end tests and unaffected code: make test"]
-    if suites := [suite for suite in SUITES if matches(files, suite.covers)]:
-        omitted.append(f"suites that cover these files: {suite_command(suites)}")
+    if suites := suites_of(scenario for scenario in SCENARIOS if matches(files, scenario.covers)):
+        omitted.append(f"suites that cover these files: make test-full SUITE={','.join(suites)}")
     if not plan:
         print("Nothing was checked. To include earlier commits, run `make check BASE=commit`.")
     return run(plan, omitted)
 
 
 def run_suites(names: Sequence[str]) -> bool:
-    known = {suite.name: suite for suite in SUITES}
     if names == ["list"]:
-        print("Part of make test:", *(suite.name for suite in steps.SHORT_SUITES))
-        print("Slow suites:", *(suite.name for suite in SLOW_SUITES))
+        records = HISTORY.read()
+        for title, scenarios in (("Part of make test", GATE), ("In the rotation", ROTATION), ("On demand", ON_DEMAND)):
+            print(title, *(f"  {step.name}: {records[step.name].describe()}" for step in scenarios), sep="\n")
         return True
-    if unknown := [name for name in names if name not in known]:
-        sys.exit(f'unknown suite "{unknown[0]}": choose from {", ".join(known)}')
+    if unknown := [name for name in names if not select(name)]:
+        sys.exit(f'unknown suite or scenario "{unknown[0]}": `make test-full SUITE=list` lists them')
     progress_folder()
-    return run(steps.with_needs(known[name] for name in names), ["everything else: make test-full"])
+    return run(with_needs(step for name in names for step in select(name)), ["everything else: make test-full"])
+
+
+def is_affected(scenario: Step, record: Record) -> bool:
+    """Whether a file that the scenario covers has changed since its last pass, or else in the recent commits."""
+    bases = (base for base in (record.passed_commit, "HEAD~20") if base and is_commit(base))
+    return matches(changed_files(next(bases, "HEAD")), scenario.covers)
+
+
+def rotate(minutes: int) -> bool:
+    with exclusive_run():
+        started = time.monotonic()
+        records = HISTORY.read()
+        affected = {scenario.name for scenario in ROTATION if is_affected(scenario, records[scenario.name])}
+        queue = rotation.by_priority(ROTATION, records, affected, output_of("git", "rev-parse", "HEAD"))
+
+        def fits(scenario: Step) -> bool:
+            expected = rotation.expected_seconds(BUDGETS[scenario.name], records[scenario.name])
+            return not INTERRUPTED.is_set() and time.monotonic() + expected <= started + minutes * 60
+
+        results, deferred = rotation.run_those_that_fit(queue, fits, run_logged)
+        for name in deferred:
+            HISTORY.update(name, Record.deferred)
+        return report(results, [f"{name}: {records[name].describe()}" for name in deferred], started)
 
 
 def test_full() -> bool:
@@ -144,8 +192,8 @@ def test_full() -> bool:
             (progress / step.name).touch()
         return result
 
-    everything = steps.with_needs([*steps.test_plan(), *SLOW_SUITES])
-    plan = steps.with_needs(step for step in everything if not (progress / step.name).exists())
+    everything = with_needs([*plans.test_plan(crates_with_doctests()), *SCENARIOS])
+    plan = with_needs(step for step in everything if not (progress / step.name).exists())
     omitted = [f"{step.name}: passed in an earlier run on the same sources" for step in everything if step not in plan]
     passed = run(plan, omitted, run_and_record)
     if passed:
@@ -155,9 +203,10 @@ def test_full() -> bool:
 
 def main() -> bool:
     parser = argparse.ArgumentParser(prog="runner")
-    parser.add_argument("command", choices=["lint", "check", "test", "test-full"])
+    parser.add_argument("command", choices=["lint", "check", "test", "rotation", "test-full"])
     parser.add_argument("--base", help="for check: the commit to compare with")
     parser.add_argument("--suite", help="for test-full: suites to run alone, separated by commas")
+    parser.add_argument("--minutes", type=int, default=30, help="for rotation: the time available")
     args = parser.parse_args()
 
     # No traceback for Ctrl-C before the steps start.
@@ -166,11 +215,15 @@ def main() -> bool:
     os.environ.setdefault("MERIDIAN_BIN", str(TARGET / "debug/meridian"))
     match args.command:
         case "lint":
-            return run(steps.lint_plan(), ["tests: make test"])
+            return run(plans.lint_plan(), ["tests: make test"])
         case "check":
             return check(args.base)
         case "test":
-            return run(steps.test_plan(), [f"slow suites: {suite_command(SLOW_SUITES)}"])
+            return run(
+                plans.test_plan(crates_with_doctests()), ["the other scenarios: make rotation, or make test-full"]
+            )
+        case "rotation":
+            return rotate(args.minutes)
         case _:
             return run_suites(args.suite.split(",")) if args.suite else test_full()
 

@@ -45,22 +45,28 @@ def run_step(step: Step, logs: Path) -> Result:
             stderr=subprocess.STDOUT,
         )
         unfinished_line = ""
-        running, signalled = True, False
+        running = True
+        stopped_as: Outcome | None = None
         while running:
             time.sleep(0.1)
-            if INTERRUPTED.is_set() and not signalled:
+            if not stopped_as and (INTERRUPTED.is_set() or time.monotonic() - started > step.timeout_seconds):
+                stopped_as = Outcome.INTERRUPTED if INTERRUPTED.is_set() else Outcome.FAILED
+                if stopped_as is Outcome.FAILED:
+                    print(f"timed out after {step.timeout_seconds:.0f} s", file=output, flush=True)
                 terminate_tree(child.pid)
-                signalled = True
-            running = child.poll() is None
+            exited_pid, status, usage = os.wait4(child.pid, os.WNOHANG)
+            running = exited_pid == 0
             *lines, unfinished_line = (unfinished_line + reader.read() + ("" if running else "\n")).split("\n")
             print("".join(f"[{step.name}] {line}\n" for line in lines if line), end="", flush=True)
+    child.returncode = os.waitstatus_to_exitcode(status)
     tests = parse_junit(junit.read_text()) if junit and junit.exists() else []
     skips = skipped_lines(log.read_text(errors="replace")) + [skip for test in tests for skip in test.skips]
-    outcome = Outcome.PASSED if child.returncode == 0 else Outcome.INTERRUPTED if signalled else Outcome.FAILED
+    outcome = stopped_as or (Outcome.PASSED if child.returncode == 0 else Outcome.FAILED)
     if outcome is Outcome.PASSED and junit and not junit.exists():
         print(f"[{step.name}] nextest wrote no report to {junit}")
         outcome = Outcome.FAILED
-    result = Result(step.name, outcome, time.monotonic() - started, sorted(set(skips)), tests)
+    cpu_seconds = usage.ru_utime + usage.ru_stime
+    result = Result(step.name, outcome, time.monotonic() - started, sorted(set(skips)), tests, cpu_seconds)
     print(f"== {step.name}: {outcome.value} after {result.seconds:.0f} s", flush=True)
     return result
 

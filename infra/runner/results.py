@@ -22,6 +22,7 @@ class TestCase:
     seconds: float
     failed: bool
     skips: Sequence[str] = ()
+    advice: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,8 @@ class Result:
     seconds: float = 0.0
     skips: Sequence[str] = ()
     tests: Sequence[TestCase] = field(default=(), repr=False)
+    cpu_seconds: float = 0.0
+    """User and system time of the step's processes, except those that no parent waited for."""
 
 
 def skipped_lines(output: str) -> list[str]:
@@ -45,6 +48,7 @@ def parse_junit(xml: str) -> list[TestCase]:
             seconds=float(case.get("time", "0")),
             failed=case.find("failure") is not None or case.find("error") is not None,
             skips=skipped_lines("\n".join(case.itertext())),
+            advice=re.findall(r"ADVICE: (.*)", "\n".join(case.itertext())),
         )
         for case in ElementTree.fromstring(xml).iter("testcase")
     ]
@@ -54,15 +58,20 @@ def succeeded(results: Sequence[Result], allow_skips: bool) -> bool:
     return all(result.outcome is Outcome.PASSED and (allow_skips or not result.skips) for result in results)
 
 
-def summary(results: Sequence[Result], omitted: Sequence[str], seconds: float) -> str:
+def summary(results: Sequence[Result], omitted: Sequence[str], over_budget: Sequence[str], seconds: float) -> str:
     """Formats the results and the slowest tests. `omitted` has one line for each thing that the run left out."""
     tests = [test for result in results for test in result.tests]
     skips = [skip for result in results for skip in result.skips]
     slowest = sorted(tests, key=lambda test: -test.seconds)[:SLOWEST_TESTS]
     sections = {
-        "Steps": [f"{result.seconds:5.0f} s  {result.outcome.value:8} {result.step}" for result in results],
+        "Steps (elapsed and CPU time)": [
+            f"{result.seconds:5.0f} s {result.cpu_seconds:5.0f} s  {result.outcome.value:8} {result.step}"
+            for result in results
+        ],
         "Slowest Rust tests": [f"{test.seconds:5.1f} s  {test.name}" for test in slowest],
         "Not part of this run": omitted,
+        "Over budget (infra/runner/budgets.py)": over_budget,
+        "Advice": [advice for test in tests for advice in test.advice],
         "Skipped on this machine": skips,
         "Failed Rust tests": [test.name for test in tests if test.failed],
     }
@@ -76,5 +85,6 @@ def summary(results: Sequence[Result], omitted: Sequence[str], seconds: float) -
         lines.append(f"Rust: {len(tests) - failed} passed, {failed} failed")
     passed = sum(result.outcome is Outcome.PASSED for result in results)
     minutes, rest = divmod(round(seconds), 60)
-    lines.append(f"{passed} of {len(results)} steps passed in {minutes} min {rest} s")
+    cpu_minutes = sum(result.cpu_seconds for result in results) / 60
+    lines.append(f"{passed} of {len(results)} steps passed in {minutes} min {rest} s ({cpu_minutes:.1f} CPU-minutes)")
     return "\n".join(lines)

@@ -7,7 +7,7 @@ import threading
 import unittest
 from pathlib import Path
 
-from . import changes, steps
+from . import changes, plans, scenarios, steps
 from .changes import Crate, affected_crates
 from .execute import INTERRUPTED, run_step, run_steps
 from .results import Outcome, Result, parse_junit, succeeded, summary
@@ -24,7 +24,7 @@ CRATES = [
 
 JUNIT = """<testsuites><testsuite>
 <testcase classname="a" name="quick" time="0.5"><system-err>SKIPPED: quick: needs root</system-err></testcase>
-<testcase classname="a" name="slow" time="12.5"><failure/></testcase>
+<testcase classname="a" name="slow" time="12.5"><failure/><system-err>ADVICE: split it</system-err></testcase>
 </testsuite></testsuites>"""
 
 
@@ -61,56 +61,73 @@ class ChangesTest(unittest.TestCase):
 
 class PlansTest(unittest.TestCase):
     def test_check_runs_doctests_only_of_affected_crates_that_have_some(self):
-        self.assertNotIn("doctests", names(steps.check_plan([], ["gateway"], ["sdk"])))
-        self.assertIn("--doc -p sdk --", steps.check_plan([], ["gateway", "sdk"], ["sdk", "typed"])[-1].command)
-
-    def test_check_omits_the_commands_cluster_tests_if_only_the_server_changed(self):
-        def omits(*files):
-            return any(steps.COMMAND_CLUSTER_TESTS in step.command for step in steps.check_plan(files, ["node"]))
-
-        self.assertTrue(omits("services/api/gateway/src/lib.rs"))
-        self.assertFalse(omits("services/api/gateway/src/lib.rs", "services/cli/src/main.rs"))
-        self.assertFalse(omits("docs/get-started/tutorial.md"))
+        self.assertNotIn("doctests", names(plans.check_plan([], ["gateway"], ["sdk"])))
+        self.assertIn("--doc -p sdk --", plans.check_plan([], ["gateway", "sdk"], ["sdk", "typed"])[-1].command)
 
     def test_check_runs_only_what_covers_the_change(self):
-        self.assertEqual(names(steps.check_plan(["README.md"], [])), ["links"])
-        self.assertEqual(steps.check_plan([], []), [])
+        self.assertEqual(names(plans.check_plan(["README.md"], [])), ["links"])
+        self.assertEqual(plans.check_plan([], []), [])
 
     def test_the_benchmarks_are_linted_but_not_built(self):
-        plan = names(steps.check_plan(["benches/src/main.rs"], ["meridian-benches"]))
+        plan = names(plans.check_plan(["benches/src/main.rs"], ["meridian-benches"]))
         self.assertIn("clippy", plan)
         self.assertNotIn("build-tests", plan)
 
     def test_a_step_comes_after_the_steps_that_it_waits_for(self):
-        full = steps.with_needs([*steps.test_plan(), *steps.SLOW_SUITES])
-        for plan in (full, steps.lint_plan(), steps.check_plan(["proto/a.proto"], ["meridian-wire"])):
+        full = steps.with_needs([*plans.test_plan(["sdk"]), *scenarios.SCENARIOS])
+        for plan in (full, plans.lint_plan(), plans.check_plan(["proto/a.proto"], ["meridian-wire"])):
             for index, step in enumerate(plan):
                 self.assertLessEqual(set(step.after), set(names(full)), step.name)
                 self.assertFalse(set(step.after) & set(names(plan[index:])), step.name)
 
     def test_every_pattern_matches_a_file(self):
         files = subprocess.check_output(["git", "ls-files"], text=True).splitlines()
-        groups = [step.covers for step in [*steps.test_plan(), *steps.SLOW_SUITES]]
+        groups = [step.covers for step in [*plans.test_plan(["sdk"]), *scenarios.SCENARIOS]]
         groups += [changes.WORKSPACE_FILES, *changes.EXTRA_SOURCES.values(), *changes.EXTRA_TEST_INPUTS.values()]
         self.assertEqual(
             [pattern for group in groups for pattern in group if not changes.matches(files, [pattern])], []
         )
 
-    def test_contributing_lists_the_slow_suites(self):
-        section = Path("CONTRIBUTING.md").read_text().split("### Slow suites")[1].split("\n#")[0]
-        self.assertEqual(re.findall(r"^\| `([a-z-]+)` \|", section, re.MULTILINE), names(steps.SLOW_SUITES))
+    def test_contributing_lists_the_suites(self):
+        section = Path("CONTRIBUTING.md").read_text().split("### Suites")[1].split("\n#")[0]
+        first_column = "".join(re.findall(r"^\|[^|]*", section, re.MULTILINE))
+        self.assertCountEqual(re.findall(r"`(.*?)`", first_column), scenarios.suites_of(scenarios.SCENARIOS))
+
+    def test_a_name_selects_a_scenario_or_a_whole_suite(self):
+        self.assertEqual(names(scenarios.select("package")), ["package:hosts", "package:secured"])
+        for scenario in scenarios.SCENARIOS:
+            self.assertEqual(scenarios.select(scenario.name), [scenario])
+
+    def test_every_part_of_the_slow_rust_tests_is_a_scenario(self):
+        for suite, parts in (("chaos", scenarios.CHAOS_PARTS), ("sim", scenarios.SIMULATION_PARTS)):
+            self.assertEqual(list(parts.values())[-1], ["."])
+            self.assertLessEqual({f"{suite}:{part}" for part in parts}, set(names(scenarios.SCENARIOS)))
+
+    def test_the_model_scenarios_match_the_layouts_of_the_test(self):
+        layouts = re.findall(r'\{(\w+)Stream, "[a-z,]+", (\d+)\}', Path("chaos/model/model_test.go").read_text())
+        self.assertEqual(["-".join(layout) for layout in layouts], scenarios.MODEL_LAYOUTS)
 
 
 class ExecuteTest(unittest.TestCase):
-    def run_command(self, command):
+    def run_command(self, command, **options):
         with tempfile.TemporaryDirectory() as logs, contextlib.redirect_stdout(io.StringIO()) as printed:
-            return run_step(Step("step", command), Path(logs)), printed.getvalue()
+            return run_step(Step("step", command, **options), Path(logs)), printed.getvalue()
 
     def test_any_failing_command_fails_the_step(self):
         result, printed = self.run_command("printf 'no newline'\nfalse | true\necho unreachable")
         self.assertIs(result.outcome, Outcome.FAILED)
         self.assertIn("[step] no newline\n", printed)
         self.assertNotIn("unreachable", printed)
+
+    def test_cpu_time_includes_child_processes(self):
+        result, _ = self.run_command("python3 -c 'import time\nwhile time.process_time() < 0.3: pass'; sleep 0.5")
+        self.assertGreater(result.cpu_seconds, 0.29)
+        self.assertLess(result.cpu_seconds, result.seconds)
+
+    def test_a_step_that_times_out_fails_whatever_its_exit_status(self):
+        result, printed = self.run_command("trap 'exit 0' TERM; sleep 600 & wait", timeout_seconds=0.2)
+        self.assertIs(result.outcome, Outcome.FAILED)
+        self.assertIn("timed out", printed)
 
     def test_a_skip_fails_only_where_skips_are_forbidden(self):
         result, _ = self.run_command("echo 'SKIPPED: browser: no Chromium' >&2")
@@ -141,8 +158,9 @@ class SummaryTest(unittest.TestCase):
     def test_lists_steps_omissions_and_the_slowest_tests(self):
         tests = parse_junit(JUNIT)
         self.assertEqual(tests[0].skips, ["quick: needs root"])
-        text = summary([Result("rust", Outcome.FAILED, 13, tests=tests)], ["the browser"], 75)
-        self.assertIn("13 s  FAILED   rust", text)
+        text = summary([Result("rust", Outcome.FAILED, 13, tests=tests, cpu_seconds=9)], ["the browser"], ["rust"], 75)
+        self.assertIn("13 s     9 s  FAILED   rust", text)
+        self.assertIn("budgets.py)\n  rust\n\nAdvice\n  split it", text)
         self.assertIn("Slowest Rust tests\n   12.5 s  a slow\n    0.5 s  a quick", text)
         self.assertIn("Not part of this run\n  the browser", text)
         self.assertIn("Failed Rust tests\n  a slow", text)

@@ -1,0 +1,221 @@
+"""Lists the scenarios: the end-to-end tests and the slow Rust tests.
+
+A scenario is named `suite` or `suite:part`, and is in one of three lists: GATE, ROTATION or ON_DEMAND.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from .steps import BENCHES, BUILD_BINARY, BUILD_OPERATOR, NEXTEST, PACKAGED_CLIENTS, Step, nextest, npm, rust_tests
+
+# Patterns of files
+
+DATA_PATH = ["services/log/*/src/*", "services/replication/*/src/*", "services/common/batch/src/*"]
+SERVER = [
+    *DATA_PATH,
+    *(f"services/{folder}/src/*" for folder in ("api/*", "billing/*", "common/*", "schemas/*", "node")),
+]
+COMMAND = ["services/cli/*", "services/tools/*/src/*"]
+FAILOVER_FILES = ["services/api/admin/src/homes/*", "services/api/sequencer/*", "services/api/groups/*"]
+KAFKA_FILES = ["services/api/kafka/*", "services/api/sessions/*", "services/api/coordination/*"]
+SIMULATED_FILES = [*DATA_PATH, "services/api/coordination/src/*", "chaos/sim/*"]
+CLIENT_SOURCES = ["services/sdk/rust/src/*", "services/sdk/go/*", *(f"services/sdk/{c}/*" for c in PACKAGED_CLIENTS)]
+CONFORMANCE_FILES = [*CLIENT_SOURCES, "services/sdk/conformance/*", "services/sdk/scenarios/*"]
+KUBERNETES_FILES = [
+    "services/operator/*",
+    "services/tools/resources/*",
+    "infra/helm/*",
+    "infra/kubernetes/*",
+    "docs/operate/kubernetes.md",
+]
+
+
+# nextest filtersets
+
+
+def starting_with(prefixes: Iterable[str]) -> str:
+    return f"test(/^({'|'.join(prefixes)})/)"
+
+
+CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-live::live))"
+SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
+COMMAND_CLUSTER_TESTS = "(binary_id(meridian-cli::cli) & test(/^secure_cluster::/))"
+# `rust-tests` runs all other Rust tests.
+SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {COMMAND_CLUSTER_TESTS})"
+
+# A test belongs to the first part that has a prefix of its name. The last part takes all others, so none is left out.
+CHAOS_PARTS = {
+    "long": [
+        "damage::repair_counts_against_the_link_limit_and_ignores_a_pause",
+        "damage::verify_locates_damage_and_another_region_repairs_it",
+        "elastic::",
+        "flights::",
+        "full_disk::full_disk_rejects_publishes_until_space_is_freed",
+        "gaps::gap_closes_when_region_with_events_returns",
+        "metering::billing_matches_logs_after_kills_and_restore",
+        "node_kills::every_region_returns_all_lines_after_repeated_node_kills",
+        "node_lifecycle::adds_and_replaces_nodes_under_load",
+        "raft_stopped::",
+        "residency::",
+        "restored::restore_command_starts_next_incarnation",
+        "restored::restore_recovers_shard_sets_from_last_replica",
+        "retention::",
+        "short::survives_power_loss_during_compaction",
+    ],
+    "smoke": ["stored::", "kills::"],
+    "failover": ["one_order::"],
+    "machines": ["cluster::", "disks::", "network::", "short::", "partitions_and_clocks::"],
+    "storage": ["damage::", "full_disk::", "gaps::", "identity::", "restored::", "settling_kills::"],
+    "other": ["."],
+}
+SIMULATION_PARTS = {
+    "mutants": ["checkers_catch_mutants"],
+    "coverage": ["invariants_hold_and_coverage_is_complete", "invariants_hold_while_regions_and_links_change"],
+    "smoke": ["."],
+}
+
+
+def tests_of_part(parts: dict[str, list[str]], part: str) -> str:
+    earlier = list(parts)[: list(parts).index(part)]
+    return " & not ".join(starting_with(parts[name]) for name in [part, *earlier])
+
+
+# Kinds of scenario
+
+
+def chaos(part: str, *covers: str) -> Step:
+    command = nextest(f"{CHAOS_TESTS} & {tests_of_part(CHAOS_PARTS, part)}")
+    return replace(
+        rust_tests(f"chaos:{part}", command, covers=["chaos/src/*", "chaos/tests/*", *covers]), random_seed=True
+    )
+
+
+def simulation(part: str) -> Step:
+    command = nextest(f"{SIMULATION_TESTS} & {tests_of_part(SIMULATION_PARTS, part)}")
+    return rust_tests(f"sim:{part}", command, covers=SIMULATED_FILES)
+
+
+def end_to_end(name: str, command: str, *covers: str) -> Step:
+    # A script's linters and its tests share generated files and installed packages.
+    components = ("examples", "go-client", "kafka-clients", *(f"{client}-client" for client in PACKAGED_CLIENTS))
+    linters = [f"lint-{component}" for component in components if component in name]
+    return Step(name, command, covers, [BUILD_BINARY], linters)
+
+
+def all_clients(name: str, command: str, *covers: str) -> Step:
+    return Step(name, command, covers, [BUILD_BINARY], [f"lint-{client}-client" for client in PACKAGED_CLIENTS])
+
+
+def browser(files: str) -> str:
+    return f"infra/package/tools.sh chromium=chromium\n{npm('e2e')} -- {files}"
+
+
+def kubernetes(name: str, scenarios: str, *covers: str) -> Step:
+    return Step(name, f"infra/kubernetes/test.sh {scenarios}", covers, [BUILD_BINARY, BUILD_OPERATOR])
+
+
+def client(language: str) -> Step:
+    folder = f"services/sdk/{language}"
+    shared = ["services/sdk/scenarios/*", "services/sdk/vectors/*", "proto/*"]
+    return end_to_end(f"{language}-client", f"{folder}/test.sh", f"{folder}/*", f"docs/develop/{language}.md", *shared)
+
+
+def kafka_clients(part: str, *covers: str) -> Step:
+    return end_to_end(f"kafka-clients:{part}", f"services/api/kafka/clients/test.sh {part}", *KAFKA_FILES, *covers)
+
+
+# The stream kind and the nodes per region that each seed selects. See `layouts` in chaos/model/model_test.go.
+MODEL_LAYOUTS = ["ordered-1", "regional-3", "home-1", "regional-1", "home-3", "ordered-3"]
+
+
+def model(layout: str) -> Step:
+    command = f"chaos/model/test.sh -seed {MODEL_LAYOUTS.index(layout)} -seeds 1"
+    return end_to_end(f"model:{layout}", command, "chaos/model/*", "services/tools/backup/src/*", *SERVER)
+
+
+def released() -> Iterator[Step]:
+    for line in Path("chaos/released/scenarios.txt").read_text().splitlines():
+        if fields := line.partition("#")[0].split():
+            release, component = fields[:2]
+            command = f"chaos/released/test.sh {release} {component}"
+            yield end_to_end(f"released:{release}:{component}", command, "chaos/released/*", "proto/*")
+
+
+# Part of `make test`.
+GATE = [
+    chaos("smoke"),
+    simulation("smoke"),
+    model("home-1"),
+    *map(client, ["go", *PACKAGED_CLIENTS]),
+    kafka_clients("go"),
+    end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*"),
+]
+
+# CI runs as many of these as its time allows.
+ROTATION = [
+    rust_tests("command-clusters", nextest(COMMAND_CLUSTER_TESTS), covers=COMMAND),
+    chaos("failover", *FAILOVER_FILES),
+    chaos("machines", "chaos/live/*", *DATA_PATH),
+    chaos("storage", *DATA_PATH),
+    chaos("other", "infra/observability/*", *SERVER),
+    simulation("coverage"),
+    *(model(layout) for layout in MODEL_LAYOUTS if layout != "home-1"),
+    kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
+    *map(kafka_clients, ["node", "tools", "connect", "flink", "oauth"]),
+    kafka_clients("failover", *FAILOVER_FILES),
+    end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),
+    all_clients("conformance:short", "services/sdk/conformance/test.sh", *CONFORMANCE_FILES),
+    end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
+    end_to_end("package:hosts", "infra/package/test.sh hosts", "infra/package/*", "docs/get-started/install.md"),
+    kubernetes("kubernetes:short", "short", *KUBERNETES_FILES),
+    *released(),
+]
+
+# Only `make test-full` runs these.
+ON_DEMAND = [
+    chaos("long", *SERVER, *COMMAND),
+    simulation("mutants"),
+    Step("sim:random", "make sim sim-mutants", SIMULATED_FILES),
+    end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),
+    end_to_end("faults", 'make chaos STATE="$PROGRESS_FOLDER/faults.jsonl"', *DATA_PATH, "chaos/live/*"),
+    end_to_end("browser:full", browser(""), "services/console/*", "services/api/admin/src/*"),
+    all_clients("conformance:full", "services/sdk/conformance/test.sh --full", *CONFORMANCE_FILES, *SERVER),
+    all_clients(
+        "sdk-packages",
+        "\n".join(f"services/sdk/{client}/test.sh install" for client in PACKAGED_CLIENTS),
+        *(f"services/sdk/{client}/*" for client in PACKAGED_CLIENTS),
+    ),
+    all_clients("client-benches", "benches/clients/run.sh --smoke", "benches/clients/*"),
+    end_to_end("package:secured", "infra/package/test.sh secured", "infra/package/*", "docs/operate/security.md"),
+    end_to_end("region", "terraform/modules/region/test.sh", "terraform/modules/region/*", "docs/operate/regions.md"),
+    end_to_end("openstack", "terraform/modules/region-openstack/test.sh", "terraform/modules/region*"),
+    kubernetes("kubernetes:full", "", *KUBERNETES_FILES),
+    Step(
+        "benches",
+        f"if command -v go >/dev/null; then benches/peers/jetstream/fetch.sh; fi\n{NEXTEST} --locked -p {BENCHES}",
+        ["benches/*"],
+        [BUILD_BINARY],
+        writes_junit=True,
+    ),
+    # The only suite that runs the RocksDB build and the features that users get.
+    rust_tests(
+        "release",
+        f"""make package
+        export MERIDIAN_BIN=$CARGO_TARGET_DIR/release/meridian
+        {nextest(f"{CHAOS_TESTS} & test(/^(stored|kills)::/)")}
+        infra/package/test.sh hosts""",
+        covers=["*Cargo.toml", "Cargo.lock", "infra/rocksdb.sh", "infra/package/*"],
+    ),
+    Step("install", "infra/test-install.sh", ["*Cargo.toml", "Cargo.lock", "*/build.rs"]),
+]
+SCENARIOS = [*GATE, *ROTATION, *ON_DEMAND]
+
+
+def select(name: str) -> list[Step]:
+    """The scenario of this name, or all scenarios of this suite."""
+    return [scenario for scenario in SCENARIOS if f"{scenario.name}:".startswith(f"{name}:")]
+
+
+def suites_of(scenarios: Iterable[Step]) -> list[str]:
+    return sorted({scenario.name.partition(":")[0] for scenario in scenarios})

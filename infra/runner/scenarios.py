@@ -134,9 +134,10 @@ def model(layout: str) -> Step:
     return end_to_end(f"model:{layout}", command, "chaos/model/*", "services/tools/backup/src/*", *SERVER)
 
 
-def released() -> Iterator[Step]:
+def released(in_rotation: bool) -> Iterator[Step]:
     for line in Path("chaos/released/scenarios.txt").read_text().splitlines():
-        if fields := line.partition("#")[0].split():
+        fields = line.partition("#")[0].split()
+        if fields and (fields[2] == "rotation") == in_rotation:
             release, component = fields[:2]
             command = f"chaos/released/test.sh {release} {component}"
             yield end_to_end(f"released:{release}:{component}", command, "chaos/released/*", "proto/*")
@@ -169,7 +170,7 @@ ROTATION = [
     end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
     end_to_end("package:hosts", "infra/package/test.sh hosts", "infra/package/*", "docs/get-started/install.md"),
     kubernetes("kubernetes:short", "short", *KUBERNETES_FILES),
-    *released(),
+    *released(in_rotation=True),
 ]
 
 # Only `make test-full` runs these.
@@ -207,6 +208,7 @@ ON_DEMAND = [
         infra/package/test.sh hosts""",
         covers=["*Cargo.toml", "Cargo.lock", "infra/rocksdb.sh", "infra/package/*"],
     ),
+    *released(in_rotation=False),
     Step("install", "infra/test-install.sh", ["*Cargo.toml", "Cargo.lock", "*/build.rs"]),
 ]
 SCENARIOS = [*GATE, *ROTATION, *ON_DEMAND]

@@ -6,6 +6,7 @@ use meridian_wire::backoff::Backoff;
 use meridian_wire::fault::{self, CallFailure};
 use tokio::time::Instant;
 use tonic::Status;
+use tonic::codegen::http;
 
 use super::liveness::LivenessMonitor;
 use super::{Channel, Client, NodeIndex};

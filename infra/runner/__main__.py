@@ -21,7 +21,7 @@ from .execute import INTERRUPTED, run_step, run_steps
 from .history import History, Record
 from .results import Outcome, Result, succeeded, summary
 from .scenarios import GATE, ON_DEMAND, ROTATION, SCENARIOS, select, suites_of
-from .steps import BENCHES, Step, with_needs
+from .steps import BUILT_SEPARATELY, Step, with_needs
 
 BUILD = Path(os.environ["MERIDIAN_BUILD"])
 TARGET = Path(os.environ["CARGO_TARGET_DIR"])
@@ -53,7 +53,9 @@ def workspace_crates() -> list[Crate]:
 def crates_with_doctests() -> set[str]:
     """Rustdoc takes seconds even for a crate without doctests."""
     crates = [
-        crate for crate in workspace_crates() if crate.name != BENCHES and Path(crate.folder, "src/lib.rs").exists()
+        crate
+        for crate in workspace_crates()
+        if crate.name not in BUILT_SEPARATELY and Path(crate.folder, "src/lib.rs").exists()
     ]
     names = output_of("git", "ls-files", "--cached", "--others", "--exclude-standard", "-z", "--", "*/src/*.rs")
     files = [Path(os.fsdecode(name)) for name in names.split(b"\0") if name]

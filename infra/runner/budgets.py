@@ -28,6 +28,7 @@ BUDGETS = {
     "conformance-driver-tests": Budget(cpu=60, elapsed=60),
     "client-benches-tests": Budget(cpu=60, elapsed=60),
     "console-tests": Budget(cpu=60, elapsed=60),
+    "tidy": Budget(cpu=60),
     "lint-examples": Budget(cpu=60),
     "lint-go-client": Budget(cpu=60),
     "lint-python-client": Budget(cpu=60),

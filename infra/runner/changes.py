@@ -28,7 +28,6 @@ EXTRA_TEST_INPUTS = {
         "services/sdk/vectors/*",
     ),
     "meridian-sinks": ("docs/billing/sinks.md",),
-    "meridian-tidy": ("*.rs", "*Cargo.toml"),
 }
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
@@ -60,13 +61,15 @@ def run_step(step: Step, logs: Path) -> Result:
             print("".join(f"[{step.name}] {line}\n" for line in lines if line), end="", flush=True)
     child.returncode = os.waitstatus_to_exitcode(status)
     tests = parse_junit(junit.read_text()) if junit and junit.exists() else []
-    skips = skipped_lines(log.read_text(errors="replace")) + [skip for test in tests for skip in test.skips]
+    text = log.read_text(errors="replace")
+    advice = re.findall(r"ADVICE: (.*)", text)
+    skips = skipped_lines(text) + [skip for test in tests for skip in test.skips]
     outcome = stopped_as or (Outcome.PASSED if child.returncode == 0 else Outcome.FAILED)
     if outcome is Outcome.PASSED and junit and not junit.exists():
         print(f"[{step.name}] nextest wrote no report to {junit}")
         outcome = Outcome.FAILED
     cpu_seconds = usage.ru_utime + usage.ru_stime
-    result = Result(step.name, outcome, time.monotonic() - started, sorted(set(skips)), tests, cpu_seconds)
+    result = Result(step.name, outcome, time.monotonic() - started, sorted(set(skips)), tests, cpu_seconds, advice)
     print(f"== {step.name}: {outcome.value} after {result.seconds:.0f} s", flush=True)
     return result
 

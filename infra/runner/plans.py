@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Sequence
 from .changes import matches
 from .scenarios import GATE, SCENARIO_TESTS
 from .steps import (
-    BENCHES,
+    BUILT_SEPARATELY,
     QUICK_LINTS,
     QUICK_TESTS,
     SLOW_LINTS,
@@ -29,8 +29,8 @@ def lint_plan() -> list[Step]:
 
 def check_plan(files: Sequence[str], crates: Collection[str], with_doctests: Collection[str] = ()) -> list[Step]:
     """Plans `make check` for the changed `files` and the `crates` that they affect."""
-    steps = [step for step in [*QUICK_LINTS, *QUICK_TESTS, *SLOW_LINTS] if matches(files, step.covers)]
-    built = select(set(crates) - {BENCHES})
+    steps = [step for step in [*QUICK_LINTS, *QUICK_TESTS, TIDY, *SLOW_LINTS] if matches(files, step.covers)]
+    built = select(set(crates) - set(BUILT_SEPARATELY))
     if built:
         # These tests mostly wait, so more of them can run at once than in `make test`.
         command = nextest(f"not {SCENARIO_TESTS}") + " --no-tests pass --test-threads 9"
@@ -48,4 +48,4 @@ def test_plan(with_doctests: Collection[str]) -> list[Step]:
         clippy("--workspace"),
         doctests(select(with_doctests)),
     ]
-    return with_needs([*QUICK_LINTS, *QUICK_TESTS, *SLOW_LINTS, *rust, *GATE])
+    return with_needs([*QUICK_LINTS, *QUICK_TESTS, TIDY, *SLOW_LINTS, *rust, *GATE])

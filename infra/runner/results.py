@@ -22,7 +22,6 @@ class TestCase:
     seconds: float
     failed: bool
     skips: Sequence[str] = ()
-    advice: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -34,6 +33,8 @@ class Result:
     tests: Sequence[TestCase] = field(default=(), repr=False)
     cpu_seconds: float = 0.0
     """User and system time of the step's processes, except those that no parent waited for."""
+    advice: Sequence[str] = ()
+    """Findings that do not fail the step, which prints them as `ADVICE: text`."""
 
 
 def skipped_lines(output: str) -> list[str]:
@@ -48,7 +49,6 @@ def parse_junit(xml: str) -> list[TestCase]:
             seconds=float(case.get("time", "0")),
             failed=case.find("failure") is not None or case.find("error") is not None,
             skips=skipped_lines("\n".join(case.itertext())),
-            advice=re.findall(r"ADVICE: (.*)", "\n".join(case.itertext())),
         )
         for case in ElementTree.fromstring(xml).iter("testcase")
     ]
@@ -71,7 +71,7 @@ def summary(results: Sequence[Result], omitted: Sequence[str], over_budget: Sequ
         "Slowest Rust tests": [f"{test.seconds:5.1f} s  {test.name}" for test in slowest],
         "Not part of this run": omitted,
         "Over budget (infra/runner/budgets.py)": over_budget,
-        "Advice": [advice for test in tests for advice in test.advice],
+        "Advice": [advice for result in results for advice in result.advice],
         "Skipped on this machine": skips,
         "Failed Rust tests": [test.name for test in tests if test.failed],
     }

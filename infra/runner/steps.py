@@ -43,7 +43,9 @@ def with_needs(steps: Iterable[Step]) -> list[Step]:
 
 # The benchmarks are linted but not built, because that compiles librdkafka.
 BENCHES = "meridian-benches"
-ALL_BUT_BENCHES = f"--workspace --exclude {BENCHES}"
+# The tidy tests have their own step: see `lto` in Cargo.toml.
+BUILT_SEPARATELY = (BENCHES, "meridian-tidy")
+TESTED_PACKAGES = " --exclude ".join(["--workspace", *BUILT_SEPARATELY])
 
 BUILD_CONSOLE = Step("build-console", "infra/console.sh")
 # cargo-deny and the tidy tests read the sources of every platform's dependencies, offline.
@@ -81,7 +83,7 @@ def nextest(filterset: str) -> str:
     return f"{NEXTEST} {metadata} --filterset '{filterset}'"
 
 
-def rust_tests(name: str, command: str, packages: str = ALL_BUT_BENCHES, covers: Sequence[str] = ()) -> Step:
+def rust_tests(name: str, command: str, packages: str = TESTED_PACKAGES, covers: Sequence[str] = ()) -> Step:
     return Step(name, command, covers, [build_tests(packages), BUILD_BINARY, FETCH_SERVERS], writes_junit=True)
 
 
@@ -154,4 +156,6 @@ QUICK_TESTS = [
     ),
     Step("console-tests", npm("test"), CONSOLE_FILES, [BUILD_CONSOLE]),
 ]
-TIDY = Step("tidy", "cargo test --locked --quiet -p meridian-tidy", needs=[FETCH_CRATES])
+TIDY = Step(
+    "tidy", "cargo test --locked --quiet -p meridian-tidy", ["*.rs", "*Cargo.toml", "Cargo.lock"], [FETCH_CRATES]
+)

@@ -24,7 +24,7 @@ CRATES = [
 
 JUNIT = """<testsuites><testsuite>
 <testcase classname="a" name="quick" time="0.5"><system-err>SKIPPED: quick: needs root</system-err></testcase>
-<testcase classname="a" name="slow" time="12.5"><failure/><system-err>ADVICE: split it</system-err></testcase>
+<testcase classname="a" name="slow" time="12.5"><failure/></testcase>
 </testsuite></testsuites>"""
 
 
@@ -129,6 +129,11 @@ class ExecuteTest(unittest.TestCase):
         self.assertIs(result.outcome, Outcome.FAILED)
         self.assertIn("timed out", printed)
 
+    def test_advice_is_listed_and_does_not_fail(self):
+        result, _ = self.run_command("echo 'ADVICE: split the crate' >&2")
+        self.assertTrue(succeeded([result], allow_skips=False))
+        self.assertIn("Advice\n  split the crate", summary([result], [], [], 0))
+
     def test_a_skip_fails_only_where_skips_are_forbidden(self):
         result, _ = self.run_command("echo 'SKIPPED: browser: no Chromium' >&2")
         self.assertEqual(result.skips, ["browser: no Chromium"])
@@ -160,7 +165,7 @@ class SummaryTest(unittest.TestCase):
         self.assertEqual(tests[0].skips, ["quick: needs root"])
         text = summary([Result("rust", Outcome.FAILED, 13, tests=tests, cpu_seconds=9)], ["the browser"], ["rust"], 75)
         self.assertIn("13 s     9 s  FAILED   rust", text)
-        self.assertIn("budgets.py)\n  rust\n\nAdvice\n  split it", text)
+        self.assertIn("budgets.py)\n  rust", text)
         self.assertIn("Slowest Rust tests\n   12.5 s  a slow\n    0.5 s  a quick", text)
         self.assertIn("Not part of this run\n  the browser", text)
         self.assertIn("Failed Rust tests\n  a slow", text)

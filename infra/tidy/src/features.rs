@@ -7,7 +7,9 @@ use crate::manifest::{WORKSPACE_HACK_CRATE, WorkspaceMetadata};
 
 const WORKSPACE_HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
 /// Crates that need not depend on `workspace-hack`. `base2histogram` cannot, because `workspace-hack` depends on it.
-const WORKSPACE_HACK_EXEMPT_CRATES: [&str; 3] = [WORKSPACE_HACK_CRATE, "meridian-benches", "base2histogram"];
+/// `meridian-tidy` is built separately: see `lto` in the workspace's `Cargo.toml`.
+const WORKSPACE_HACK_EXEMPT_CRATES: [&str; 4] =
+    [WORKSPACE_HACK_CRATE, "meridian-benches", "meridian-tidy", "base2histogram"];
 
 /// The feature sets of each third-party package, by name and version. A package can have two: Cargo resolves the dependencies of
 /// build scripts and procedural macros separately.

@@ -27,7 +27,7 @@ async def build_agent(client: str) -> list[str] | None:
     if client == "rust":
         build = ["cargo", "build", "--locked", "--example", "conformance_agent"]
         # The packages of `make test`, whose features and build this then shares.
-        build += ["--workspace", "--exclude", "meridian-benches"]
+        build += ["--workspace", "--exclude", "meridian-benches", "--exclude", "meridian-tidy"]
         options = ["--manifest-path", str(SDK / "rust/Cargo.toml"), "--message-format", "json-render-diagnostics"]
         messages = map(json.loads, (await output_of(build + options, BUILD_TIMEOUT)).splitlines())
         return [message["executable"] for message in messages if message.get("executable")]

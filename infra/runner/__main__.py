@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import fcntl
+import functools
 import hashlib
 import json
 import os
@@ -26,8 +27,9 @@ from .steps import BUILT_SEPARATELY, Step, with_needs
 BUILD = Path(os.environ["MERIDIAN_BUILD"])
 TARGET = Path(os.environ["CARGO_TARGET_DIR"])
 LOGS = BUILD / "logs"
-HISTORY = History(BUILD / "history")
 ALLOW_SKIPS = os.environ.get("CI") != "true"
+# A local pass may depend on uncommitted changes or on another binary, so it does not count for CI.
+HISTORY = History(BUILD / ("history" if ALLOW_SKIPS else "ci-history"))
 
 
 def output_of(*command: str) -> bytes:
@@ -90,7 +92,7 @@ def is_commit(name: str) -> bool:
 def run_logged(step: Step) -> Result:
     commit = output_of("git", "rev-parse", "HEAD").decode().strip()
     result = run_step(step, LOGS)
-    HISTORY.update(step.name, lambda record: record.after(result, commit, time.time()))
+    HISTORY.update(step.name, lambda record: record.after(result, commit, time.time(), ALLOW_SKIPS))
     return result
 
 
@@ -161,17 +163,21 @@ def run_suites(names: Sequence[str]) -> bool:
     return run(with_needs(step for name in names for step in select(name)), ["everything else: make test-full"])
 
 
-def is_affected(scenario: Step, record: Record) -> bool:
-    """Whether a file that the scenario covers has changed since its last pass, or else in the recent commits."""
-    bases = (base for base in (record.passed_commit, "HEAD~20") if base and is_commit(base))
-    return matches(changed_files(next(bases, "HEAD")), scenario.covers)
+@functools.cache
+def changed_since_pass(passed_commit: str) -> list[str]:
+    """Falls back to the changes of the recent commits if the pass is unknown."""
+    return changed_files(next((base for base in (passed_commit, "HEAD~20") if base and is_commit(base)), "HEAD"))
 
 
 def rotate(minutes: int) -> bool:
+    if missing := [scenario.name for scenario in ROTATION if scenario.name not in BUDGETS]:
+        sys.exit(f'scenario "{missing[0]}" has no budget: add one to infra/runner/budgets.py')
     with exclusive_run():
         started = time.monotonic()
         records = HISTORY.read()
-        affected = {scenario.name for scenario in ROTATION if is_affected(scenario, records[scenario.name])}
+        affected = {
+            step.name for step in ROTATION if matches(changed_since_pass(records[step.name].passed_commit), step.covers)
+        }
         queue = rotation.by_priority(ROTATION, records, affected, output_of("git", "rev-parse", "HEAD"))
 
         def fits(scenario: Step) -> bool:
@@ -181,7 +187,9 @@ def rotate(minutes: int) -> bool:
         results, deferred = rotation.run_those_that_fit(queue, fits, run_logged)
         for name in deferred:
             HISTORY.update(name, Record.deferred)
-        return report(results, [f"{name}: {records[name].describe()}" for name in deferred], started)
+        # A known failure must not pass for lack of time.
+        results += [Result(name, Outcome.NOT_RUN) for name in deferred if records[name].failed]
+        return report(results, [f"{name}: did not fit; {records[name].describe()}" for name in deferred], started)
 
 
 def test_full() -> bool:

@@ -20,13 +20,13 @@ JUNIT_REPORT = Path("target/nextest/default/junit.xml")
 INTERRUPTED = Event()
 
 
-def terminate_tree(pid: int) -> None:
+def terminate_tree(pid: int, how: signal.Signals) -> None:
     """Terminates a process and its descendants. A separate process group would prevent sudo password prompts."""
     children = subprocess.run(["pgrep", "-P", str(pid)], stdout=subprocess.PIPE, check=False).stdout.split()
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, signal.SIGTERM)
+        os.kill(pid, how)
     for child in children:
-        terminate_tree(int(child))
+        terminate_tree(int(child), how)
 
 
 def run_step(step: Step, logs: Path) -> Result:
@@ -54,7 +54,8 @@ def run_step(step: Step, logs: Path) -> Result:
                 stopped_as = Outcome.INTERRUPTED if INTERRUPTED.is_set() else Outcome.FAILED
                 if stopped_as is Outcome.FAILED:
                     print(f"timed out after {step.timeout_seconds:.0f} s", file=output, flush=True)
-                terminate_tree(child.pid)
+                # A step that hangs may also hang in its handler for SIGTERM.
+                terminate_tree(child.pid, signal.SIGKILL if stopped_as is Outcome.FAILED else signal.SIGTERM)
             exited_pid, status, usage = os.wait4(child.pid, os.WNOHANG)
             running = exited_pid == 0
             *lines, unfinished_line = (unfinished_line + reader.read() + ("" if running else "\n")).split("\n")

@@ -23,10 +23,11 @@ class Record:
     deferrals: int = 0
     """Number of rotations that have had no time for the step since its last pass."""
 
-    def after(self, result: Result, commit: str, now: float) -> "Record":
+    def after(self, result: Result, commit: str, now: float, allow_skips: bool = True) -> "Record":
         if succeeded([result], allow_skips=False):
             return Record(commit, now, result.seconds, result.cpu_seconds)
-        return replace(self, failed=self.failed or result.outcome is Outcome.FAILED)
+        failed = result.outcome is Outcome.FAILED or (bool(result.skips) and not allow_skips)
+        return replace(self, failed=self.failed or failed)
 
     def deferred(self) -> "Record":
         return replace(self, deferrals=self.deferrals + 1)

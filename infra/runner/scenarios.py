@@ -135,12 +135,21 @@ def model(layout: str) -> Step:
 
 
 def released(in_rotation: bool) -> Iterator[Step]:
-    for line in Path("chaos/released/scenarios.txt").read_text().splitlines():
-        fields = line.partition("#")[0].split()
-        if fields and (fields[2] == "rotation") == in_rotation:
-            release, component = fields[:2]
-            command = f"chaos/released/test.sh {release} {component}"
-            yield end_to_end(f"released:{release}:{component}", command, "chaos/released/*", "proto/*")
+    covers = {
+        "kafka": KAFKA_FILES,
+        "rust": ["services/sdk/rust/src/*"],
+        "terraform": ["terraform/*", "services/node/src/config/*"],
+    }
+    table = Path("chaos/released/scenarios.txt")
+    for line in table.read_text().splitlines():
+        match line.partition("#")[0].split():
+            case [release, component, "rotation" | "on-demand" as schedule]:
+                if (schedule == "rotation") == in_rotation:
+                    files = ["chaos/released/*", "proto/*", *covers.get(component.partition("-")[0], [])]
+                    command = f"chaos/released/test.sh {release} {component}"
+                    yield end_to_end(f"released:{release}:{component}", command, *files)
+            case [_, *_]:
+                raise SystemExit(f'invalid line "{line}" in {table}: expected RELEASE COMPONENT rotation|on-demand')
 
 
 # Part of `make test`.

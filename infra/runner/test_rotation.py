@@ -81,6 +81,10 @@ class HistoryTest(unittest.TestCase):
             self.assertEqual(failed.after(result, "new", 3), failed)
         self.assertEqual(failed.after(Result("a", Outcome.PASSED, 5, cpu_seconds=7), "new", 3), Record("new", 3, 5, 7))
 
+    def test_a_forbidden_skip_is_a_failure(self):
+        skipped = Result("a", Outcome.PASSED, skips=["no Java"])
+        self.assertEqual([Record().after(skipped, "", 1, allowed).failed for allowed in (True, False)], [False, True])
+
     def test_records_are_stored_and_a_damaged_one_is_ignored(self):
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "damaged.json").write_text('{"passed_')

@@ -124,8 +124,8 @@ class ExecuteTest(unittest.TestCase):
         self.assertGreater(result.cpu_seconds, 0.29)
         self.assertLess(result.cpu_seconds, result.seconds)
 
-    def test_a_step_that_times_out_fails_whatever_its_exit_status(self):
-        result, printed = self.run_command("trap 'exit 0' TERM; sleep 600 & wait", timeout_seconds=0.2)
+    def test_a_step_that_times_out_fails_even_if_it_ignores_sigterm(self):
+        result, printed = self.run_command("trap '' TERM; sleep 600 & wait", timeout_seconds=0.2)
         self.assertIs(result.outcome, Outcome.FAILED)
         self.assertIn("timed out", printed)
 

@@ -70,6 +70,6 @@ expect_output 'successful' groups --delete --group classic --group consumer
 
 # Events published in one region appear as a separate topic in the other.
 at=$KAFKA_EU expect_output 'total of 100 messages' consume us.bills --max-messages 100
-expect_output '^20000 records sent' kafka $tools.ProducerPerformance --topic bills --num-records 20000 --record-size 200 --throughput -1
+expect_output '(^| )20000 records sent' kafka $tools.ProducerPerformance --topic bills --num-records 20000 --record-size 200 --throughput -1
 expect_output 'bills:0:[1-9]' kafka $tools.GetOffsetShell --topic bills
 topics --delete --topic bills

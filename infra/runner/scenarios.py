@@ -159,21 +159,20 @@ GATE = [
     model("home-1"),
     *map(client, ["go", *PACKAGED_CLIENTS]),
     kafka_clients("go"),
-    end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*"),
 ]
 
 # CI runs as many of these as its time allows.
 ROTATION = [
     rust_tests("command-clusters", nextest(COMMAND_CLUSTER_TESTS), covers=COMMAND),
-    chaos("failover", *FAILOVER_FILES),
     chaos("machines", "chaos/live/*", *DATA_PATH),
     chaos("storage", *DATA_PATH),
     chaos("other", "infra/observability/*", *SERVER),
     simulation("coverage"),
-    *(model(layout) for layout in MODEL_LAYOUTS if layout != "home-1"),
+    *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
-    *map(kafka_clients, ["node", "tools", "connect", "flink", "oauth"]),
+    *map(kafka_clients, ["node", "flink", "oauth"]),
     kafka_clients("failover", *FAILOVER_FILES),
+    end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*"),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),
     all_clients("conformance:short", "services/sdk/conformance/test.sh", *CONFORMANCE_FILES),
     end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
@@ -185,6 +184,10 @@ ROTATION = [
 # Only `make test-full` runs these.
 ON_DEMAND = [
     chaos("long", *SERVER, *COMMAND),
+    chaos("failover", *FAILOVER_FILES),
+    # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
+    model("ordered-3"),
+    *map(kafka_clients, ["tools", "connect"]),
     simulation("mutants"),
     Step("sim:random", "make sim sim-mutants", SIMULATED_FILES),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),

@@ -106,6 +106,7 @@ class PlansTest(unittest.TestCase):
     def test_the_model_scenarios_match_the_layouts_of_the_test(self):
         layouts = re.findall(r'\{(\w+)Stream, "[a-z,]+", (\d+)\}', Path("chaos/model/model_test.go").read_text())
         self.assertEqual(["-".join(layout) for layout in layouts], scenarios.MODEL_LAYOUTS)
+        self.assertTrue(all(scenarios.select(f"model:{layout}") for layout in scenarios.MODEL_LAYOUTS))
 
 
 class ExecuteTest(unittest.TestCase):

@@ -158,7 +158,6 @@ GATE = [
     simulation("smoke"),
     model("home-1"),
     *map(client, ["go", *PACKAGED_CLIENTS]),
-    kafka_clients("go"),
 ]
 
 # CI runs as many of these as its time allows.
@@ -170,7 +169,7 @@ ROTATION = [
     simulation("coverage"),
     *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
-    *map(kafka_clients, ["node", "flink", "oauth"]),
+    *map(kafka_clients, ["go", "node", "flink", "oauth"]),
     kafka_clients("failover", *FAILOVER_FILES),
     end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*"),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),

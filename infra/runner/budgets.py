@@ -63,6 +63,7 @@ BUDGETS = {
     "kafka-clients:python": Budget(cpu=200, elapsed=260),
     "kafka-clients:go": Budget(cpu=95, elapsed=125),
     "kafka-clients:node": Budget(cpu=100, elapsed=150),
+    "kafka-clients:tools": Budget(cpu=160, elapsed=145),
     "kafka-clients:flink": Budget(cpu=95, elapsed=95),
     "kafka-clients:oauth": Budget(cpu=10, elapsed=30),
     "kafka-clients:failover": Budget(cpu=670, elapsed=720),

@@ -169,7 +169,7 @@ ROTATION = [
     simulation("coverage"),
     *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
-    *map(kafka_clients, ["go", "node", "flink", "oauth"]),
+    *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
     kafka_clients("failover", *FAILOVER_FILES),
     end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*"),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),
@@ -186,7 +186,7 @@ ON_DEMAND = [
     chaos("failover", *FAILOVER_FILES),
     # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
     model("ordered-3"),
-    *map(kafka_clients, ["tools", "connect"]),
+    kafka_clients("connect"),
     simulation("mutants"),
     Step("sim:random", "make sim sim-mutants", SIMULATED_FILES),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),

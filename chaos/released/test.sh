@@ -36,6 +36,53 @@ exclude_tests() {
     done < <(grep "^$release $component " "$here/exclusions.txt")
 }
 
+# Restricts a client's tests to those that its release runs only with a server.
+select_live_tests() {
+    local script=services/sdk/$component/test.sh
+    case $component in
+    go) edit 's/go test /&-run "^(Example|TestLive)" /' "$script" ;;
+    python) edit 's,"\$\{@:2\}",tests/test_live.py,' "$script" ;;
+    typescript) edit 's/\*\.test\.js/live.test.js/' "$script" ;;
+    java) edit 's/filter=\(\)/filter=(--include-tag live)/' "$script" ;;
+    esac
+}
+
+# Applies later fixes of races and timing assumptions to the released tests.
+backport_test_fixes() {
+    case $release:$component in
+    0.1.0:rust*)
+        # A child's command line is empty just after it is spawned, so signal it by PID until it is reaped.
+        edit '/signals::to_node\(pid, &self.config\(region\), signal\)/i if self.node(region).child.is_some() { return signals::to(pid, signal); }' \
+            chaos/src/world.rs
+        edit '/panic!\("\{region\} ended /i self.has_ended(region);' chaos/src/world.rs
+        # Limit the events for each kill. Otherwise, on a slow machine, each verification takes longer than the last.
+        edit 's/std::sync::atomic::.*/tokio::sync::Semaphore;/
+            s/AtomicBool::new\(false\)/Semaphore::new(0)/
+            s/AtomicBool/Semaphore/
+            s/stop\.store\(.*/stop.close();/
+            s/while !stop\.load\(.*/while let Ok(permit) = stop.acquire().await { permit.forget();/
+            /done \+= strike\(/i for publisher in publishing.values() { publisher.stop.add_permits(100); }' chaos/tests/kills.rs
+        ;;
+    0.2.0:go)
+        # A read until caught up can end before the client's node has applied an acknowledged event.
+        local dir=services/sdk/go await='if err := meridian.AwaitReadable(ctx, client,'
+        git -C "$root" show "90fab90ac6012b87ab08fe466a9180a687bf59c8:$dir/export_test.go" >"$dir/export_test.go"
+        edit "/^func publish\(/,/^}/ s/^}/$await stream); err != nil { log.Fatal(err) }\n}/" "$dir/example_test.go"
+        edit "/rest, err := client.NewConsumer\(\"payments\"/i $await \"payments\"); err != nil { t.Fatal(err) }" "$dir/live_test.go"
+        edit "/read := func\(options /i $await \"starts\"); err != nil { t.Fatal(err) }" "$dir/live_test.go"
+        ;;
+    0.2.0:kafka-go)
+        # A restarted node answers clients before `meridian dev` records its new PID.
+        edit '/if err := syscall.Kill/ { N; N; s/if err := ([^;]*);.*/until(ctx, t, "the node is killed", func() bool { return \1 == nil })/ }' \
+            "$kafka/clients/go/events_test.go"
+        ;;
+    0.[23].0:kafka-tools)
+        # On a slow machine, progress lines precede the total.
+        edit 's/\^(20000 records sent)/(^| )\1/' "$kafka/clients/tools/test.sh"
+        ;;
+    esac
+}
+
 # Makes the released provider's tests apply their configurations with the current provider.
 use_current_provider() (
     rm -rf services/sdk/go terraform/provider/internal/current
@@ -79,7 +126,11 @@ test_rust() {
         targets="lib = { name = 'meridian_chaos', path = '$tree/chaos/src/lib.rs' }
 test = [{ name = '$name', path = '$tree/chaos/tests/kills.rs' }]"
         ;;
-    0.2.0) targets="test = [{ name = '$name', path = '../rust/tests/scenarios/main.rs' }]" ;;
+    0.2.0)
+        targets="test = [{ name = '$name', path = '../rust/tests/scenarios/main.rs' }]"
+        # The fake bus is part of the client, so only the current one can change.
+        [[ $1 == "$root" ]] || edit '/^async fn the_fake_bus_/i #[ignore]' services/sdk/rust/tests/scenarios/main.rs
+        ;;
     *) targets="example = [{ name = '$name', path = '../rust/examples/conformance_agent.rs' }]" ;;
     esac
     mkdir -p "$package"
@@ -123,12 +174,14 @@ if [[ $release == 0.2.0 ]]; then
     edit 's/go vet |gofmt -l |[./]*infra\/staticcheck.sh|npx biome |"[^ ]*\/(ruff|mypy)" |(ruff|mypy) /true /g' \
         {"$kafka/clients",services/sdk/{examples,go},terraform/provider}/test.sh
 fi
+backport_test_fixes
 # Go's test cache does not notice a new server binary.
 GOFLAGS="$(go env GOFLAGS 2>/dev/null || true) -count=1"
 export GOFLAGS
 
 case $component in
 go | python | typescript | java)
+    select_live_tests
     "services/sdk/$component/test.sh"
     [[ $release == 0.2.0 ]] || services/sdk/conformance/test.sh "$component"
     ;;

@@ -76,6 +76,10 @@ backport_test_fixes() {
         edit '/if err := syscall.Kill/ { N; N; s/if err := ([^;]*);.*/until(ctx, t, "the node is killed", func() bool { return \1 == nil })/ }' \
             "$kafka/clients/go/events_test.go"
         ;;
+    0.[23].0:terraform-provider | 0.[23].0:terraform-configurations)
+        # Two tests can pick the same base port. Without one, `meridian dev` reserves its ports.
+        edit 's/, "--base-port", fmt.Sprint\(freePorts\(\)\)//' terraform/provider/internal/provider/*_test.go
+        ;;
     0.[23].0:kafka-tools)
         # On a slow machine, progress lines precede the total.
         edit 's/\^(20000 records sent)/(^| )\1/' "$kafka/clients/tools/test.sh"
@@ -94,7 +98,12 @@ use_current_provider() (
     edit 's,/internal/provider",/internal/current",' main.go
     cp "$here/current_test.go.in" internal/provider/current_test.go
     edit 's/WithError\(New\(/WithError(newCurrent(/' internal/provider/*_test.go
-    [[ $release != 0.2.0 ]] || edit 's/resource\.Test\(t, resource/testWithAnyWording(t, resource/' internal/provider/*_test.go
+    [[ $release == 0.2.0 ]] || return 0
+    edit 's/resource\.Test\(t, resource/testWithAnyWording(t, resource/' internal/provider/*_test.go
+    # In these two steps the releases conflict, and the tests of 0.3.0 assert the opposite: removing an attribute resets it, and a
+    # stream's deletion protection also applies outside Terraform.
+    edit 's/(ordersOf\(5\), PostApplyFunc: are)\(2\)/\1(0)/' internal/provider/stream_min_regions_test.go
+    edit '/ExpectError: .*is protected/a {Config: streamConfig(w, "lives", "deletion_protection = false")},' internal/provider/stream_test.go
 )
 
 # Applies the released example with the released and then the current modules, and checks every node.toml that it generates.

@@ -6,12 +6,9 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"math/rand/v2"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"sync"
 	"syscall"
 	"testing"
@@ -86,7 +83,7 @@ func startCluster(options ...string) (*testCluster, error) {
 	}
 	c := &testCluster{dir: dir, cluster: filepath.Join(dir, "data", "cluster.json")}
 	c.process = exec.Command(os.Getenv("MERIDIAN_BIN"), append([]string{"dev", "--secure", "--processes",
-		"--data", filepath.Join(dir, "data"), "--base-port", fmt.Sprint(freePorts())}, options...)...)
+		"--data", filepath.Join(dir, "data")}, options...)...)
 	c.process.Stdout, c.process.Stderr = log, log
 	if err := c.process.Start(); err != nil {
 		return nil, err
@@ -111,33 +108,6 @@ func (c *testCluster) stop() {
 	_ = c.process.Process.Signal(os.Interrupt)
 	<-c.exited
 	_ = os.RemoveAll(c.dir)
-}
-
-// freePorts finds a base port with three free ports at each of the offsets 0, 100 and 200. It picks at random because other tests search
-// at the same time. MERIDIAN_PORTS is the start of the 1,000 ports to search.
-func freePorts() int {
-	first, err := strconv.Atoi(os.Getenv("MERIDIAN_PORTS"))
-	if err != nil {
-		first = 28000
-	}
-	for {
-		base := first + 10*rand.IntN(10) + 300*rand.IntN(3)
-		taken := false
-		for node := range 3 {
-			taken = taken || !isPortFree(base+node) || !isPortFree(base+100+node) || !isPortFree(base+200+node)
-		}
-		if !taken {
-			return base
-		}
-	}
-}
-
-func isPortFree(port int) bool {
-	listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-	if err == nil {
-		_ = listener.Close()
-	}
-	return err == nil
 }
 
 // provider returns a provider block that connects to the cluster.

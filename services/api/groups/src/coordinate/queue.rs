@@ -10,6 +10,7 @@ use super::super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
 use super::super::queue::handle::lease_lost_error;
 use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT};
 use crate::queue::exposure::dlq_exposes_source_events;
+use crate::queue::receive::WaitingWorkerGuard;
 use crate::runtime::coordinator::ActiveRegion;
 
 /// A waiting worker polls every second, so it is considered gone after this long.
@@ -37,6 +38,8 @@ impl GroupRequestContext<'_> {
                 tokio::time::sleep(Duration::from_millis(request.wait_ms)).await;
                 return Ok(v1::ReceiveResponse::default());
             }
+            // Count the worker before it creates the queue, because a deletion can see the queue before it is stored.
+            let _waiter = WaitingWorkerGuard::new(&self.group_cell);
             if is_global.is_none() {
                 self.check_default_dlq_permissions()?;
                 self.put_queue(None).await?;

@@ -11,7 +11,7 @@ pub mod handle;
 pub(crate) mod load;
 pub mod maintenance;
 mod reader;
-mod receive;
+pub(crate) mod receive;
 pub(crate) mod residency;
 mod restore;
 pub mod resume;

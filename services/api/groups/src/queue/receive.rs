@@ -33,10 +33,10 @@ const UNREADABLE_EVENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 const STREAM_DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts a worker as waiting for events. Dropping the guard wakes another waiting worker to check for events.
-struct WaitingWorkerGuard(Arc<GroupCell>);
+pub(crate) struct WaitingWorkerGuard(Arc<GroupCell>);
 
 impl WaitingWorkerGuard {
-    fn new(cell: &Arc<GroupCell>) -> Self {
+    pub(crate) fn new(cell: &Arc<GroupCell>) -> Self {
         cell.waiting_worker_count.fetch_add(1, Ordering::Relaxed);
         Self(cell.clone())
     }
@@ -70,9 +70,8 @@ impl Drop for LeaseGuard<'_> {
 
 impl QueueHandle {
     /// Leases events to a worker. The response is empty if no event becomes available within the request's `wait_ms`.
-    /// The caller must have validated the request.
+    /// The caller must have validated the request, and must hold a [`WaitingWorkerGuard`].
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
-        let _waiter = WaitingWorkerGuard::new(&self.group_cell);
         let started_at = Instant::now();
         let deadline = started_at + Duration::from_millis(request.wait_ms);
         let lease_request = LeaseRequest {

@@ -10,7 +10,7 @@ release package bench bench-full: export ROCKSDB_LIB_DIR := $(MERIDIAN_BUILD)/ro
 RUNNER := exec python3 -B -m infra.runner
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release demo check test rotation test-full lint fmt sim sim-mutants chaos bench bench-full package image provider sdk clean
+.PHONY: help setup build release demo check test rotation test-full lint fmt sim sim-nodes sim-cores sim-mutants chaos bench bench-full package image provider sdk clean
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -47,7 +47,13 @@ lint: setup ## Runs all linters and type checkers.
 fmt: ## Formats the Rust code.
 	cargo fmt --all
 
-sim: setup ## Runs the simulation and reports seeds that violate an invariant. SEEDS=count (default 10000), FROM=first seed (default random).
+sim: sim-cores sim-nodes ## Runs both simulations, and reports the seeds that violate an invariant. FROM=first seed (default random).
+
+sim-nodes: build ## Simulates whole nodes for MINUTES (default 10), or until SEEDS seeds have run.
+	MERIDIAN_BIN="$(or $(MERIDIAN_BIN),$(CARGO_TARGET_DIR)/debug/meridian)" cargo run --locked -p meridian-sim-nodes -- run \
+		--minutes $(or $(MINUTES),10) --seeds $(or $(SEEDS),10000) $(if $(FROM),--from $(FROM))
+
+sim-cores: setup ## Simulates the log, the mirrors and placement. SEEDS=count (default 10000).
 	cargo run --locked --profile sim -p meridian-sim -- run --seeds $(or $(SEEDS),10000) $(if $(FROM),--from $(FROM))
 
 sim-mutants: setup ## Injects one deliberate bug at a time into the simulation, and shows which checker detects it.

@@ -46,6 +46,7 @@ BUDGETS = {
     "doctests": Budget(cpu=20),
     "chaos:smoke": Budget(cpu=165, elapsed=105),
     "sim:smoke": Budget(cpu=80, elapsed=55),
+    "sim:nodes": Budget(cpu=100, elapsed=70),
     "model:home-1": Budget(cpu=55, elapsed=75),
     "go-client": Budget(cpu=30, elapsed=50),
     "python-client": Budget(cpu=15, elapsed=25),

@@ -40,9 +40,10 @@ def starting_with(prefixes: Iterable[str]) -> str:
 
 CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-live::live))"
 SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
+NODE_SIMULATION_TESTS = "binary_id(meridian-sim-nodes::seeds)"
 COMMAND_CLUSTER_TESTS = "(binary_id(meridian-cli::cli) & test(/^secure_cluster::/))"
 # `rust-tests` runs all other Rust tests.
-SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {COMMAND_CLUSTER_TESTS})"
+SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {NODE_SIMULATION_TESTS} | {COMMAND_CLUSTER_TESTS})"
 
 # A test belongs to the first part that has a prefix of its name. The last part takes all others, so none is left out.
 CHAOS_PARTS = {
@@ -156,6 +157,7 @@ def released(in_rotation: bool) -> Iterator[Step]:
 GATE = [
     chaos("smoke"),
     simulation("smoke"),
+    rust_tests("sim:nodes", nextest(NODE_SIMULATION_TESTS), covers=["chaos/hosts/*", "chaos/nodes/*", *SERVER]),
     model("home-1"),
     *map(client, ["go", *PACKAGED_CLIENTS]),
 ]

@@ -112,7 +112,7 @@ fn run_seeds(
     mutant: Option<Mutant>,
 ) -> ExitCode {
     println!(
-        "running {seed_count} seeds from {first_seed}; to repeat them: make sim SEEDS={seed_count} FROM={first_seed}"
+        "running {seed_count} seeds from {first_seed}; to repeat them: make sim-cores SEEDS={seed_count} FROM={first_seed}"
     );
     let started = Instant::now();
     let time_limit = minutes.map(|minutes| Duration::from_secs(60 * minutes));

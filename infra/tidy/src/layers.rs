@@ -670,6 +670,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
         allowed_crates: CRATES_ALLOWED_IN_CHAOS_TESTS,
         forbidden_libraries: &[],
     },
+    LayerRule { crate_name: "meridian-sim-hosts", allowed_crates: &[], forbidden_libraries: &[] },
+    // Its checkers may use only what a client sees.
+    LayerRule {
+        crate_name: "meridian-sim-nodes",
+        allowed_crates: &["meridian-chaos", "meridian-sdk", "meridian-sim-hosts"],
+        forbidden_libraries: &[],
+    },
     // The benchmarks use the networks and WAN emulation of chaos-live.
     LayerRule {
         crate_name: "meridian-benches",
@@ -741,7 +748,7 @@ const CRATES_ALLOWED_IN_CHAOS_TESTS: &[&str] = &[
 ];
 
 /// Programs that are never shipped, and may therefore list `workspace-hack` in `[dependencies]`.
-const UNSHIPPED_CRATES: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
+const UNSHIPPED_CRATES: [&str; 3] = ["meridian-chaos-live", "meridian-sim", "meridian-sim-nodes"];
 
 /// Checks each workspace crate against its entry in `LAYER_RULES`. A dev-dependency may be any crate that is not in a
 /// higher layer.

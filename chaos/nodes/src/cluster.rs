@@ -1,0 +1,204 @@
+//! The simulated cluster, as its operator sees it.
+
+use std::cell::{Cell, RefCell};
+use std::fmt::Display;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use meridian_sim_hosts::control::{self, Exit, Fault, Host, Impairment, ProcessId, Program};
+use tokio::sync::{Barrier, SetOnce};
+use tokio::time::{Instant, sleep};
+
+use crate::node::Node;
+use crate::plan::Plan;
+use crate::report::{Failure, Report};
+use crate::violation::{Invariant, Violation};
+
+/// The host of all clients and commands.
+pub const CLIENT_HOST: Host = Host::LOCALHOST;
+/// A link to the `meridian` binary. Its name is the same in every run, so the binary's location cannot affect one.
+pub const SERVER_LINK: &str = "./meridian";
+pub const TENANTS: [&str; 2] = ["red", "blue"];
+const OWNER_KEY_FILE: &str = "owner.key";
+
+pub struct Cluster {
+    pub plan: Plan,
+    pub nodes: Vec<Node>,
+    pub report: RefCell<Report>,
+    /// The workloads and the steps wait here for each other.
+    pub prepared: Barrier,
+    pub healed_at: SetOnce<Instant>,
+    pub possible_forced_failovers: Cell<u32>,
+    /// The tenant, name and partition count of each stream that may grow.
+    pub growing_streams: RefCell<Vec<(&'static str, String, u32)>>,
+    started_at: Instant,
+    command_count: Cell<u32>,
+}
+
+pub struct CommandOutput {
+    pub exit: Exit,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+fn spawn(host: Host, args: &str, [stdout, stderr]: [PathBuf; 2]) -> ProcessId {
+    let args = args.split_whitespace().map(String::from).collect();
+    control::spawn(Program { host, path: SERVER_LINK.into(), args, stdout, stderr })
+}
+
+impl Cluster {
+    pub fn new(plan: Plan) -> Self {
+        Self {
+            nodes: Node::all_of(&plan),
+            prepared: Barrier::new(plan.workloads.len() + 1),
+            plan,
+            report: RefCell::default(),
+            healed_at: SetOnce::new(),
+            possible_forced_failovers: Cell::default(),
+            growing_streams: RefCell::default(),
+            started_at: Instant::now(),
+            command_count: Cell::default(),
+        }
+    }
+
+    pub fn nodes_in(&self, region: &str) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(move |node| node.region == region)
+    }
+
+    pub fn hosts(&self, matches: impl Fn(&Node) -> bool) -> Vec<Host> {
+        self.nodes.iter().filter(|node| matches(node)).map(|node| node.host).collect()
+    }
+
+    fn timestamped(&self, line: impl Display) -> String {
+        format!("{:8.3} {line}", self.started_at.elapsed().as_secs_f64())
+    }
+
+    pub fn log(&self, line: impl Display) {
+        println!("{}", self.timestamped(line));
+    }
+
+    pub fn add_to_timeline(&self, line: impl Display) {
+        self.log(&line);
+        self.report.borrow_mut().timeline.push(self.timestamped(line));
+    }
+
+    pub fn count(&self, what: impl Into<String>) {
+        *self.report.borrow_mut().coverage.entry(what.into()).or_default() += 1;
+    }
+
+    pub fn fail(&self, failure: Failure) {
+        self.log(&failure.violation);
+        self.report.borrow_mut().failures.push(failure);
+    }
+
+    async fn run_on(&self, host: Host, args: &str) -> CommandOutput {
+        let number = self.command_count.replace(self.command_count.get() + 1);
+        let files = ["out", "err"].map(|extension| PathBuf::from(format!("command-{number}.{extension}")));
+        let process = spawn(host, args, files.clone());
+        let exit = loop {
+            sleep(Duration::from_millis(50)).await;
+            if let Some(exit) = control::exit_of(process) {
+                break exit;
+            }
+        };
+        let [stdout, stderr] = files.map(|file| {
+            let text = fs::read_to_string(&file).and_then(|text| fs::remove_file(file).map(|()| text));
+            text.expect("the command's output is readable")
+        });
+        self.log(format!("meridian {args}: {exit:?}\n{stdout}{stderr}").trim_end());
+        CommandOutput { exit, stdout, stderr }
+    }
+
+    /// Runs `meridian ARGS` as the cluster's owner.
+    pub async fn command(&self, region: &str, args: &str) -> CommandOutput {
+        let endpoints = self.nodes_in(region).map(Node::endpoint).collect::<Vec<_>>().join(",");
+        let key =
+            if self.plan.authentication { format!("--api-key-file {OWNER_KEY_FILE}") } else { String::new() };
+        self.run_on(CLIENT_HOST, &format!("{args} --endpoint {endpoints} {key}")).await
+    }
+
+    /// Lays out the network, and formats the disks.
+    pub async fn install(&self, log_level: &str) -> Result<(), Violation> {
+        for &region in self.plan.region_names() {
+            let (from, to) =
+                (self.hosts(|node| node.region == region), self.hosts(|node| node.region != region));
+            let added_latency = Some(Duration::from_millis(self.plan.round_trip_ms) / 2);
+            control::inject(Fault::Network(Impairment { from, to, added_latency }, Duration::MAX));
+        }
+        fs::write(OWNER_KEY_FILE, format!("mk_{}_{}", "1".repeat(16), "2".repeat(64)))
+            .and_then(|()| fs::set_permissions(OWNER_KEY_FILE, fs::Permissions::from_mode(0o600)))
+            .expect("the key is written");
+        let key = if self.plan.authentication {
+            format!("--owner-key-file {OWNER_KEY_FILE}")
+        } else {
+            String::new()
+        };
+        for node in &self.nodes {
+            node.write_config(&self.plan, &self.nodes, log_level).expect("the configuration is written");
+            self.run_on(node.host, &format!("format --config {} {key}", node.config_path()))
+                .await
+                .require_success()?;
+        }
+        Ok(())
+    }
+
+    /// Gives each tenant a service account, whose key is in `TENANT.key`.
+    pub async fn create_tenants(&self) -> Result<(), Violation> {
+        let create = async |tenant| {
+            for args in [
+                format!("tenant create {tenant}"),
+                format!("service-account create {tenant}"),
+                format!("grant create service:{tenant} developer {tenant}/*"),
+                format!("api-key create service:{tenant} --file {tenant}.key"),
+            ] {
+                self.command(self.nodes[0].region, &args).await.require_success()?;
+            }
+            Ok(())
+        };
+        try_join_all(TENANTS.map(create)).await.map(drop)
+    }
+
+    /// Starts each node that is down and not held, as a service manager does. Returns when a node exits by itself.
+    pub async fn keep_nodes_running(&self) -> Violation {
+        loop {
+            for node in &self.nodes {
+                match node.process.get().map(control::exit_of) {
+                    Some(None) => continue,
+                    // A second SIGTERM ends a node at once, with 130.
+                    Some(Some(Exit::Code(0 | 130) | Exit::Signal(9 | 15))) if node.was_told_to_stop.get() => {
+                        if node.holds.get() > 0 {
+                            continue;
+                        }
+                        self.add_to_timeline(format_args!("{} restarts", node.name()));
+                        self.count("node: restarted");
+                    }
+                    Some(Some(exit)) => {
+                        let log = fs::read_to_string(node.log_path()).unwrap_or_default();
+                        let lines: Vec<_> = log.lines().collect();
+                        let tail = lines[lines.len().saturating_sub(4)..].join("\n");
+                        return Invariant::NodesKeepRunning
+                            .violated(format!("{} ended with {exit:?}:\n{tail}", node.name()));
+                    }
+                    None => {}
+                }
+                node.was_told_to_stop.set(false);
+                let args = format!("serve --config {}", node.config_path());
+                node.process.set(Some(spawn(node.host, &args, [node.log_path(), node.log_path()])));
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
+impl CommandOutput {
+    pub fn require_success(self) -> Result<String, Violation> {
+        match self.exit {
+            Exit::Code(0) => Ok(self.stdout),
+            exit => Err(Invariant::Progress
+                .violated(format!("a command ended with {exit:?}: {}", self.stderr.trim()))),
+        }
+    }
+}

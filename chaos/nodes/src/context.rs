@@ -1,0 +1,152 @@
+//! A workload's view of the cluster and of the run.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use meridian_sdk::{Client, ClientOptions};
+
+use crate::cluster::{Cluster, TENANTS};
+use crate::node::{KAFKA_PORT, Node};
+use crate::plan::StreamKind;
+use crate::report::Move;
+use crate::violation::{Invariant, Violation};
+
+/// The time after the last fault in which every workload must finish.
+const PROGRESS_BOUND: Duration = Duration::from_secs(120);
+
+pub struct Context {
+    cluster: Rc<Cluster>,
+    /// The workload's place in the plan.
+    index: usize,
+    tenant: &'static str,
+    api_key: Option<String>,
+    initial_partitions: RefCell<BTreeMap<String, u32>>,
+}
+
+impl Context {
+    pub fn new(cluster: Rc<Cluster>, index: usize) -> Self {
+        let tenant = if cluster.plan.authentication { TENANTS[index % TENANTS.len()] } else { "default" };
+        let api_key = std::fs::read_to_string(format!("{tenant}.key")).ok().map(|key| key.trim().to_owned());
+        Self { cluster, index, tenant, api_key, initial_partitions: RefCell::default() }
+    }
+
+    pub fn kind(&self) -> StreamKind {
+        self.cluster.plan.workloads[self.index].1
+    }
+
+    /// The first region is the initial home.
+    pub fn regions(&self) -> &'static [&'static str] {
+        self.cluster.plan.region_names()
+    }
+
+    pub fn random_region(&self) -> &'static str {
+        self.regions()[rand::random_range(0..self.regions().len())]
+    }
+
+    /// Returns a name that is unique within the tenant. The two tenants deliberately use the same names.
+    pub fn name(&self, suffix: &str) -> String {
+        let tenant_count = if self.cluster.plan.authentication { TENANTS.len() } else { 1 };
+        format!("w{}-{suffix}", self.index / tenant_count)
+    }
+
+    pub async fn create_stream(&self, suffix: &str, partitions: u32) -> Result<String, Violation> {
+        let (name, plan, home) = (self.name(suffix), &self.cluster.plan, self.regions()[0]);
+        let kind = match self.kind() {
+            StreamKind::Regional => String::new(),
+            StreamKind::Home if plan.automatic_failover => format!("--home {home} --automatic-failover"),
+            StreamKind::Home => format!("--home {home}"),
+            StreamKind::Ordered => format!("--home {home} --order global"),
+        };
+        let args = format!(
+            "stream create {name} --partitions {partitions} --min-regions {} {kind}",
+            plan.min_regions
+        );
+        self.command(home, &args).await?;
+        self.initial_partitions.borrow_mut().insert(name.clone(), partitions);
+        Ok(name)
+    }
+
+    /// Lets the plan's steps add partitions to a stream.
+    pub fn allow_growth(&self, stream: &str) {
+        let partitions = self.initial_partitions.borrow()[stream];
+        self.cluster.growing_streams.borrow_mut().push((self.tenant, stream.into(), partitions));
+    }
+
+    /// Asks the cluster how the homes of the workload's streams have moved.
+    pub async fn moves(&self) -> Vec<Move> {
+        let mut descriptions = String::new();
+        for stream in self.initial_partitions.take().into_keys() {
+            descriptions += &self
+                .command(self.regions()[0], &format!("stream get {stream} --json"))
+                .await
+                .unwrap_or_default();
+        }
+        let kinds = [(Move::Planned, r#""kind":"planned""#), (Move::Forced, r#""kind":"forced""#)];
+        kinds.into_iter().filter(|(_, text)| descriptions.contains(text)).map(|(kind, _)| kind).collect()
+    }
+
+    /// Runs `meridian ARGS` in the workload's tenant, and returns its standard output.
+    pub async fn command(&self, region: &str, args: &str) -> Result<String, Violation> {
+        self.cluster.command(region, &format!("{args} --tenant {}", self.tenant)).await.require_success()
+    }
+
+    pub fn client(&self, region: &str) -> Client {
+        let options =
+            ClientOptions { tenant: self.tenant.parse().expect("a valid name"), ..ClientOptions::default() };
+        let client = Client::connect(self.cluster.nodes_in(region).map(Node::endpoint).collect(), options);
+        let client = client.expect("the endpoints are valid");
+        match self.api_key() {
+            Some(key) => client.with_api_key(&key.parse().expect("the command wrote a valid key")),
+            None => client,
+        }
+    }
+
+    pub fn kafka_brokers(&self, region: &str) -> Vec<SocketAddr> {
+        self.cluster.nodes_in(region).map(|node| (node.host, KAFKA_PORT).into()).collect()
+    }
+
+    pub fn api_key(&self) -> Option<&str> {
+        self.api_key.as_deref()
+    }
+
+    /// Call this once, after preparing. It returns when the faults begin.
+    pub async fn ready(&self) {
+        self.cluster.prepared.wait().await;
+    }
+
+    pub fn is_healed(&self) -> bool {
+        self.cluster.healed_at.initialized()
+    }
+
+    pub async fn healed(&self) {
+        self.cluster.healed_at.wait().await;
+    }
+
+    pub async fn within_bound<T>(&self, what: &str, future: impl Future<Output = T>) -> Result<T, Violation> {
+        let bound =
+            async { tokio::time::sleep_until(*self.cluster.healed_at.wait().await + PROGRESS_BOUND).await };
+        tokio::select! {
+            output = future => Ok(output),
+            () = bound => {
+                Err(Invariant::Progress.violated(format!("{what} did not finish {PROGRESS_BOUND:?} after the last fault")))
+            }
+        }
+    }
+
+    /// Whether an operator may have forced a failover so far, or a fault may have caused an automatic one.
+    pub fn may_have_forced_failover(&self) -> bool {
+        self.cluster.possible_forced_failovers.get() > 0
+    }
+
+    pub fn count(&self, what: &str) {
+        self.cluster.count(what);
+    }
+
+    pub fn log(&self, line: impl Display) {
+        self.cluster.log(format_args!("workload {}: {line}", self.index));
+    }
+}

@@ -1,0 +1,65 @@
+//! The program that runs inside the simulation. It starts the nodes, and runs the plan's workloads and steps.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::plan::{FAULT_PERIOD_MS, Plan};
+use crate::report::{Failure, Report};
+use crate::violation::Violation;
+use crate::{steps, workloads};
+
+#[tokio::main(flavor = "current_thread")]
+pub async fn run(plan: Plan, log_level: &str) -> Report {
+    let cluster = Rc::new(Cluster::new(plan));
+    let result = async {
+        cluster.install(log_level).await?;
+        tokio::select! {
+            biased;
+            violation = cluster.keep_nodes_running() => Err(violation),
+            result = run_plan(&cluster) => result,
+        }
+    };
+    if let Err(violation) = result.await {
+        cluster.fail(violation.into());
+    }
+    cluster.report.take()
+}
+
+async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
+    if cluster.plan.authentication {
+        cluster.create_tenants().await?;
+    }
+    let steps = async {
+        cluster.prepared.wait().await;
+        let steps = join_all(cluster.plan.steps.iter().map(|step| steps::run(cluster, step)));
+        tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)));
+        cluster.add_to_timeline("all faults have ended");
+        cluster.healed_at.set(Instant::now()).expect("the faults end once");
+        Ok(())
+    };
+    let workloads = try_join_all((0..cluster.plan.workloads.len()).map(|index| run_workload(cluster, index)));
+    tokio::try_join!(steps, workloads).map(drop)
+}
+
+/// Fails only if the workload gives up early, because the others may then be waiting for it.
+async fn run_workload(cluster: &Rc<Cluster>, index: usize) -> Result<(), Violation> {
+    let (context, (workload, kind)) =
+        (Context::new(Rc::clone(cluster), index), cluster.plan.workloads[index]);
+    cluster.count(format!("workload: {workload:?} on {kind:?}"));
+    let violations = match workloads::run(workload, &context).await {
+        Err(violation) if context.is_healed() => vec![violation],
+        result => result?,
+    };
+    if !violations.is_empty() {
+        let moves = context.moves().await;
+        for violation in violations {
+            cluster.fail(Failure { violation, workload: Some((workload, kind)), moves: moves.clone() });
+        }
+    }
+    Ok(())
+}

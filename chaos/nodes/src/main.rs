@@ -1,0 +1,108 @@
+//! Simulates clusters of unmodified `meridian` processes. See docs/internals/simulation.md.
+
+mod cluster;
+mod context;
+mod driver;
+mod kafka;
+mod known_failures;
+mod node;
+mod plan;
+mod report;
+mod run;
+mod search;
+mod steps;
+mod violation;
+mod workloads;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use crate::plan::Plan;
+use crate::run::{Error, Options, PLAN_FILE, REPORT_FILE, Run, write_json};
+
+/// Runs whole nodes on simulated time, networks and disks, and checks what clients see. MERIDIAN_BIN names the server.
+///
+/// Exits with 1 if a run has a failure that is not a known one, and with 2 if it cannot run.
+#[derive(Parser)]
+enum Command {
+    /// Runs a range of seeds.
+    Run(search::Search),
+    /// Runs one seed or plan, and prints its timeline.
+    Replay {
+        #[arg(value_name = "SEED|FILE")]
+        plan: String,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Removes the steps and workloads that a failure does not need, and writes the rest to plan-SEED.json.
+    Shrink {
+        #[arg(value_name = "SEED|FILE")]
+        plan: String,
+    },
+    /// Runs inside the simulation.
+    #[command(hide = true)]
+    Drive { log_level: String },
+}
+
+fn load_plan(seed_or_file: &str) -> Result<Plan, Error> {
+    let read = || -> Result<Plan, Box<dyn std::error::Error>> {
+        let plan: Plan =
+            serde_json::from_str(std::fs::read_to_string(seed_or_file)?.trim_start_matches('\u{feff}'))?;
+        plan.validate()?;
+        Ok(plan)
+    };
+    let plan = seed_or_file.parse().map(Plan::from_seed).or_else(|_| read());
+    plan.map_err(|error| Error::Plan { path: seed_or_file.into(), reason: error.to_string() })
+}
+
+fn shrink(plan: Plan) -> Result<Run, Error> {
+    let mut smallest = Run::simulate(plan.clone(), &Options::default())?;
+    let Some(wanted) = smallest.new_failure().or(smallest.report.failures.first()).cloned() else {
+        println!("The plan passes, so there is nothing to shrink");
+        return Ok(smallest);
+    };
+    let plan = plan.shrink(|plan| {
+        if wanted.workload.is_some_and(|workload| !plan.workloads.contains(&workload)) {
+            return Ok(false);
+        }
+        let run = Run::simulate(plan.clone(), &Options::default())?;
+        let fails = run.report.failures.iter().any(|failure| {
+            (failure.workload, failure.violation.invariant) == (wanted.workload, wanted.violation.invariant)
+        });
+        if fails {
+            println!("Still fails; steps: {}, workloads: {}", plan.steps.len(), plan.workloads.len());
+            smallest = run;
+        }
+        Ok::<_, Error>(fails)
+    })?;
+    let file = format!("plan-{}.json", plan.seed);
+    write_json(&file, &plan)?;
+    println!("Wrote {file}");
+    Ok(smallest)
+}
+
+/// Returns whether the command found no new failure.
+fn execute(command: Command) -> Result<bool, Error> {
+    let run = match command {
+        Command::Run(search) => return search.run(),
+        Command::Replay { plan, options } => Run::simulate(load_plan(&plan)?, &options)?,
+        Command::Shrink { plan } => shrink(load_plan(&plan)?)?,
+        Command::Drive { log_level } => {
+            write_json(REPORT_FILE, &driver::run(load_plan(PLAN_FILE)?, &log_level))?;
+            return Ok(true);
+        }
+    };
+    print!("{run}");
+    Ok(run.new_failure().is_none())
+}
+
+fn main() -> ExitCode {
+    match execute(Command::parse()) {
+        Ok(passed) => ExitCode::from(u8::from(!passed)),
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::from(2)
+        }
+    }
+}

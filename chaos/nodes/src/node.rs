@@ -1,0 +1,110 @@
+//! One node's address, files and process.
+
+use std::cell::Cell;
+use std::fmt::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use meridian_sim_hosts::control::{Host, ProcessId};
+
+use crate::plan::Plan;
+
+pub const KAFKA_PORT: u16 = 9092;
+const BLOCK_BYTES: usize = 4096;
+
+pub struct Node {
+    pub id: usize,
+    pub region: &'static str,
+    /// The node's place in its region, counted from 1.
+    pub number: usize,
+    pub host: Host,
+    pub process: Cell<Option<ProcessId>>,
+    pub was_told_to_stop: Cell<bool>,
+    /// The number of steps that keep the node from restarting.
+    pub holds: Cell<u32>,
+}
+
+impl Node {
+    pub fn all_of(plan: &Plan) -> Vec<Self> {
+        let node = |index| {
+            let (region, number) = (index / plan.nodes_per_region, index % plan.nodes_per_region + 1);
+            Self {
+                id: index + 1,
+                region: plan.region_names()[region],
+                number,
+                host: Host::new(127, 0, region as u8 + 1, number as u8),
+                process: Cell::default(),
+                was_told_to_stop: Cell::default(),
+                holds: Cell::default(),
+            }
+        };
+        (0..plan.regions * plan.nodes_per_region).map(node).collect()
+    }
+
+    pub fn name(&self) -> String {
+        format!("{}-{}", self.region, self.number)
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("http://{}:7401", self.host)
+    }
+
+    pub fn config_path(&self) -> String {
+        format!("{}/node.toml", self.host)
+    }
+
+    pub fn log_path(&self) -> PathBuf {
+        format!("{}.log", self.name()).into()
+    }
+
+    /// All timeouts keep their defaults.
+    pub fn write_config(&self, plan: &Plan, founders: &[Self], log_level: &str) -> io::Result<()> {
+        let (Self { id, region, host, .. }, Plan { authentication, shards_per_region, .. }) = (self, plan);
+        let mut config = format!(
+            "node = {{ id = {id}, region = '{region}' }}\n\
+             listen = {{ client = '{host}:7401', peer = '{host}:7501', admin = '{host}:7601', kafka = '{host}:{KAFKA_PORT}' }}\n\
+             auth.required = {authentication}\n\
+             log.level = {log_level:?}\n\
+             storage = {{ file_bytes = '16MiB', stock = 1 }}\n\
+             [cluster]\n\
+             uuid = '00000000-0000-4000-8000-000000000001'\n\
+             founding_delay = '0s'\n"
+        );
+        for (id, name) in (1..).zip(plan.region_names()) {
+            let _ = writeln!(
+                config,
+                "[[cluster.regions]]\nid = {id}\nname = '{name}'\nshards = {shards_per_region}"
+            );
+        }
+        for founder @ Self { id, region, host, .. } in founders {
+            let addresses = format!("peer = 'http://{host}:7501'\nclient = '{}'", founder.endpoint());
+            let _ = writeln!(config, "[[cluster.nodes]]\nid = {id}\nregion = '{region}'\n{addresses}");
+        }
+        fs::create_dir(host.to_string())?;
+        fs::write(self.config_path(), config)
+    }
+
+    /// Flips a bit in a written block of the volume, which is the last one half of the time. Returns the place.
+    pub fn corrupt_volume(&self) -> io::Result<String> {
+        let mut paths: Vec<_> =
+            fs::read_dir(format!("{}/volume", self.host))?.flatten().map(|entry| entry.path()).collect();
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "rounds"));
+        paths.sort();
+        let mut blocks = Vec::new();
+        for path in &paths {
+            let bytes = fs::read(path)?;
+            let written = bytes
+                .chunks(BLOCK_BYTES)
+                .enumerate()
+                .filter(|(_, block)| **block != [0; BLOCK_BYTES][..block.len()]);
+            blocks.extend(written.map(|(index, block)| (path, index * BLOCK_BYTES, block.to_vec())));
+        }
+        let from_end = if rand::random_bool(0.5) { 0 } else { rand::random_range(0..blocks.len()) };
+        let (path, start, block) = &blocks[blocks.len() - 1 - from_end];
+        let byte = rand::random_range(0..=block.iter().rposition(|&byte| byte != 0).unwrap_or(0));
+        let flipped = block[byte] ^ (1 << rand::random_range(0..8));
+        fs::File::options().write(true).open(path)?.write_all_at(&[flipped], (start + byte) as u64)?;
+        Ok(format!("byte {} of {}, {from_end} blocks before the last", start + byte, path.display()))
+    }
+}

@@ -1,0 +1,280 @@
+//! What one run does. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
+
+use std::fmt;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use serde::{Deserialize, Serialize};
+
+pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
+/// Steps start within this time, and workloads run for at least as long.
+pub const FAULT_PERIOD_MS: u64 = 15_000;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Plan {
+    /// Also decides thread scheduling, latencies and all random choices of nodes and clients.
+    pub seed: u64,
+    pub regions: usize,
+    pub nodes_per_region: usize,
+    pub shards_per_region: u32,
+    pub round_trip_ms: u64,
+    /// With authentication, the workloads alternate between two tenants.
+    pub authentication: bool,
+    pub min_regions: usize,
+    pub automatic_failover: bool,
+    pub workloads: Vec<(Workload, StreamKind)>,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Workload {
+    Events,
+    Group,
+    Queue,
+    Bank,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StreamKind {
+    Regional,
+    Home,
+    Ordered,
+}
+
+/// A step undoes its own fault, so any subset of a plan's steps is a valid plan.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Step {
+    pub at_ms: u64,
+    pub for_ms: u64,
+    pub action: Action,
+    pub region: String,
+    /// One node of the region, counted from 1, or else all of them.
+    pub node: Option<usize>,
+    /// The other end of a link, or the new home.
+    pub other_region: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    Kill,
+    PowerLoss,
+    Terminate,
+    Pause,
+    /// Cuts the nodes off from all other nodes, but not from clients.
+    Isolate,
+    OneWayPartition,
+    /// Requests arrive, but their responses are held up, and then lost in a reset.
+    LoseResponses,
+    SlowLinks,
+    ResetConnections,
+    ClockJump,
+    FullDisk,
+    /// Kills the nodes, and flips a bit in the volume of one of them.
+    Corrupt,
+    AddPartitions,
+    /// A planned failover, which the server forces if the old home is unreachable.
+    Failover,
+    ForcedFailover,
+    PauseLink,
+    LimitLink,
+}
+
+impl Action {
+    #[rustfmt::skip]
+    pub const ALL: [Self; 17] = [
+        Self::Kill, Self::PowerLoss, Self::Terminate, Self::Pause, Self::Isolate, Self::OneWayPartition,
+        Self::LoseResponses, Self::SlowLinks, Self::ResetConnections, Self::ClockJump, Self::FullDisk, Self::Corrupt,
+        Self::AddPartitions, Self::Failover, Self::ForcedFailover, Self::PauseLink, Self::LimitLink,
+    ];
+
+    pub fn is_failover(self) -> bool {
+        matches!(self, Self::Failover | Self::ForcedFailover)
+    }
+
+    fn needs_two_regions(self) -> bool {
+        self.is_failover() || matches!(self, Self::PauseLink | Self::LimitLink)
+    }
+}
+
+fn pick<T: Copy>(random: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
+    *choices.choose(random).expect("there is a choice")
+}
+
+impl Plan {
+    pub fn from_seed(seed: u64) -> Self {
+        let random = &mut Xoshiro256PlusPlus::seed_from_u64(!seed);
+        // A run's cost grows with its nodes, so most runs have three.
+        let (regions, nodes_per_region) = match random.random_range(0..20) {
+            0..11 => (3, 1),
+            11..17 => (1, 3),
+            17..19 => (2, 1),
+            _ => pick(random, &[(5, 1), (2, 3), (3, 3), (1, 6)]),
+        };
+        let kinds = [StreamKind::Regional, StreamKind::Home, StreamKind::Home, StreamKind::Ordered];
+        let kinds = &kinds[..if regions >= 3 { 4 } else { 3 }];
+        let workloads = [Workload::Events, Workload::Group, Workload::Queue, Workload::Bank];
+        let mut plan = Self {
+            seed,
+            regions,
+            nodes_per_region,
+            shards_per_region: pick(random, &[1, 2, 4]),
+            round_trip_ms: pick(random, &[10, 80, 200]),
+            authentication: random.random_bool(0.25),
+            min_regions: pick(random, &[1, 2]).min(regions),
+            automatic_failover: regions >= 3 && random.random_bool(0.5),
+            workloads: (0..random.random_range(1..=3))
+                .map(|_| (pick(random, &workloads), pick(random, kinds)))
+                .collect(),
+            steps: Vec::new(),
+        };
+        plan.add_steps(random);
+        plan
+    }
+
+    fn add_steps(&mut self, random: &mut Xoshiro256PlusPlus) {
+        let possible = Action::ALL.into_iter().filter(|&action| {
+            (self.regions > 1 || !action.needs_two_regions())
+                && (self.nodes_per_region >= 3 || action != Action::Corrupt)
+        });
+        let possible: Vec<_> = possible.collect();
+        let mut actions: Vec<_> = (0..random.random_range(1..=4)).map(|_| pick(random, &possible)).collect();
+        // The hardest case of each topology gets half of its runs.
+        actions.extend(random.random_bool(0.5).then_some(if self.regions > 1 {
+            Action::Failover
+        } else {
+            Action::Corrupt
+        }));
+        let (mut at_ms, mut home) = (random.random_range(1000..4000), 0);
+        while at_ms < FAULT_PERIOD_MS {
+            let mut action = pick(random, &actions);
+            // Nothing is promised if several replicas are damaged.
+            if action == Action::Corrupt && self.has(Action::Corrupt) {
+                action = Action::Kill;
+            }
+            let strikes_home = action.is_failover() || random.random_bool(0.5);
+            let region = if strikes_home { home } else { random.random_range(0..self.regions) };
+            let other_region = (region + random.random_range(1..self.regions.max(2))) % self.regions;
+            let strikes_one_node =
+                self.nodes_per_region > 1 && !action.needs_two_regions() && random.random_bool(0.6);
+            let longest_ms = pick(random, &[1_000, 6_000, 18_000]);
+            self.steps.push(Step {
+                at_ms,
+                for_ms: random.random_range(longest_ms / 3..longest_ms),
+                action,
+                region: REGION_NAMES[region].into(),
+                node: strikes_one_node.then(|| random.random_range(1..=self.nodes_per_region)),
+                other_region: REGION_NAMES[other_region].into(),
+            });
+            if action.is_failover() {
+                home = other_region;
+            }
+            at_ms += pick(random, &[2, 30, 60, 90]) * random.random_range(0..100);
+        }
+    }
+
+    pub fn has(&self, action: Action) -> bool {
+        self.steps.iter().any(|step| step.action == action)
+    }
+
+    pub fn region_names(&self) -> &'static [&'static str] {
+        &REGION_NAMES[..self.regions]
+    }
+
+    /// Checks a plan that may have been edited by hand.
+    pub fn validate(&self) -> Result<(), String> {
+        if !(1..=5).contains(&self.regions) || !(1..=6).contains(&self.nodes_per_region) {
+            return Err("expected 1 to 5 regions of 1 to 6 nodes".into());
+        }
+        let exists = |step: &&Step| {
+            [&step.region, &step.other_region]
+                .iter()
+                .all(|region| self.region_names().contains(&region.as_str()))
+                && step.node.is_none_or(|node| (1..=self.nodes_per_region).contains(&node))
+        };
+        match self.steps.iter().find(|step| !exists(step)) {
+            Some(step) => {
+                Err(format!("the step \"{step}\" names a region or node that the plan does not have"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Removes workloads and steps, one at a time, for as long as the plan still fails.
+    pub fn shrink<E>(mut self, mut fails: impl FnMut(&Self) -> Result<bool, E>) -> Result<Self, E> {
+        let size = |plan: &Self| plan.steps.len() + plan.workloads.len();
+        loop {
+            let size_before = size(&self);
+            for index in (0..size_before).rev() {
+                let mut smaller = self.clone();
+                match index.checked_sub(self.steps.len()) {
+                    Some(index) => _ = smaller.workloads.remove(index),
+                    None => _ = smaller.steps.remove(index),
+                }
+                if fails(&smaller)? {
+                    self = smaller;
+                }
+            }
+            if size(&self) == size_before {
+                return Ok(self);
+            }
+        }
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { seed, regions, nodes_per_region, min_regions, .. } = self;
+        write!(f, "seed {seed}: {regions} x {nodes_per_region} nodes, min-regions {min_regions}")?;
+        let options =
+            [(self.automatic_failover, "automatic failover"), (self.authentication, "authentication")];
+        options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
+        self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.action)?;
+        if self.action == Action::AddPartitions {
+            return Ok(());
+        }
+        write!(f, " {}", self.region)?;
+        self.node.map_or(Ok(()), |node| write!(f, "-{node}"))?;
+        if self.action.needs_two_regions() || self.action == Action::OneWayPartition {
+            write!(f, " to {}", self.other_region)?;
+        }
+        if !self.action.is_failover() && self.action != Action::ResetConnections {
+            write!(f, " for {} ms", self.for_ms)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seeds_give_valid_plans_with_every_action() {
+        let plans: Vec<_> = (0..500).map(Plan::from_seed).collect();
+        plans.iter().for_each(|plan| plan.validate().unwrap());
+        for action in Action::ALL {
+            assert!(plans.iter().any(|plan| plan.has(action)), "{action:?}");
+        }
+    }
+
+    #[test]
+    fn shrinking_keeps_only_what_the_failure_needs() {
+        let fails =
+            |plan: &Plan| plan.has(Action::Kill) && plan.has(Action::Failover) && !plan.workloads.is_empty();
+        let large = (0..)
+            .map(Plan::from_seed)
+            .find(|plan| fails(plan) && plan.steps.len() > 5 && plan.workloads.len() > 1);
+        let small = large.unwrap().shrink(|plan| Ok::<_, ()>(fails(plan))).unwrap();
+        assert!(fails(&small));
+        assert_eq!((small.steps.len(), small.workloads.len()), (2, 1));
+    }
+}

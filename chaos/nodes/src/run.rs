@@ -1,0 +1,115 @@
+//! Simulates one plan, and describes the outcome.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use meridian_sim_hosts::control::{Exit, Program};
+use meridian_sim_hosts::{Simulation, Summary};
+
+use crate::cluster::{CLIENT_HOST, SERVER_LINK};
+use crate::known_failures;
+use crate::plan::Plan;
+use crate::report::{Failure, Report};
+
+pub const PLAN_FILE: &str = "plan.json";
+pub const REPORT_FILE: &str = "report.json";
+const CLIENT_LOG: &str = "clients.log";
+const DRIVER_LINK: &str = "./driver";
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("seed {seed}: {source}")]
+    Supervisor { seed: u64, source: meridian_sim_hosts::Error },
+    #[error("seed {seed}: the clients ended with {exit:?}; replay it with --keep, and read {CLIENT_LOG}")]
+    Driver { seed: u64, exit: Exit },
+    #[error("invalid plan {path}: {reason}; pass a seed, or a file that `shrink` wrote")]
+    Plan { path: PathBuf, reason: String },
+    #[error("cannot find the server {path}: {source}; run `make build`, or correct MERIDIAN_BIN")]
+    Server { path: PathBuf, source: io::Error },
+    #[error("cannot create {path}: {source}; name a new directory within an existing one")]
+    Directory { path: PathBuf, source: io::Error },
+    #[error("cannot access the files of a run: {0}; check the free space in /dev/shm")]
+    Io(#[from] io::Error),
+}
+
+#[derive(Debug, Default, clap::Args)]
+pub struct Options {
+    /// Keeps the logs, the plan and the nodes' disks in this new directory.
+    #[arg(long, value_name = "DIR")]
+    keep: Option<PathBuf>,
+    /// Sets `log.level` on all nodes.
+    #[arg(long, value_name = "LEVEL", requires = "keep")]
+    log: Option<String>,
+    /// Writes every simulated system call to this file.
+    #[arg(long, value_name = "FILE")]
+    trace: Option<PathBuf>,
+}
+
+pub struct Run {
+    pub plan: Plan,
+    pub report: Report,
+    pub summary: Summary,
+}
+
+pub fn write_json(path: impl AsRef<Path>, value: &impl serde::Serialize) -> io::Result<()> {
+    fs::write(path, serde_json::to_string_pretty(value)?)
+}
+
+impl Run {
+    pub fn simulate(plan: Plan, options: &Options) -> Result<Self, Error> {
+        let server = meridian_chaos::meridian_binary_path();
+        let server = server.canonicalize().map_err(|source| Error::Server { path: server.into(), source })?;
+        let temporary = tempfile::TempDir::with_prefix_in("meridian-sim-", "/dev/shm")?;
+        let directory = options.keep.clone().unwrap_or_else(|| temporary.path().join("run"));
+        fs::create_dir(&directory).map_err(|source| Error::Directory { path: directory.clone(), source })?;
+        std::os::unix::fs::symlink(server, directory.join(SERVER_LINK))?;
+        // Unlike the path of this program, this link survives a rebuild.
+        std::os::unix::fs::symlink("/proc/self/exe", directory.join(DRIVER_LINK))?;
+        write_json(directory.join(PLAN_FILE), &plan)?;
+
+        let seed = plan.seed;
+        let simulation = Simulation {
+            seed,
+            directory,
+            driver: Program {
+                host: CLIENT_HOST,
+                path: DRIVER_LINK.into(),
+                args: vec!["drive".into(), options.log.as_deref().unwrap_or("info").into()],
+                stdout: CLIENT_LOG.into(),
+                stderr: CLIENT_LOG.into(),
+            },
+            max_simulated_time: Duration::from_secs(600),
+            trace_file: options.trace.clone(),
+        };
+        let summary =
+            meridian_sim_hosts::run(&simulation).map_err(|source| Error::Supervisor { seed, source })?;
+        if summary.driver_exit != Exit::Code(0) {
+            return Err(Error::Driver { seed, exit: summary.driver_exit });
+        }
+        let report = serde_json::from_slice(&fs::read(simulation.directory.join(REPORT_FILE))?);
+        Ok(Self { plan, report: report.map_err(io::Error::from)?, summary })
+    }
+
+    /// The first failure that is not on the list of known failures.
+    pub fn new_failure(&self) -> Option<&Failure> {
+        self.report.failures.iter().find(|failure| known_failures::find(&self.plan, failure).is_none())
+    }
+}
+
+impl fmt::Display for Run {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.plan)?;
+        self.report.timeline.iter().try_for_each(|line| writeln!(f, "{line}"))?;
+        for failure in &self.report.failures {
+            match known_failures::find(&self.plan, failure) {
+                Some(known) => write!(f, "KNOWN ({}): ", known.name)?,
+                None => write!(f, "FAILED: ")?,
+            }
+            failure.workload.map_or(Ok(()), |(workload, kind)| write!(f, "{workload:?} on {kind:?}: "))?;
+            writeln!(f, "{}", failure.violation)?;
+        }
+        let Summary { simulated_time, system_calls, trace_hash, .. } = self.summary;
+        writeln!(f, "{simulated_time:.1?} simulated, {system_calls} system calls, trace {trace_hash:016x}")
+    }
+}

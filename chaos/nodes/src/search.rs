@@ -1,0 +1,109 @@
+//! Runs a range of seeds in parallel, and adds up what they reached.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use crate::known_failures;
+use crate::plan::{Action, Plan};
+use crate::run::{Error, Options, Run};
+
+#[derive(Debug, clap::Args)]
+pub struct Search {
+    /// The first seed. Default: a random one.
+    #[arg(long)]
+    from: Option<u64>,
+    /// The number of seeds.
+    #[arg(long, default_value = "100")]
+    seeds: NonZero<usize>,
+    /// Starts no seed after this many minutes.
+    #[arg(long)]
+    minutes: Option<NonZero<u32>>,
+    /// The number of seeds that run at once. Default: the number of CPUs.
+    #[arg(long)]
+    jobs: Option<NonZero<usize>>,
+}
+
+#[derive(Default)]
+struct Totals {
+    runs: usize,
+    simulated_time: Duration,
+    coverage: BTreeMap<String, u64>,
+    seeds_by_known_failure: BTreeMap<&'static str, BTreeSet<u64>>,
+    failed_seeds: BTreeSet<u64>,
+}
+
+impl Totals {
+    fn add(&mut self, run: Run) {
+        if run.new_failure().is_some() {
+            println!("{run}");
+            self.failed_seeds.insert(run.plan.seed);
+        }
+        for known in run.report.failures.iter().filter_map(|failure| known_failures::find(&run.plan, failure))
+        {
+            self.seeds_by_known_failure.entry(known.name).or_default().insert(run.plan.seed);
+        }
+        self.simulated_time += run.summary.simulated_time;
+        for (what, count) in run.report.coverage {
+            *self.coverage.entry(what).or_default() += count;
+        }
+    }
+}
+
+impl Search {
+    /// Returns whether all seeds passed.
+    pub fn run(&self) -> Result<bool, Error> {
+        let (from, started_at) = (self.from.unwrap_or_else(|| rand::random::<u64>() >> 16), Instant::now());
+        println!("Simulating whole nodes from seed {from}");
+        let has_time = |_: &u64| {
+            self.minutes.is_none_or(|limit| started_at.elapsed().as_secs() / 60 < limit.get().into())
+        };
+        let seeds = Mutex::new((from..=u64::MAX).take(self.seeds.get()).take_while(has_time));
+        let coverage = Action::ALL.map(|action| (format!("step: {action:?}"), 0)).into();
+        let totals = Mutex::new(Totals { coverage, ..Totals::default() });
+        let allowed = sched_getaffinity(None).map_err(std::io::Error::from)?;
+        let cpus: Vec<_> = (0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).collect();
+        let jobs = self.jobs.map_or(cpus.len(), NonZero::get).min(cpus.len());
+        let work = |job: usize| {
+            // A run stays on the CPU where it starts, so the jobs must not share any.
+            let mut own_cpus = CpuSet::new();
+            cpus.iter().skip(job).step_by(jobs).for_each(|&cpu| own_cpus.set(cpu));
+            sched_setaffinity(None, &own_cpus).map_err(std::io::Error::from)?;
+            for seed in std::iter::from_fn(|| seeds.lock().next()) {
+                let (result, mut totals) =
+                    (Run::simulate(Plan::from_seed(seed), &Options::default()), totals.lock());
+                totals.runs += 1;
+                match result {
+                    Err(error @ (Error::Driver { .. } | Error::Supervisor { .. })) => {
+                        println!("FAILED: {error}");
+                        totals.failed_seeds.insert(seed);
+                    }
+                    result => totals.add(result?),
+                }
+            }
+            Ok::<_, Error>(())
+        };
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..jobs).map(|job| scope.spawn(move || work(job))).collect();
+            threads.into_iter().try_for_each(|thread| thread.join().expect("the supervisor does not panic"))
+        })?;
+
+        let Totals { runs, simulated_time, coverage, seeds_by_known_failure, failed_seeds } =
+            totals.into_inner();
+        coverage.iter().for_each(|(what, count)| println!("{count:9} {what}"));
+        seeds_by_known_failure.iter().for_each(|(name, seeds)| println!("KNOWN ({name}): seeds {seeds:?}"));
+        println!(
+            "{runs} seeds simulated {simulated_time:.0?} in {:.0?}, {jobs} at a time",
+            started_at.elapsed()
+        );
+        if !failed_seeds.is_empty() {
+            println!(
+                "FAILED: seeds {failed_seeds:?}; examine one with `replay SEED --keep DIR` or `shrink SEED`"
+            );
+        }
+        Ok(failed_seeds.is_empty())
+    }
+}

@@ -1,0 +1,146 @@
+//! Carries out a plan's faults and operations.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use meridian_sim_hosts::control::{Exit, Fault, Host, Impairment, inject};
+use tokio::time::sleep;
+
+use crate::cluster::{CLIENT_HOST, Cluster, CommandOutput};
+use crate::node::Node;
+use crate::plan::{Action, Step};
+
+/// Waits for the step's time, and returns when its fault has ended.
+pub async fn run(cluster: &Cluster, step: &Step) {
+    sleep(Duration::from_millis(step.at_ms)).await;
+    cluster.add_to_timeline(step);
+    cluster.count(format!("step: {:?}", step.action));
+    let Step { region, other_region, .. } = step;
+    match step.action {
+        Action::AddPartitions => {
+            cluster.growing_streams.borrow_mut().iter_mut().for_each(|(_, _, partitions)| *partitions += 1);
+            let streams = cluster.growing_streams.borrow().clone();
+            for (tenant, stream, partitions) in streams {
+                operate(
+                    cluster,
+                    step,
+                    &format!("stream update {stream} --partitions {partitions} --tenant {tenant}"),
+                )
+                .await;
+            }
+        }
+        Action::Failover | Action::ForcedFailover => {
+            let force = if step.action == Action::ForcedFailover { "--force" } else { "" };
+            cluster.possible_forced_failovers.update(|count| count + 1);
+            let output =
+                operate(cluster, step, &format!("region failover {region} --to {other_region} {force}"))
+                    .await;
+            if serde_json::from_str::<serde_json::Value>(&output.stdout)
+                .is_ok_and(|result| result["forced"] == false)
+            {
+                cluster.possible_forced_failovers.update(|count| count - 1);
+            }
+        }
+        Action::PauseLink | Action::LimitLink => {
+            let [apply, undo] = match step.action {
+                Action::PauseLink => ["pause", "resume"],
+                _ => ["set --limit 64KiB", "set --limit none"],
+            };
+            operate(cluster, step, &format!("link {apply} {region} {other_region}")).await;
+            sleep(Duration::from_millis(step.for_ms)).await;
+            // Other faults may still be in force, but not for this many timeouts.
+            for attempts_left in (0..12).rev() {
+                match operate(cluster, step, &format!("link {undo} {region} {other_region}"))
+                    .await
+                    .require_success()
+                {
+                    Ok(_) => break,
+                    Err(violation) if attempts_left == 0 => cluster.fail(violation.into()),
+                    Err(_) => sleep(Duration::from_secs(3)).await,
+                }
+            }
+        }
+        _ => inject_fault(cluster, step).await,
+    }
+}
+
+/// Runs a command, which may fail because of the faults.
+async fn operate(cluster: &Cluster, step: &Step, args: &str) -> CommandOutput {
+    let output = cluster.command(&step.other_region, &format!("{args} --yes --json --timeout 10s")).await;
+    let outcome = if output.exit == Exit::Code(0) { "succeeded" } else { "failed" };
+    cluster.add_to_timeline(format_args!("`{}` {outcome}", args.trim()));
+    cluster.count(format!("step: {:?}: command {outcome}", step.action));
+    output
+}
+
+async fn inject_fault(cluster: &Cluster, step: &Step) {
+    let duration = Duration::from_millis(step.for_ms);
+    let is_target =
+        |node: &Node| node.region == step.region && step.node.is_none_or(|number| number == node.number);
+    let (targets, others) = (cluster.hosts(is_target), cluster.hosts(|node| !is_target(node)));
+    let on_targets = |fault: &dyn Fn(Host) -> Fault| targets.iter().for_each(|&host| inject(fault(host)));
+    let impair = |from: &[Host], to: &[Host], added_latency| {
+        inject(Fault::Network(Impairment { from: from.into(), to: to.into(), added_latency }, duration));
+    };
+    let keeps_region_reachable = [Action::LoseResponses, Action::ResetConnections, Action::ClockJump];
+    if cluster.plan.regions > 1 && !keeps_region_reachable.contains(&step.action) {
+        cluster.possible_forced_failovers.update(|count| count + 1);
+    }
+    match step.action {
+        Action::Pause => on_targets(&|host| Fault::Pause(host, duration)),
+        Action::Isolate | Action::SlowLinks => {
+            let latency = (step.action == Action::SlowLinks)
+                .then(|| Duration::from_millis(rand::random_range(50..1500)));
+            impair(&targets, &others, latency);
+            impair(&others, &targets, latency);
+        }
+        Action::OneWayPartition => {
+            impair(&targets, &cluster.hosts(|node| node.region == step.other_region), None)
+        }
+        Action::LoseResponses => impair(&targets, &[CLIENT_HOST], None),
+        Action::ResetConnections => return on_targets(&Fault::ResetConnections),
+        Action::ClockJump => {
+            let millis = rand::random_range(-10..=10) * 10_i64.pow(rand::random_range(2..7));
+            cluster.add_to_timeline(format_args!("the clock is off by {millis} ms"));
+            on_targets(&|host| Fault::ClockOffset { host, millis });
+        }
+        Action::FullDisk => on_targets(&|host| Fault::DiskFull { host, is_full: true }),
+        _ => {
+            return stop_nodes(cluster, step, cluster.nodes.iter().filter(|node| is_target(node)).collect())
+                .await;
+        }
+    }
+    sleep(duration).await;
+    match step.action {
+        Action::LoseResponses => inject(Fault::ResetConnections(CLIENT_HOST)),
+        Action::ClockJump => on_targets(&|host| Fault::ClockOffset { host, millis: 0 }),
+        Action::FullDisk => on_targets(&|host| Fault::DiskFull { host, is_full: false }),
+        _ => {}
+    }
+}
+
+/// Stops the nodes together. One stays down for the whole step, and the others return earlier.
+async fn stop_nodes(cluster: &Cluster, step: &Step, nodes: Vec<&Node>) {
+    for node in &nodes {
+        let process = node.process.get().expect("all nodes start before the first step");
+        node.was_told_to_stop.set(true);
+        node.holds.update(|holds| holds + 1);
+        inject(match step.action {
+            Action::PowerLoss => Fault::PowerLoss(node.host),
+            Action::Terminate => Fault::Terminate(process),
+            _ => Fault::Kill(process),
+        });
+    }
+    let random_node = || nodes[rand::random_range(0..nodes.len())];
+    if step.action == Action::Corrupt {
+        let place = random_node().corrupt_volume().expect("the volume is accessible");
+        cluster.add_to_timeline(format_args!("a bit flips in {place}"));
+    }
+    let last = random_node();
+    join_all(nodes.iter().map(async |node| {
+        let down_ms = if node.id == last.id { step.for_ms } else { rand::random_range(0..=step.for_ms / 2) };
+        sleep(Duration::from_millis(down_ms)).await;
+        node.holds.update(|holds| holds - 1);
+    }))
+    .await;
+}

@@ -1,0 +1,45 @@
+//! The promises that the workloads check, and how a broken one is reported.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Invariant {
+    /// An acknowledged event is readable in every region, unless it was deleted on request.
+    AcknowledgedEventsSurvive,
+    /// Readers receive only what was published, unchanged.
+    EventsAreGenuine,
+    RetriesAreStoredOnce,
+    KeysStayInOrder,
+    ReadersAgree,
+    /// A reader, group or queue passes over an event only if it is told of the loss.
+    LossesAreReported,
+    /// A latest-by-key read returns the last event of each key.
+    TablesAreCurrent,
+    /// Work whose completion was confirmed is delivered again only after a forced failover.
+    FinishedWorkStaysFinished,
+    /// A job that exhausts its attempts becomes one dead letter.
+    FailedJobsBecomeDeadLetters,
+    /// Readers receive all events of a transaction, or none.
+    TransactionsAreWhole,
+    ConfirmedCommitsSurvive,
+    AbortedEventsStayHidden,
+    /// Input whose offset is committed in a transaction takes effect once.
+    InputIsProcessedOnce,
+    /// Without faults, valid requests succeed and readers catch up.
+    Progress,
+    /// A node does not crash, and exits only when it is stopped.
+    NodesKeepRunning,
+}
+
+impl Invariant {
+    pub fn violated(self, detail: impl Into<String>) -> Violation {
+        Violation { invariant: self, detail: detail.into() }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{invariant:?}: {detail}")]
+pub struct Violation {
+    pub invariant: Invariant,
+    pub detail: String,
+}

@@ -1,0 +1,394 @@
+//! Kafka transactions that move money: each writes a debit to one stream and a credit to another.
+//!
+//! Tellers invent their transfers. The processor reads transfer requests, and commits its offset with each transfer.
+//! An auditor reads during the faults, and every region is read in full afterwards.
+
+mod history;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kafka_protocol::ResponseError;
+use tokio::time::{sleep, timeout};
+
+use self::history::{History, Ledger, Outcome, Transfer};
+use crate::context::Context;
+use crate::kafka::{Client, Error, Member, Producer, RETRY_BACKOFF, TopicPartition};
+use crate::plan::StreamKind;
+use crate::violation::{Invariant, Violation};
+
+/// More than the processor can handle during the faults.
+const REQUEST_COUNT: usize = 150;
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(60);
+const HOME_READ_TIMEOUT: Duration = Duration::from_secs(20);
+const END_MARKER_PREFIX: &str = "end ";
+const PROCESSOR: &str = "processor";
+
+struct Bank<'a> {
+    context: &'a Context,
+    debits: String,
+    credits: String,
+    partition_count: i32,
+    input: TopicPartition,
+    history: RefCell<History>,
+    /// The name and region of every producer that may have an open transaction.
+    producers: RefCell<BTreeSet<(&'static str, &'static str)>>,
+}
+
+pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
+    let partition_count: u32 = rand::random_range(1..=2);
+    let bank = Bank {
+        context,
+        debits: context.create_stream("debits", partition_count).await?,
+        credits: context.create_stream("credits", partition_count).await?,
+        partition_count: partition_count.cast_signed(),
+        input: TopicPartition { topic: context.create_stream("requests", 1).await?, index: 0 },
+        history: RefCell::default(),
+        producers: RefCell::default(),
+    };
+    if context.kind() != StreamKind::Regional {
+        let (home, group) = (context.regions()[0], context.name(PROCESSOR));
+        context.command(home, &format!("group create {} {group} --scope global", bank.input.topic)).await?;
+    }
+    let input_end = timeout(PREPARATION_TIMEOUT, Box::pin(bank.publish_requests()))
+        .await
+        .map_err(|_| {
+            Invariant::Progress
+                .violated("the transfer requests did not reach every region of a healthy cluster")
+        })?
+        .map_err(|error| {
+            Invariant::Progress
+                .violated(format!("cannot publish transfer requests to a healthy cluster: {error}"))
+        })?;
+    context.ready().await;
+
+    let tellers = ["teller-1", "teller-2"].into_iter().take(rand::random_range(1..=2));
+    let tellers = join_all(tellers.map(|name| bank.run_teller(name)));
+    let processor = Box::pin(bank.run_processor(context.regions()[0], input_end));
+    let auditor = Box::pin(bank.run_auditor());
+    let (_, region, ()) =
+        context.within_bound("the transfers", futures::future::join3(tellers, processor, auditor)).await?;
+    context.within_bound("resolving open transactions", bank.resolve_transactions()).await?;
+    // A restarted processor repeats input if its last offset commit was lost.
+    let region = context
+        .within_bound("the restarted processor", Box::pin(bank.run_processor(region, input_end)))
+        .await?;
+    let ledgers = context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region))).await?;
+    Ok(bank.history.into_inner().check(&ledgers))
+}
+
+impl<'a> Bank<'a> {
+    /// Publishes all input, waits until every region has it, and returns the offset after the last request.
+    async fn publish_requests(&self) -> Result<i64, Error> {
+        let home = self.context.regions()[0];
+        let requests: Vec<String> = (0..REQUEST_COUNT).map(|number| format!("request {number}")).collect();
+        let mut producer = self.init_producer(PROCESSOR, home).await?;
+        producer.begin(std::slice::from_ref(&self.input)).await?;
+        for batch in requests.chunks(50) {
+            producer.send(&self.input, batch).await?;
+        }
+        producer.commit().await?;
+        let (input, mut end) = (self.reader_partition(&self.input, home), 0);
+        for &region in self.context.regions() {
+            let events = self.read_until(&mut Client::new(self.context, region), &input, &requests).await;
+            end = events.last().map_or(0, |(offset, _)| offset + 1);
+        }
+        self.history.borrow_mut().requests = requests;
+        Ok(end)
+    }
+
+    async fn init_producer(&self, name: &'static str, region: &'static str) -> Result<Producer<'a>, Error> {
+        let producer = Producer::init(Client::new(self.context, region), &self.context.name(name)).await?;
+        self.producers.borrow_mut().insert((name, region));
+        Ok(producer)
+    }
+
+    /// Runs `session` with a new producer until it returns `true`, and returns the last region.
+    /// With `may_move`, it changes region when its region rejects it or is unavailable.
+    async fn run_sessions(
+        &self,
+        name: &'static str,
+        mut region: &'static str,
+        may_move: bool,
+        session: impl AsyncFn(Producer<'a>) -> Result<bool, Error>,
+    ) -> &'static str {
+        let (regions, mut move_count) = (self.context.regions(), 0_usize);
+        loop {
+            let result = match self.init_producer(name, region).await {
+                Ok(producer) => Box::pin(session(producer)).await,
+                Err(error) => Err(error),
+            };
+            let error = match result {
+                Ok(true) => return region,
+                Ok(false) => continue,
+                Err(error) => error,
+            };
+            self.context.log(format!("{name} in {region} restarts after an error: {error}"));
+            self.context.count("bank: producer restarted after an error");
+            let is_outside_home = matches!(error, Error::Broker(ResponseError::PolicyViolation));
+            if may_move && regions.len() > 1 && (is_outside_home || error.is_retriable()) {
+                let index = regions.iter().position(|other| *other == region).expect("the region exists");
+                region = regions[(index + 1) % regions.len()];
+                self.context.count("bank: producer changed region");
+                move_count += 1;
+                if is_outside_home && self.context.is_healed() && move_count.is_multiple_of(regions.len()) {
+                    Box::pin(self.reunite_homes(region)).await;
+                }
+            }
+            sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// An interrupted failover can leave the two streams with different homes, so that no region accepts a transfer.
+    async fn reunite_homes(&self, region: &str) {
+        let description = self.context.command(region, &format!("stream get {} --json", self.debits)).await;
+        let description: serde_json::Value =
+            serde_json::from_str(&description.unwrap_or_default()).unwrap_or_default();
+        if let Some(home) = description["home"]["region"].as_str() {
+            let result =
+                self.context.command(home, &format!("stream move {} --to {home}", self.credits)).await;
+            self.context.log(format!("move of {} to {home}: {result:?}", self.credits));
+        }
+    }
+
+    async fn run_teller(&self, name: &'static str) {
+        let region = if self.is_home() { self.context.regions()[0] } else { self.context.random_region() };
+        let session = async |mut producer: Producer<'a>| -> Result<bool, Error> {
+            while !self.context.is_healed() {
+                if self.transfer(&mut producer, Vec::new(), None).await? == Outcome::Abandoned {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        };
+        self.run_sessions(name, region, true, session).await;
+    }
+
+    /// Processes the input to its end, and returns the processor's last region.
+    async fn run_processor(&self, region: &'static str, input_end: i64) -> &'static str {
+        let session = async |mut producer: Producer<'a>| -> Result<bool, Error> {
+            // A global group follows its members, so join only in a region that has accepted a transfer.
+            if self.is_home() && self.transfer(&mut producer, Vec::new(), None).await? == Outcome::Abandoned {
+                return Ok(false);
+            }
+            let client = Client::new(self.context, producer.region());
+            let mut member = Member::join(client, &self.context.name(PROCESSOR), self.input.clone()).await?;
+            while member.position < input_end {
+                let max_requests =
+                    if self.context.is_healed() { REQUEST_COUNT } else { rand::random_range(1..=3) };
+                let requests = member.poll(max_requests).await?;
+                match self.transfer(&mut producer, requests, Some(&member)).await? {
+                    Outcome::Committed => self.context.count("bank: input offset committed"),
+                    Outcome::Aborted => member.rewind().await?,
+                    Outcome::Abandoned | Outcome::Unknown => return Ok(false),
+                }
+            }
+            Ok(true)
+        };
+        // The members of a regional group must stay in one region.
+        self.run_sessions(PROCESSOR, region, self.context.kind() != StreamKind::Regional, session).await
+    }
+
+    /// Runs one transaction, which settles `requests`, and records it in the history.
+    async fn transfer(
+        &self,
+        producer: &mut Producer<'_>,
+        requests: Vec<String>,
+        member: Option<&Member<'_>>,
+    ) -> Result<Outcome, Error> {
+        let partitions = [&self.debits, &self.credits].map(|topic| TopicPartition {
+            topic: topic.clone(),
+            index: rand::random_range(0..self.partition_count),
+        });
+        producer.begin(&partitions).await?;
+
+        let (id, region) = (self.history.borrow().transfers.len(), producer.region());
+        let amount: i32 = rand::random_range(1..100);
+        let values = [-amount, amount].map(|change| format!("transfer {id}: {change:+}"));
+        let entries =
+            [0_usize, 1].map(|side| (self.reader_partition(&partitions[side], region), values[side].clone()));
+        self.context.log(format!("transfer {id} starts in {region}: {entries:?}, for {requests:?}"));
+        self.history.borrow_mut().transfers.push(Transfer {
+            region,
+            entries,
+            requests,
+            outcome: Outcome::Abandoned,
+        });
+        let record = |outcome: Outcome, step: &str| {
+            self.history.borrow_mut().transfers[id].outcome = outcome;
+            self.context.log(format!("transfer {id}: {step}"));
+            self.context.count(&format!("bank: {step}"));
+            outcome
+        };
+
+        let writes = Box::pin(async {
+            for (partition, value) in partitions.iter().zip(values) {
+                producer.send(partition, &[value]).await?;
+                self.think(if rand::random_bool(0.03) { 1_000..4_000 } else { 0..100 }).await;
+            }
+            match member {
+                Some(member) => producer.send_offset(member).await,
+                None => Ok(()),
+            }
+        });
+        let written: Result<(), Error> = writes.await;
+        if written.as_ref().is_err_and(Error::is_abortable) && producer.abort().await.is_ok() {
+            record(Outcome::Aborted, "aborted after an error");
+        }
+        written?;
+        self.think(if rand::random_bool(0.2) { 1_000..5_000 } else { 0..300 }).await;
+
+        let outcome = if self.context.is_healed() || rand::random_bool(0.8) {
+            record(Outcome::Unknown, "commit requested");
+            producer.commit().await?;
+            record(Outcome::Committed, "commit confirmed")
+        } else if rand::random_bool(0.6) {
+            producer.abort().await?;
+            record(Outcome::Aborted, "abort confirmed")
+        } else {
+            record(Outcome::Abandoned, "transaction abandoned")
+        };
+        self.think(0..1_200).await;
+        Ok(outcome)
+    }
+
+    /// Waits for a random time, or until the faults end.
+    async fn think(&self, milliseconds: Range<u64>) {
+        timeout(Duration::from_millis(rand::random_range(milliseconds)), self.context.healed()).await.ok();
+    }
+
+    /// Follows the partitions of recent transfers in one region, while their transactions may still be open.
+    async fn run_auditor(&self) {
+        let mut client = Client::new(self.context, self.context.random_region());
+        let mut positions = BTreeMap::<TopicPartition, i64>::new();
+        while !self.context.is_healed() {
+            let side: usize = rand::random_range(0..2);
+            let partition =
+                self.history.borrow().transfers.last().map(|transfer| transfer.entries[side].0.clone());
+            if let Some(partition) = partition {
+                let position = positions.entry(partition.clone()).or_default();
+                let result = client.fetch(&partition, position).await;
+                if matches!(result, Err(Error::Broker(ResponseError::OffsetOutOfRange))) {
+                    *position = 0;
+                }
+                for (offset, value) in result.unwrap_or_default() {
+                    self.context.log(format!("the auditor read {value:?} at offset {offset}"));
+                    self.context.count("bank: entry read during the faults");
+                    self.history.borrow_mut().audited.insert((partition.clone(), value));
+                }
+            }
+            self.think(500..1_500).await;
+        }
+    }
+
+    async fn resolve_transactions(&self) {
+        let producers = self.producers.take().into_iter();
+        join_all(producers.map(|(name, region)| self.run_sessions(name, region, false, async |_| Ok(true))))
+            .await;
+    }
+
+    /// Writes an end marker behind all transfers, and reads every region up to the markers.
+    async fn read_ledgers(&self, mut home: &'static str) -> Vec<Ledger> {
+        if !self.is_home() {
+            let origins: BTreeSet<&'static str> =
+                self.history.borrow().transfers.iter().map(|transfer| transfer.region).collect();
+            let markers: Vec<_> =
+                origins.into_iter().map(|origin| (origin, format!("{END_MARKER_PREFIX}{origin}"))).collect();
+            join_all(markers.iter().map(|(origin, marker)| self.write_marker(origin, marker))).await;
+            return self.read_regions(&markers).await;
+        }
+        // Just after the faults, a region may not know of a forced move yet. It can then accept a marker that is cut off,
+        // and serve events past the cut. So the result comes from a second read, after every region has shown the marker.
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let marker = format!("{END_MARKER_PREFIX}{attempt}");
+            home = self.write_marker(home, &marker).await;
+            let markers = [(home, marker)];
+            if timeout(HOME_READ_TIMEOUT, self.read_regions(&markers)).await.is_ok() {
+                return self.read_regions(&markers).await;
+            }
+            self.context.count("bank: end marker written again");
+        }
+    }
+
+    async fn write_marker(&self, region: &'static str, marker: &str) -> &'static str {
+        let session = async |mut producer: Producer<'a>| -> Result<bool, Error> {
+            let partitions = self.partitions();
+            producer.begin(&partitions).await?;
+            for partition in &partitions {
+                producer.send(partition, &[marker.to_owned()]).await?;
+            }
+            producer.commit().await.map(|()| true)
+        };
+        self.run_sessions("marker", region, self.is_home(), session).await
+    }
+
+    /// Each marker is paired with the region in which it was written.
+    async fn read_regions(&self, markers: &[(&'static str, String)]) -> Vec<Ledger> {
+        let mut expected = BTreeMap::<TopicPartition, Vec<String>>::new();
+        for partition in self.partitions() {
+            for (origin, marker) in markers {
+                expected.entry(self.reader_partition(&partition, origin)).or_default().push(marker.clone());
+            }
+        }
+        let expected = &expected;
+        let reads = self.context.regions().iter().map(|&region| async move {
+            let (mut client, mut entries) = (Client::new(self.context, region), Vec::new());
+            for (partition, markers) in expected {
+                let mut events = self.read_until(&mut client, partition, markers).await;
+                self.context.log(format!("{region} has in {partition:?}: {events:?}"));
+                events.retain(|(_, value)| !value.starts_with(END_MARKER_PREFIX));
+                entries
+                    .extend(events.into_iter().map(|(offset, value)| (offset, (partition.clone(), value))));
+            }
+            Ledger { region, entries }
+        });
+        join_all(reads).await
+    }
+
+    /// Reads a partition from its start until all `values` have appeared.
+    async fn read_until(
+        &self,
+        client: &mut Client<'_>,
+        partition: &TopicPartition,
+        values: &[String],
+    ) -> Vec<(i64, String)> {
+        let (mut events, mut position) = (Vec::<(i64, String)>::new(), 0);
+        while !values.iter().all(|expected| events.iter().any(|(_, value)| value == expected)) {
+            let start = position;
+            events.extend(client.fetch(partition, &mut position).await.unwrap_or_default());
+            if position == start {
+                self.context.log(format!("a reader of {partition:?} is waiting at offset {position}"));
+                sleep(RETRY_BACKOFF).await;
+            }
+        }
+        events
+    }
+
+    fn partitions(&self) -> Vec<TopicPartition> {
+        let topics = [&self.debits, &self.credits].into_iter();
+        topics
+            .flat_map(|topic| {
+                (0..self.partition_count).map(move |index| TopicPartition { topic: topic.clone(), index })
+            })
+            .collect()
+    }
+
+    /// The partition in which readers of any region find what was written to `partition` in `origin`.
+    fn reader_partition(&self, partition: &TopicPartition, origin: &str) -> TopicPartition {
+        match self.context.kind() {
+            StreamKind::Regional => {
+                TopicPartition { topic: format!("{origin}.{}", partition.topic), index: partition.index }
+            }
+            StreamKind::Home | StreamKind::Ordered => partition.clone(),
+        }
+    }
+
+    fn is_home(&self) -> bool {
+        self.context.kind() == StreamKind::Home
+    }
+}

@@ -1,0 +1,157 @@
+//! Keyed events. Live readers follow a stream through the faults, and sometimes resume in another region. Afterwards,
+//! every region is read from the start, and latest by key.
+
+mod history;
+
+use std::cell::OnceCell;
+use std::time::Duration;
+
+use futures::future::join_all;
+use meridian_sdk::types::Cursor;
+use meridian_sdk::types::home::LATE_HEADER;
+use meridian_sdk::{ConsumeError, ConsumerOptions, Item, Reason, SdkError, StartFrom};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::history::{History, ReadEvent, Reading};
+use super::writer::{POLL_INTERVAL, Position, Writer, acknowledged_events};
+use crate::context::Context;
+use crate::plan::StreamKind;
+use crate::violation::{Invariant, Violation};
+
+const EVENTS_PER_SECOND: usize = 6;
+const LIVE_READER_COUNT: usize = 3;
+
+pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
+    let writer = &Writer::create(context, "events").await?;
+    context.ready().await;
+    let mut live: Vec<_> =
+        (0..LIVE_READER_COUNT).map(|index| Reading::new(format!("live reader {index}"))).collect();
+    let end = OnceCell::<Cursor>::new();
+    let mut replays: Vec<(Reading, Option<Reading>)> = Vec::new();
+    let readers = live.iter_mut().zip(context.regions().iter().cycle());
+    let readers = join_all(readers.map(|(reading, &region)| follow(writer, region, reading, &end)));
+    let publish_and_replay = async {
+        writer.publish_during_faults(EVENTS_PER_SECOND).await;
+        writer.publish_markers().await;
+        let mut cursor = writer.end_of(&writer.stream).await;
+        // The regions do not report late events that they have yet to append.
+        for (_, Position { lane, offset }) in acknowledged_events(&writer.sent()) {
+            cursor.advance(lane.origin, lane.partition, offset.plus(1));
+        }
+        let end = end.get_or_init(|| cursor);
+        for region in context.regions() {
+            replays.push((Reading::new(format!("the final reader in {region}")), None));
+        }
+        join_all(replays.iter_mut().zip(context.regions()).map(|((reading, table), &region)| async move {
+            read(writer, region, reading, |reading| reading.has_reached(end)).await;
+            *table = Some(read_table(writer, region, reading.cursor.as_ref().unwrap_or(end)).await);
+        }))
+        .await;
+    };
+    let work = Box::pin(futures::future::join(readers, publish_and_replay));
+    let progress = context.within_bound("publishing and reading", work).await;
+    let violations = History { live, replays }.check(&writer.sent());
+    Ok(writer.finish(violations.into_iter().chain(progress.err())))
+}
+
+/// Reads until `end` is known and reached.
+async fn follow(
+    writer: &Writer<'_>,
+    mut region: &'static str,
+    reading: &mut Reading,
+    end: &OnceCell<Cursor>,
+) {
+    let is_finished = |reading: &Reading| end.get().is_some_and(|end| reading.has_reached(end));
+    loop {
+        let move_at = Instant::now() + Duration::from_millis(rand::random_range(1000..20_000));
+        // Moving after the faults have ended would hide a subscription that is stuck.
+        let should_move = || Instant::now() >= move_at && !writer.context.is_healed();
+        read(writer, region, reading, |reading| is_finished(reading) || should_move()).await;
+        if is_finished(reading) {
+            return;
+        }
+        region = writer.context.random_region();
+        writer.trace("reader resumed from its cursor", format_args!("{} in {region}", reading.name));
+    }
+}
+
+async fn read_table(writer: &Writer<'_>, region: &str, end: &Cursor) -> Reading {
+    let name = format!("the latest-by-key reader in {region}");
+    let mut table = Reading { is_latest_by_key: true, ..Reading::new(name) };
+    read(writer, region, &mut table, |table| table.has_caught_up && table.has_reached(end)).await;
+    table
+}
+
+/// Continues a reading from its cursor, and subscribes again after every error.
+async fn read(
+    writer: &Writer<'_>,
+    region: &str,
+    reading: &mut Reading,
+    should_stop: impl Fn(&Reading) -> bool,
+) {
+    while let Err(error) = Box::pin(subscribe(writer, region, reading, &should_stop)).await {
+        let detail = format!("{} failed in {region}: {error}", reading.name);
+        match error {
+            ConsumeError::Client(SdkError::Refused(error)) if error.reason == Reason::BadCursor => {
+                let cursor = error.metadata.get("cursor").and_then(|text| text.parse::<Cursor>().ok());
+                match cursor.filter(|_| may_have_late_events(writer.context)) {
+                    Some(cursor) => {
+                        writer.trace("reader rewound to a cut", detail);
+                        reading.events.retain(|event| event.position.is_before(&cursor));
+                        reading.cursor = Some(cursor);
+                    }
+                    None => writer.report(Invariant::ReadersAgree.violated(detail)),
+                }
+            }
+            ConsumeError::Client(_) => writer.trace("read failed", detail),
+            ConsumeError::Hole { .. } => writer.report(Invariant::LossesAreReported.violated(detail)),
+            _ => writer.report(Invariant::EventsAreGenuine.violated(detail)),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    writer.trace("read finished", format_args!("{} has {} events", reading.name, reading.events.len()));
+}
+
+async fn subscribe(
+    writer: &Writer<'_>,
+    region: &str,
+    reading: &mut Reading,
+    should_stop: &impl Fn(&Reading) -> bool,
+) -> Result<(), ConsumeError> {
+    let from = reading.cursor.clone().map_or(StartFrom::Start, StartFrom::Cursor);
+    let options = ConsumerOptions { from, ..ConsumerOptions::default() };
+    let mut consumer = writer.clients[region].consumer(&writer.stream, options)?;
+    if reading.is_latest_by_key {
+        consumer = consumer.latest_by_key();
+    }
+    while !should_stop(reading) {
+        let item = timeout(POLL_INTERVAL, consumer.next()).await.ok().transpose()?;
+        if let Some(cursor) = consumer.cursor() {
+            reading.cursor = Some(cursor.clone());
+        }
+        match item {
+            Some(Item::Event(event)) => {
+                let Some(number) = writer.identify(event.key.as_deref(), event.value.as_deref()) else {
+                    continue;
+                };
+                let position = Position { lane: event.lane, offset: event.offset };
+                let is_late = may_have_late_events(writer.context)
+                    && event.headers.iter().any(|header| header.key == LATE_HEADER);
+                writer.context.count(if is_late { "events: late event read" } else { "events: event read" });
+                let stream_offset = consumer.last_stream_offset();
+                reading.events.push(ReadEvent { number, position, stream_offset, is_late });
+            }
+            Some(Item::Gap(gap)) => {
+                writer.trace("gap reported", format_args!("{}: {gap:?}", reading.name));
+                reading.gaps.push((gap.lane, gap.first..gap.next));
+            }
+            Some(Item::Mark(mark)) => reading.has_caught_up |= mark.caught_up,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+fn may_have_late_events(context: &Context) -> bool {
+    context.kind() == StreamKind::Home && context.may_have_forced_failover()
+}

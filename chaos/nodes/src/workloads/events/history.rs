@@ -1,0 +1,234 @@
+//! What the readers of a stream received, and the rules that it must satisfy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use meridian_sdk::types::{Cursor, Lane, Offset};
+
+use crate::violation::{Invariant, Violation};
+use crate::workloads::writer::{Position, SentEvent, acknowledged_events};
+
+#[derive(Clone, Copy)]
+pub struct ReadEvent {
+    pub number: usize,
+    pub position: Position,
+    pub stream_offset: Option<Offset>,
+    /// Whether the event is marked as appended after a forced move.
+    pub is_late: bool,
+}
+
+/// What one reader has received since the start of the stream, except for events that it was told to read again.
+#[derive(Default)]
+pub struct Reading {
+    pub name: String,
+    pub is_latest_by_key: bool,
+    pub events: Vec<ReadEvent>,
+    pub gaps: Vec<(Lane, Range<Offset>)>,
+    pub cursor: Option<Cursor>,
+    pub has_caught_up: bool,
+}
+
+impl Reading {
+    pub fn new(name: String) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    pub fn has_reached(&self, end: &Cursor) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| cursor.has_reached(end))
+    }
+
+    fn has_passed(&self, position: Position) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| position.is_before(cursor))
+    }
+
+    fn missing_events(&self, sent: &[SentEvent]) -> Vec<(usize, Position)> {
+        let received: BTreeSet<_> = self.events.iter().map(|event| (event.number, event.position)).collect();
+        acknowledged_events(sent).filter(|event| !received.contains(event)).collect()
+    }
+
+    fn find_lost_event(&self, sent: &[SentEvent]) -> Option<String> {
+        let (number, position) = *self.missing_events(sent).first()?;
+        let verb = if self.has_passed(position) { "did not find" } else { "never reached" };
+        Some(format!("{} {verb} event {number}, which was acknowledged at {position}", self.name))
+    }
+
+    fn find_silent_skip(&self, sent: &[SentEvent]) -> Option<String> {
+        let is_in_gap =
+            |at: Position| self.gaps.iter().any(|(lane, gap)| *lane == at.lane && gap.contains(&at.offset));
+        let mut missing = self.missing_events(sent).into_iter();
+        let (number, position) = missing.find(|&(_, at)| self.has_passed(at) && !is_in_gap(at))?;
+        Some(format!("{} skipped event {number} at {position}, and received no gap", self.name))
+    }
+
+    fn find_rejected_event(&self, sent: &[SentEvent]) -> Option<String> {
+        let number = self.events.iter().find(|event| sent[event.number].is_rejected)?.number;
+        Some(format!("{} received event {number}, which was reported as not stored", self.name))
+    }
+
+    fn find_duplicate(&self) -> Option<String> {
+        let mut positions = BTreeMap::new();
+        self.events.iter().find_map(|&ReadEvent { number, position, .. }| {
+            let first = positions.insert(number, position).filter(|first| *first != position)?;
+            Some(format!("{} received event {number} at {first} and at {position}", self.name))
+        })
+    }
+
+    /// Late events and those with an unknown outcome may follow newer ones. Duplicates have their own rule.
+    fn find_reordered_key(&self, sent: &[SentEvent]) -> Option<String> {
+        let (mut numbers, mut last_by_key) = (BTreeSet::new(), BTreeMap::new());
+        self.events.iter().find_map(|&ReadEvent { number, is_late, .. }| {
+            let SentEvent { key, acknowledged_at, .. } = &sent[number];
+            if !numbers.insert(number) || is_late || acknowledged_at.is_none() {
+                return None;
+            }
+            let newer = last_by_key.insert(key, number).filter(|last| *last > number)?;
+            Some(format!("{} received event {number} of key {key} after event {newer}", self.name))
+        })
+    }
+
+    fn find_reordered_offset(&self) -> Option<String> {
+        let (mut lanes, mut partitions) = (BTreeMap::new(), BTreeMap::new());
+        self.events.iter().find_map(|&ReadEvent { position, stream_offset, .. }| {
+            let is_reordered = lanes.insert(position.lane, position.offset) >= Some(position.offset)
+                || stream_offset.is_some_and(|at| partitions.insert(position.lane.partition, at) >= Some(at));
+            is_reordered.then(|| format!("{} received {position} twice or out of order", self.name))
+        })
+    }
+
+    fn last_by_key<'a>(&self, sent: &'a [SentEvent]) -> BTreeMap<&'a str, ReadEvent> {
+        self.events.iter().map(|event| (sent[event.number].key.as_str(), *event)).collect()
+    }
+
+    fn find_stale_key(&self, table: &Self, sent: &[SentEvent]) -> Option<String> {
+        let rows = table.last_by_key(sent);
+        self.last_by_key(sent).into_iter().find_map(|(key, last)| {
+            let found = match rows.get(key) {
+                // An unacknowledged event can arrive between the two reads.
+                Some(row) if row.number == last.number || !self.has_passed(row.position) => return None,
+                Some(row) => format!("event {}", row.number),
+                None => "no event".to_owned(),
+            };
+            let late = if last.is_late { "late " } else { "" };
+            Some(format!(
+                "{} has {found} for key {key}, which ends with {late}event {}",
+                table.name, last.number
+            ))
+        })
+    }
+}
+
+pub struct History {
+    pub live: Vec<Reading>,
+    /// Each region's final read, which reached the end or ran out of time, and its latest-by-key read if that finished.
+    pub replays: Vec<(Reading, Option<Reading>)>,
+}
+
+impl History {
+    pub fn check(&self, sent: &[SentEvent]) -> Vec<Violation> {
+        let lost_event = self.replays.iter().find_map(|(reading, _)| reading.find_lost_event(sent));
+        let stale_key =
+            self.replays.iter().find_map(|(reading, table)| reading.find_stale_key(table.as_ref()?, sent));
+        let findings = [
+            (Invariant::AcknowledgedEventsSurvive, lost_event),
+            (
+                Invariant::EventsAreGenuine,
+                self.readings().find_map(|reading| reading.find_rejected_event(sent)),
+            ),
+            (Invariant::RetriesAreStoredOnce, self.readings().find_map(Reading::find_duplicate)),
+            (
+                Invariant::KeysStayInOrder,
+                self.readings().find_map(|reading| reading.find_reordered_key(sent)),
+            ),
+            (Invariant::ReadersAgree, self.find_disagreement()),
+            (
+                Invariant::LossesAreReported,
+                self.readings().find_map(|reading| reading.find_silent_skip(sent)),
+            ),
+            (Invariant::TablesAreCurrent, stale_key),
+        ];
+        findings.into_iter().filter_map(|(invariant, detail)| Some(invariant.violated(detail?))).collect()
+    }
+
+    fn readings(&self) -> impl Iterator<Item = &Reading> {
+        self.replays.iter().map(|(reading, _)| reading).chain(&self.live)
+    }
+
+    fn find_disagreement(&self) -> Option<String> {
+        let mut first_reads = BTreeMap::new();
+        for Reading { name, events, .. } in self.readings() {
+            for event in events {
+                let found = (event.number, event.stream_offset.map(Offset::get));
+                let (other, expected) = *first_reads.entry(event.position).or_insert((name, found));
+                if found != expected {
+                    return Some(format!(
+                        "the event and stream offset at {} are {found:?} for {name}, but {expected:?} for {other}",
+                        event.position
+                    ));
+                }
+            }
+        }
+        self.readings().find_map(Reading::find_reordered_offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::violation::Invariant::*;
+
+    /// Returns a reading of these event numbers, at consecutive offsets.
+    fn reading(numbers: &[usize]) -> Reading {
+        let lane = Lane::default();
+        let mut cursor = Cursor::start(lane.stream);
+        cursor.set(lane.origin, lane.partition, Offset(numbers.len() as u64));
+        let events = numbers.iter().zip(0..).map(|(&number, offset)| ReadEvent {
+            number,
+            position: Position::at(offset),
+            stream_offset: None,
+            is_late: false,
+        });
+        Reading { events: events.collect(), cursor: Some(cursor), ..Reading::default() }
+    }
+
+    /// Checks a legal history of two events with one key, after applying `change`.
+    fn violated(change: impl FnOnce(&mut History, &mut [SentEvent])) -> Vec<Invariant> {
+        let mut sent = [0, 1].map(SentEvent::acknowledged);
+        let mut history =
+            History { live: vec![reading(&[0, 1])], replays: vec![(reading(&[0, 1]), Some(reading(&[1])))] };
+        change(&mut history, &mut sent);
+        history.check(&sent).iter().map(|violation| violation.invariant).collect()
+    }
+
+    fn reorder(history: &mut History, sent: &mut [SentEvent], is_late: bool) {
+        sent.reverse();
+        *history = History { live: vec![reading(&[1, 0])], replays: Vec::new() };
+        history.live[0].events[1].is_late = is_late;
+    }
+
+    #[test]
+    fn accepts_lag_late_events_and_reported_gaps() {
+        assert!(violated(|history, _| history.live[0] = reading(&[0])).is_empty());
+        assert!(violated(|history, sent| reorder(history, sent, true)).is_empty());
+        let with_gap = violated(|history, _| {
+            history.live[0].events.remove(0);
+            history.live[0].gaps.push((Lane::default(), Offset(0)..Offset(1)));
+        });
+        assert!(with_gap.is_empty());
+    }
+
+    #[test]
+    fn reports_each_broken_rule() {
+        for (expected, found) in [
+            (AcknowledgedEventsSurvive, violated(|history, _| history.replays[0] = (reading(&[0]), None))),
+            (EventsAreGenuine, violated(|_, sent| sent[0].is_rejected = true)),
+            (RetriesAreStoredOnce, violated(|history, _| history.live[0] = reading(&[0, 1, 0]))),
+            (KeysStayInOrder, violated(|history, sent| reorder(history, sent, false))),
+            (ReadersAgree, violated(|history, _| history.live[0].events[0].stream_offset = Some(Offset(7)))),
+            (ReadersAgree, violated(|history, _| history.live[0].events.extend_from_within(1..))),
+            (LossesAreReported, violated(|history, _| history.live[0].events.truncate(1))),
+            (TablesAreCurrent, violated(|history, _| history.replays[0].1 = Some(reading(&[0])))),
+        ] {
+            assert_eq!(found, [expected]);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! A regional or global consumer group whose members join, commit, leave and crash.
+
+pub mod deployment;
+mod history;
+
+use std::time::Duration;
+
+use meridian_sdk::{GroupError, GroupItem, GroupOptions, GroupScope};
+use tokio::time::{Instant, timeout};
+
+use self::deployment::{Deployment, Instance};
+use super::writer::{POLL_INTERVAL, Position, acknowledged_events};
+use crate::context::Context;
+use crate::violation::{Invariant, Violation};
+
+const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
+    let group = Deployment::create(context, "group", "").await?;
+    context.ready().await;
+    let members = Box::pin(group.run(async |instance: Instance| {
+        if let Err(error) = Box::pin(run_member(&group, instance)).await {
+            group.writer.trace("member failed", format_args!("in {}: {error}", instance.region));
+        }
+    }));
+    let progress = context.within_bound("the consumer group", members).await;
+    Ok(group.finish(progress))
+}
+
+async fn run_member(group: &Deployment<'_>, instance: Instance) -> Result<(), GroupError> {
+    let (writer, region, joined_at) = (&group.writer, instance.region, Instant::now());
+    let scope = if group.is_global { GroupScope::Global } else { GroupScope::Region };
+    let options = GroupOptions::default().scope(scope).session_timeout(SESSION_TIMEOUT).manual_commit();
+    let mut member =
+        Box::pin(writer.clients[region].group_consumer(&writer.stream, &group.name, options)).await?;
+    writer.trace("member joined", region);
+    while !instance.should_stop(writer.context) {
+        let Ok(item) = timeout(POLL_INTERVAL, Box::pin(member.next_item())).await else { continue };
+        match item? {
+            Some(GroupItem::Event(event)) => {
+                let Some(number) = writer.identify(event.key.as_deref(), event.value.as_deref()) else {
+                    continue;
+                };
+                let position = Position { lane: event.lane, offset: event.offset };
+                group.record_delivery(region, number, position, joined_at);
+                group.history.borrow_mut().handled.insert(number);
+                if rand::random_bool(0.6) {
+                    match Box::pin(member.commit_event(&event)).await {
+                        Ok(()) => group.record_confirmation(region, position),
+                        Err(error) => writer.trace("commit failed", format_args!("{position}: {error}")),
+                    }
+                }
+            }
+            Some(GroupItem::Gap(gap)) => {
+                // The loss is reported, but this workload deletes no events.
+                for (number, position) in acknowledged_events(&writer.sent()) {
+                    if position.lane == gap.lane && (gap.first..gap.next).contains(&position.offset) {
+                        group.history.borrow_mut().handled.insert(number);
+                        let detail = format!("the group lost event {number} at {position}: {}", gap.reason);
+                        writer.report(Invariant::AcknowledgedEventsSurvive.violated(detail));
+                    }
+                }
+            }
+            Some(GroupItem::Revoking(_)) => writer.trace("partitions revoked", region),
+            _ => break,
+        }
+    }
+    if rand::random_bool(0.3) {
+        writer.trace("member crashed", region);
+    } else {
+        Box::pin(member.close()).await?;
+        writer.trace("member left", region);
+    }
+    Ok(())
+}

@@ -1,0 +1,167 @@
+//! Runs the instances of an application that consumes through a group or a queue. Instances stop and restart during
+//! the faults, and those of a global application also move between regions.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::history::{Delivery, History};
+use crate::context::Context;
+use crate::violation::{Invariant, Violation};
+use crate::workloads::writer::{POLL_INTERVAL, Position, Writer};
+
+const EVENTS_PER_SECOND: usize = 3;
+/// An instance that takes longer than this to stop is killed.
+const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One member or worker, from its start until it stops.
+#[derive(Clone, Copy)]
+pub struct Instance {
+    pub region: &'static str,
+    /// `None` for the instances that start after the faults, which neither stop nor misbehave.
+    pub stop_at: Option<Instant>,
+}
+
+impl Instance {
+    pub fn should_stop(self, context: &Context) -> bool {
+        self.stop_at.is_some_and(|stop_at| Instant::now() >= stop_at || context.is_healed())
+    }
+}
+
+pub struct Deployment<'a> {
+    pub writer: Writer<'a>,
+    /// The name of the group or queue.
+    pub name: String,
+    pub is_global: bool,
+    pub history: RefCell<History>,
+    first_region: &'static str,
+}
+
+impl<'a> Deployment<'a> {
+    /// Creates a stream, and runs `meridian KIND create` with `options`. `kind` is "group" or "queue".
+    pub async fn create(context: &'a Context, kind: &'static str, options: &str) -> Result<Self, Violation> {
+        let writer = Writer::create(context, kind).await?;
+        let (name, is_global) = (context.name("consumers"), rand::random_bool(0.75));
+        let (scope, first_region) =
+            if is_global { ("global", context.regions()[0]) } else { ("region", context.random_region()) };
+        let args = format!("{kind} create {} {name} --scope {scope} {options}", writer.stream);
+        context.command(first_region, args.trim_end()).await?;
+        writer.trace(&format!("created with scope {scope}"), first_region);
+        // In a region that does not know a global queue yet, a worker would create a regional one.
+        let deadline = Instant::now() + CREATION_TIMEOUT;
+        for (region, client) in writer.clients.iter().filter(|_| is_global) {
+            while let Err(error) = Box::pin(client.admin().get_group(&writer.stream, &name)).await {
+                if Instant::now() >= deadline {
+                    return Err(Invariant::Progress
+                        .violated(format!("cannot find {kind} {name} in {region}: {error}")));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(Self { writer, name, is_global, history: RefCell::default(), first_region })
+    }
+
+    /// Publishes and consumes until the faults have ended and every acknowledged event is handled.
+    pub async fn run(&self, run_instance: impl AsyncFn(Instance)) {
+        let publish = self.writer.publish_during_faults(EVENTS_PER_SECOND);
+        let (regions, ()) = join(self.run_during_faults(&run_instance), publish).await;
+        let instances = regions.map(|region| self.keep_running(region, None, &run_instance));
+        tokio::select! {
+            _ = join_all(instances) => unreachable!("the last instances never stop"),
+            () = self.drain() => {}
+        }
+    }
+
+    /// Returns the regions in which the instances are to run next.
+    async fn run_during_faults(&self, run_instance: &impl AsyncFn(Instance)) -> [&'static str; 2] {
+        let context = self.writer.context;
+        let has_standby = self.is_global && rand::random_bool(0.3);
+        let mut region = self.first_region;
+        loop {
+            let regions = [region, if has_standby { context.random_region() } else { region }];
+            self.writer.trace("instances deployed", regions.join(" and "));
+            if context.is_healed() {
+                return regions;
+            }
+            let until = Instant::now() + Duration::from_millis(rand::random_range(3000..12_000));
+            join_all(regions.map(|region| self.keep_running(region, Some(until), run_instance))).await;
+            if self.is_global {
+                region = context.random_region();
+                // A planned failover moves only a group or queue that has no members.
+                if !context.is_healed() && rand::random_bool(0.3) {
+                    sleep(Duration::from_millis(rand::random_range(0..5000))).await;
+                }
+            }
+        }
+    }
+
+    /// Runs one instance after another.
+    async fn keep_running(
+        &self,
+        region: &'static str,
+        until: Option<Instant>,
+        run_instance: &impl AsyncFn(Instance),
+    ) {
+        let last_instance = Instance { region, stop_at: until };
+        while !last_instance.should_stop(self.writer.context) {
+            let lifetime = Duration::from_millis(rand::random_range(1000..10_000));
+            let stop_at = until.map(|until| until.min(Instant::now() + lifetime));
+            let instance = Box::pin(run_instance(Instance { region, stop_at }));
+            match stop_at {
+                Some(stop_at) => timeout_at(stop_at + STOP_GRACE_PERIOD, instance)
+                    .await
+                    .unwrap_or_else(|_| self.writer.trace("instance killed", region)),
+                None => instance.await,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until all events are handled, and the server has confirmed new work.
+    async fn drain(&self) {
+        let started_at = Instant::now();
+        self.history.borrow_mut().has_started_draining = true;
+        while !self.history.borrow().has_confirmation_since(started_at) {
+            self.writer.publish_markers().await;
+            while !self.history.borrow().unhandled_events(&self.writer.sent()).is_empty() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    pub fn record_delivery(
+        &self,
+        region: &'static str,
+        number: usize,
+        position: Position,
+        requested_at: Instant,
+    ) {
+        self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
+        let may_repeat = self.may_repeat_work();
+        self.history.borrow_mut().deliveries.push(Delivery {
+            number,
+            position,
+            region,
+            requested_at,
+            may_repeat,
+        });
+    }
+
+    pub fn record_confirmation(&self, region: &'static str, position: Position) {
+        self.writer.trace("completion confirmed", format_args!("{position} in {region}"));
+        self.history.borrow_mut().confirmations.entry(position).or_insert((Instant::now(), region));
+    }
+
+    pub fn may_repeat_work(&self) -> bool {
+        self.is_global && self.writer.context.may_have_forced_failover()
+    }
+
+    /// Checks the history, and returns the first violation of each invariant.
+    pub fn finish(&self, progress: Result<(), Violation>) -> Vec<Violation> {
+        let violations = self.history.borrow().check(&self.writer.sent(), self.may_repeat_work());
+        self.writer.finish(violations.into_iter().chain(progress.err()))
+    }
+}

@@ -1,0 +1,112 @@
+//! What the members of a group or the workers of a queue received and finished, and the rules that both must satisfy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::time::Instant;
+
+use crate::violation::{Invariant, Violation};
+use crate::workloads::writer::{Position, SentEvent, acknowledged_events};
+
+pub struct Delivery {
+    pub number: usize,
+    pub position: Position,
+    pub region: &'static str,
+    /// When the member began to join, or the worker sent its request.
+    pub requested_at: Instant,
+    /// Whether the group or queue may have been forced to another region before the delivery.
+    pub may_repeat: bool,
+}
+
+#[derive(Default)]
+pub struct History {
+    pub deliveries: Vec<Delivery>,
+    /// When and in which region the server first confirmed that an event is committed or acknowledged.
+    pub confirmations: BTreeMap<Position, (Instant, &'static str)>,
+    /// The numbers of the events that the server need not deliver again.
+    pub handled: BTreeSet<usize>,
+    /// Whether instances have run since the faults ended. Until then, unhandled events prove nothing.
+    pub has_started_draining: bool,
+}
+
+impl History {
+    pub fn has_confirmation_since(&self, time: Instant) -> bool {
+        self.confirmations.values().any(|&(confirmed_at, _)| confirmed_at > time)
+    }
+
+    pub fn unhandled_events(&self, sent: &[SentEvent]) -> Vec<(usize, Position)> {
+        acknowledged_events(sent).filter(|(number, _)| !self.handled.contains(number)).collect()
+    }
+
+    /// Returns the unhandled events that precede a handled event of their lane. The others show only a lack of progress.
+    pub fn skipped_events(&self, sent: &[SentEvent]) -> Vec<(usize, Position)> {
+        let mut events = self.unhandled_events(sent);
+        events.retain(|&(_, position)| {
+            self.has_started_draining
+                && self.deliveries.iter().any(|other| {
+                    other.position.lane == position.lane
+                        && other.position >= position
+                        && self.handled.contains(&other.number)
+                })
+        });
+        events
+    }
+
+    /// `may_repeat` is false if no failover turned out to be forced, which is unknown while a failover is running.
+    pub fn check(&self, sent: &[SentEvent], may_repeat: bool) -> Vec<Violation> {
+        let skipped = self.skipped_events(sent).first().map(|&(number, position)| {
+            let count = self.deliveries.iter().filter(|delivery| delivery.number == number).count();
+            let detail = format!("event {number} at {position} was skipped after {count} deliveries");
+            Invariant::LossesAreReported.violated(detail)
+        });
+        let repeated = self.deliveries.iter().find_map(|delivery| {
+            let &Delivery { number, position, region, requested_at, .. } = delivery;
+            let &(confirmed_at, confirmed_in) = self.confirmations.get(&position)?;
+            (requested_at > confirmed_at && !(may_repeat && delivery.may_repeat)).then(|| {
+                Invariant::FinishedWorkStaysFinished.violated(format!(
+                    "event {number} at {position} was finished in {confirmed_in}, and {region} delivered it to a \
+                     request made {:.1?} later",
+                    requested_at - confirmed_at
+                ))
+            })
+        });
+        skipped.into_iter().chain(repeated).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn reports_skipped_and_repeated_work() {
+        let (start, sent) = (Instant::now(), [0, 1].map(SentEvent::acknowledged));
+        let at = |second| start + Duration::from_secs(second);
+        // Each delivery is an event number and the second of its request. Event 0 is confirmed in second 5.
+        for (deliveries, may_repeat, expected) in [
+            ([(0_usize, 0), (1, 9)], false, None),
+            ([(0, 0), (0, 4)], false, None),
+            ([(0, 0), (0, 6)], true, None),
+            ([(0, 0), (0, 6)], false, Some(Invariant::FinishedWorkStaysFinished)),
+            ([(1, 0), (1, 6)], true, Some(Invariant::LossesAreReported)),
+        ] {
+            let mut history = History { has_started_draining: true, ..History::default() };
+            history.confirmations.insert(Position::at(0), (at(5), "us"));
+            for (number, second) in deliveries {
+                let (position, requested_at) = (Position::at(number as u64), at(second));
+                history.deliveries.push(Delivery {
+                    number,
+                    position,
+                    region: "eu",
+                    requested_at,
+                    may_repeat,
+                });
+                history.handled.insert(number);
+            }
+            let found: Vec<_> =
+                history.check(&sent, may_repeat).iter().map(|violation| violation.invariant).collect();
+            assert_eq!(found, Vec::from_iter(expected), "{deliveries:?}");
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The workloads. Each records what its clients see, and checks that history against what users are promised.
+
+mod bank;
+mod events;
+mod group;
+mod queue;
+mod writer;
+
+use crate::context::Context;
+use crate::plan::Workload;
+use crate::violation::Violation;
+
+/// Returns the first violation of each invariant, or an error if the workload could not finish.
+pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>, Violation> {
+    match workload {
+        Workload::Events => Box::pin(events::run(context)).await,
+        Workload::Group => Box::pin(group::run(context)).await,
+        Workload::Queue => Box::pin(queue::run(context)).await,
+        Workload::Bank => Box::pin(bank::run(context)).await,
+    }
+}

@@ -1,0 +1,125 @@
+//! A regional or global work queue with a dead-letter stream. Workers finish, retry and abandon jobs, and some jobs
+//! always fail.
+
+mod worker;
+
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+
+use futures::future::join;
+use meridian_sdk::types::Cursor;
+use meridian_sdk::{ConsumerOptions, Item};
+use tokio::time::{sleep, timeout};
+
+use super::group::deployment::{Deployment, Instance};
+use super::writer::{POLL_INTERVAL, Position};
+use crate::context::Context;
+use crate::violation::{Invariant, Violation};
+
+const SOURCE_HEADERS: [&str; 2] = ["meridian-dead-lane", "meridian-dead-offset"];
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DeadLetter {
+    number: usize,
+    /// The values of `SOURCE_HEADERS`. An event that was stored twice is two jobs, with different sources.
+    source: Vec<u8>,
+}
+
+fn always_fails(number: usize) -> bool {
+    number % 10 == 3
+}
+
+pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
+    let dead_stream = context.name("dead");
+    context.command(context.regions()[0], &format!("stream create {dead_stream} --partitions 1")).await?;
+    let options = format!(
+        "--lease 2s --max-attempts 3 --retry-backoff 200ms --dead-letter-stream {dead_stream} --ordered-by-key={}",
+        rand::random_bool(0.25)
+    );
+    let queue = Deployment::create(context, "queue", &options).await?;
+    context.ready().await;
+    let (end, mut letters) = (OnceCell::new(), Vec::new());
+    let workers = async {
+        Box::pin(queue.run(async |instance: Instance| {
+            if let Err(error) = Box::pin(worker::run(&queue, instance)).await {
+                queue.writer.trace("worker failed", format_args!("in {}: {error}", instance.region));
+            }
+        }))
+        .await;
+        let cursor = queue.writer.end_of(&dead_stream).await;
+        end.set(cursor).expect("the end is set once");
+    };
+    let work = Box::pin(join(workers, read_dead_letters(&queue, &dead_stream, &end, &mut letters)));
+    let progress = context.within_bound("the work queue", work).await.map(drop);
+    let skipped = queue.history.borrow().skipped_events(&queue.writer.sent());
+    if let Some(detail) = check_dead_letters(&letters, &skipped, queue.may_repeat_work()) {
+        queue.writer.report(Invariant::FailedJobsBecomeDeadLetters.violated(detail));
+    }
+    Ok(queue.finish(progress))
+}
+
+/// Starts when the faults have ended, and reads until `end` is known and reached.
+async fn read_dead_letters(
+    queue: &Deployment<'_>,
+    stream: &str,
+    end: &OnceCell<Cursor>,
+    letters: &mut Vec<DeadLetter>,
+) {
+    let writer = &queue.writer;
+    writer.context.healed().await;
+    let client = &writer.clients[writer.context.random_region()];
+    let mut consumer = client.consumer(stream, ConsumerOptions::default()).expect("the name is valid");
+    while !consumer.cursor().zip(end.get()).is_some_and(|(cursor, end)| cursor.has_reached(end)) {
+        match timeout(POLL_INTERVAL, Box::pin(consumer.next())).await {
+            Ok(Ok(Item::Event(event))) => {
+                let Some(number) = writer.identify(event.key.as_deref(), event.value.as_deref()) else {
+                    continue;
+                };
+                writer.trace("dead letter read", format_args!("event {number} in lane {}", event.lane));
+                let headers =
+                    event.headers.into_iter().filter(|header| SOURCE_HEADERS.contains(&header.key.as_str()));
+                let source = headers.filter_map(|header| header.value).flatten().collect();
+                letters.push(DeadLetter { number, source });
+                queue.history.borrow_mut().handled.insert(number);
+            }
+            Ok(Err(error)) => {
+                writer.trace("read failed", error);
+                sleep(POLL_INTERVAL).await;
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Describes a dead letter that is missing or duplicated. `skipped` lists the jobs that are neither finished nor dead.
+fn check_dead_letters(
+    letters: &[DeadLetter],
+    skipped: &[(usize, Position)],
+    may_repeat: bool,
+) -> Option<String> {
+    if let Some((number, position)) = skipped.iter().find(|(number, _)| always_fails(*number)) {
+        return Some(format!("event {number} at {position} always fails, but has no dead letter"));
+    }
+    let mut distinct = BTreeSet::new();
+    let duplicate = letters.iter().find(|&letter| !may_repeat && !distinct.insert(letter))?;
+    Some(format!("event {} has more than one dead letter", duplicate.number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_missing_and_duplicate_dead_letters() {
+        for (sources, skipped_number, may_repeat, is_legal) in [
+            ([0_u8, 1], 12, false, true),
+            ([0, 0], 12, true, true),
+            ([0, 0], 12, false, false),
+            ([0, 1], 13, true, false),
+        ] {
+            let letters = sources.map(|source| DeadLetter { number: 3, source: vec![source] });
+            let detail = check_dead_letters(&letters, &[(skipped_number, Position::at(0))], may_repeat);
+            assert_eq!(detail.is_none(), is_legal, "{sources:?}, {skipped_number}: {detail:?}");
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Publishes keyed, numbered events to one stream from every region, and records the outcome of each. Also holds the
+//! clients and violations of the workload that reads the stream.
+
+use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use meridian_sdk::types::{Cursor, Lane, Offset, Partition};
+use meridian_sdk::{Client, Event, Publisher, PublisherOptions, Stored};
+use tokio::time::sleep;
+
+use crate::context::Context;
+use crate::violation::{Invariant, Violation};
+
+/// The delay before a retry, and between checks of a condition.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const MAX_UNACKNOWLEDGED_EVENTS_PER_PUBLISHER: usize = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    pub lane: Lane,
+    pub offset: Offset,
+}
+
+impl Position {
+    pub fn is_before(self, cursor: &Cursor) -> bool {
+        self.offset < cursor.next(self.lane.origin, self.lane.partition)
+    }
+
+    #[cfg(test)]
+    pub fn at(offset: u64) -> Self {
+        Self { lane: Lane::default(), offset: Offset(offset) }
+    }
+}
+
+impl Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "offset {} of lane {}", self.offset, self.lane)
+    }
+}
+
+/// An event's number is its index in [`Writer::sent`]. Each key has one publisher, which sends in that order.
+pub struct SentEvent {
+    pub key: String,
+    pub acknowledged_at: Option<Position>,
+    /// Whether the publisher was told that the event is not stored.
+    pub is_rejected: bool,
+}
+
+impl SentEvent {
+    #[cfg(test)]
+    pub fn acknowledged(offset: u64) -> Self {
+        Self { key: "key".into(), acknowledged_at: Some(Position::at(offset)), is_rejected: false }
+    }
+}
+
+/// Returns the number and position of each acknowledged event.
+pub fn acknowledged_events(sent: &[SentEvent]) -> impl Iterator<Item = (usize, Position)> {
+    sent.iter().enumerate().filter_map(|(number, event)| Some((number, event.acknowledged_at?)))
+}
+
+pub struct Writer<'a> {
+    pub context: &'a Context,
+    pub stream: String,
+    pub clients: BTreeMap<&'static str, Client>,
+    workload: &'static str,
+    publishers: BTreeMap<&'static str, Publisher>,
+    /// Has a random part, which exposes events of another tenant's stream with the same name.
+    value_prefix: String,
+    sent: RefCell<Vec<SentEvent>>,
+    violations: RefCell<BTreeMap<Invariant, Violation>>,
+}
+
+impl<'a> Writer<'a> {
+    /// Creates a stream that may grow, and a publisher in each region.
+    pub async fn create(context: &'a Context, workload: &'static str) -> Result<Self, Violation> {
+        let stream = context.create_stream(workload, rand::random_range(1..=3)).await?;
+        context.allow_growth(&stream);
+        let (mut clients, mut publishers) = (BTreeMap::new(), BTreeMap::new());
+        for &region in context.regions() {
+            let client = context.client(region);
+            let publisher =
+                Box::pin(client.publisher(&stream, PublisherOptions::default())).await.map_err(|error| {
+                    Invariant::Progress.violated(format!("cannot publish to {stream} in {region}: {error}"))
+                })?;
+            publishers.insert(region, publisher);
+            clients.insert(region, client);
+        }
+        Ok(Self {
+            context,
+            stream,
+            clients,
+            workload,
+            publishers,
+            value_prefix: format!("{:08x}:", rand::random::<u32>()),
+            sent: RefCell::default(),
+            violations: RefCell::default(),
+        })
+    }
+
+    /// Publishes at about the given total rate. Returns when the faults have ended and no event is in flight.
+    pub async fn publish_during_faults(&self, events_per_second: usize) {
+        let max_delay_ms = (2000 * self.publishers.len() / events_per_second) as u64;
+        join_all(self.context.regions().iter().map(|&region| {
+            let keys = futures::stream::unfold(0_u32, move |count| async move {
+                sleep(Duration::from_millis(rand::random_range(1..max_delay_ms))).await;
+                // Keys fall out of use, so that later events do not repair a table that a fault has made stale.
+                let key = format!("{region}-{}", count / 4 + rand::random_range(0..2_u32));
+                (!self.context.is_healed()).then_some((key, count + 1))
+            });
+            keys.for_each_concurrent(MAX_UNACKNOWLEDGED_EVENTS_PER_PUBLISHER, move |key| async move {
+                self.publish(region, key, None).await;
+            })
+        }))
+        .await;
+    }
+
+    /// Publishes to every partition from every region, until each has acknowledged an event.
+    pub async fn publish_markers(&self) {
+        let targets = self.publishers.iter().flat_map(|(&region, publisher)| {
+            (0..publisher.partitions()).map(move |partition| (region, Partition(partition)))
+        });
+        join_all(targets.map(|(region, partition)| async move {
+            while !self.publish(region, format!("{region}-marker-{partition}"), Some(partition)).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        }))
+        .await;
+    }
+
+    /// Returns whether the event was acknowledged. Only the client retries, so no number may be stored twice.
+    async fn publish(&self, region: &str, key: String, partition: Option<Partition>) -> bool {
+        let number = self.sent().len();
+        let event = Event::new(format!("{}{number}", self.value_prefix)).with_key(key.clone());
+        let detail = format!("event {number} with key {key}");
+        // Unlike `send`, this cannot yield, so events are queued in the order of their numbers.
+        let delivery = match self.publishers[region].try_send(Event { partition, ..event }) {
+            Ok(delivery) => delivery,
+            Err(error) => {
+                self.trace("publish not queued", error);
+                return false;
+            }
+        };
+        self.sent.borrow_mut().push(SentEvent { key, acknowledged_at: None, is_rejected: false });
+        let result = delivery.await;
+        match &result {
+            Ok(ack) => {
+                let position = Position { lane: ack.lane, offset: ack.offset };
+                self.sent.borrow_mut()[number].acknowledged_at = Some(position);
+                let what = if ack.duplicate { "retry deduplicated" } else { "publish acknowledged" };
+                self.trace(what, format_args!("{detail} at {position}"));
+            }
+            Err(error) => {
+                self.sent.borrow_mut()[number].is_rejected = error.stored() == Stored::No;
+                self.trace("publish failed", format_args!("{detail}: {error}"));
+            }
+        }
+        result.is_ok()
+    }
+
+    pub fn sent(&self) -> Ref<'_, Vec<SentEvent>> {
+        self.sent.borrow()
+    }
+
+    /// Returns the number of a received event, or reports that no such event was sent.
+    pub fn identify(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> Option<usize> {
+        let [key, value] = [key, value].map(|bytes| String::from_utf8_lossy(bytes.unwrap_or_default()));
+        let number =
+            value.strip_prefix(self.value_prefix.as_str()).and_then(|text| text.parse::<usize>().ok());
+        let number = number.filter(|&number| self.sent().get(number).is_some_and(|event| event.key == key));
+        if number.is_none() {
+            let detail = format!("received key {key:?} with value {value:?}, which was never published");
+            self.report(Invariant::EventsAreGenuine.violated(detail));
+        }
+        number
+    }
+
+    /// Returns the furthest end that any region reports for each lane of a stream.
+    pub async fn end_of(&self, stream: &str) -> Cursor {
+        let mut ends = join_all(self.clients.values().map(|client| async move {
+            loop {
+                match Box::pin(client.latest(stream)).await {
+                    Ok(latest) => return latest.cursor,
+                    Err(error) => self.trace("end lookup failed", error),
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }))
+        .await;
+        let mut end = ends.pop().expect("there is a region");
+        for (lane, offset) in ends.iter().flat_map(Cursor::lanes) {
+            end.advance(lane.origin, lane.partition, offset);
+        }
+        end
+    }
+
+    /// Counts an occurrence for the coverage report, and logs it.
+    pub fn trace(&self, what: &str, detail: impl Display) {
+        self.context.count(&format!("{}: {what}", self.workload));
+        self.context.log(format_args!("{what}: {detail}"));
+    }
+
+    pub fn report(&self, violation: Violation) {
+        self.context.log(&violation);
+        self.violations.borrow_mut().entry(violation.invariant).or_insert(violation);
+    }
+
+    /// Returns the first violation of each invariant, among those reported earlier and `violations`.
+    pub fn finish(&self, violations: impl IntoIterator<Item = Violation>) -> Vec<Violation> {
+        violations.into_iter().for_each(|violation| self.report(violation));
+        self.violations.take().into_values().collect()
+    }
+}

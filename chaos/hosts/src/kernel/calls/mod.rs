@@ -109,10 +109,6 @@ impl Kernel {
                 let time = self.now + self.clock_offset(call, first as i32);
                 tracee.write_words(second, &[time.as_secs(), time.subsec_nanos().into()])?;
             }
-            SYS_gettimeofday => {
-                let time = self.now + self.clock_offset(call, CLOCK_REALTIME);
-                tracee.write_words(first, &[time.as_secs(), time.subsec_micros().into()])?;
-            }
             SYS_time if first == 0 => {
                 let time = self.now + self.clock_offset(call, CLOCK_REALTIME);
                 return Ok(Reply::Return(time.as_secs() as i64));
@@ -136,7 +132,6 @@ impl Kernel {
             SYS_setpriority | SYS_sched_setscheduler | SYS_ioprio_set => {}
 
             SYS_getpid => return Ok(Reply::Return(call.process.0 as i64 + 2)),
-            SYS_gettid => return Ok(Reply::Return(call.thread.0 as i64)),
             SYS_sched_getaffinity => return call.return_bytes(third, &0b11_u64.to_le_bytes()),
             SYS_getcpu => {
                 [first, second]

@@ -351,6 +351,11 @@ impl GroupRequestContext<'_> {
         scope: v1::GroupScope,
         reason: Reason,
     ) -> Result<(&'a mut Group, bool), ApiError> {
+        debug_assert_eq!(
+            state.active_region,
+            ActiveRegion::Local,
+            "a group is created or used only in its active region"
+        );
         let is_global = scope == v1::GroupScope::Global;
         let group_existed = state.group.is_some();
         let (term, now) = (state.term + 1, self.manager.clock().now());

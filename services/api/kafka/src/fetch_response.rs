@@ -56,6 +56,7 @@ impl ChunkedFetchResponse {
         let is_flexible = version >= FIRST_FLEXIBLE_VERSION;
         let empty_records_bytes = if is_flexible { 1 } else { size_of::<i32>() };
         let records_ends = self.records_field_end_positions(fields.len(), version)?;
+        debug_assert_eq!(records_ends.len(), self.records.len(), "each partition has one list of batches");
         let batches = self.records.iter().flat_map(|records| &records.batches);
         let capacity = fields.len()
             + MAX_VARINT_BYTES * self.records.len()

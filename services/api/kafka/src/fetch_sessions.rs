@@ -159,6 +159,7 @@ impl FetchSessions {
         new_id: i32,
     ) -> Result<(i32, PartitionResponses), ResponseError> {
         let PendingFetch { kind, uses_topic_ids, partition_fetches } = pending_fetch;
+        debug_assert_eq!(responses.len(), partition_fetches.len(), "each fetched partition has one response");
         let active_session = match kind {
             FetchKind::Sessionless => None,
             FetchKind::Full => {

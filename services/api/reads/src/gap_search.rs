@@ -89,6 +89,7 @@ pub(crate) struct GapSearch {
 
 impl GapSearch {
     pub fn new(read_offset: Offset, gap: LocalGap, read_mode: ReadMode) -> Self {
+        debug_assert!(read_offset < gap.end_offset, "a gap ends after the reader's position");
         Self { read_offset, gap, mode: read_mode, resume_offset: gap.end_offset, failed_region: None }
     }
 
@@ -127,6 +128,10 @@ impl GapSearch {
     }
 
     pub fn finish(self) -> GapFallback {
+        debug_assert!(
+            self.read_offset < self.resume_offset && self.resume_offset <= self.gap.end_offset,
+            "a skip advances the reader, but not beyond the gap"
+        );
         match (self.mode, self.failed_region) {
             (ReadMode::Subscription, _) if self.resume_offset < self.gap.end_offset => {
                 GapFallback::SkipTo(self.resume_offset)

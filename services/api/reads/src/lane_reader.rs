@@ -125,6 +125,10 @@ impl LaneReader<'_> {
             match self.read_within_budget(ReadSource::Peer(remote_range.node)).await {
                 Ok(Some((mut batches, _, memory))) => {
                     if search.accept_batches(&mut batches) {
+                        debug_assert!(
+                            (batches[0].base_offset..batches[0].next_offset()).contains(&start_offset),
+                            "the first batch that fills a gap contains the requested offset"
+                        );
                         *known_gap = Some(gap);
                         return Ok(Some((batches, gap.lane_end_offset, memory)));
                     }

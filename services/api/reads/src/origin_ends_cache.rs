@@ -95,6 +95,7 @@ impl SharedOriginEnds {
     /// among the batches that readers have held back so far.
     pub fn begin_lookup(&self) -> Hlc {
         let mut state = self.0.lock();
+        debug_assert!(state.has_lookup_task, "a lookup runs only while its task is registered");
         state.is_lookup_requested = false;
         state.highest_withheld_hlc
     }
@@ -113,6 +114,10 @@ impl SharedOriginEnds {
     pub fn should_look_up_again(&self) -> bool {
         let mut state = self.0.lock();
         state.has_lookup_task = state.is_lookup_requested;
+        debug_assert!(
+            state.has_lookup_task || state.waiters.is_empty(),
+            "no reader waits without a lookup task"
+        );
         state.has_lookup_task
     }
 }

@@ -32,5 +32,6 @@ pub async fn read_lane_in_region(
         Ok((remote_read, BTreeSet::new()))
     };
     let lane_reads = reads.gather_from_all_shards([shard], read_locally, read_remotely).await?;
+    debug_assert_eq!(lane_reads.len(), 1, "exactly one replica answers for a shard");
     lane_reads.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
 }

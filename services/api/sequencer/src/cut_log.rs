@@ -63,6 +63,11 @@ impl CutCache {
         {
             self.entries.remove(&oldest);
         }
+        debug_assert_eq!(
+            self.entries.len(),
+            self.insertion_order.len(),
+            "each cached cut is queued for eviction once"
+        );
     }
 
     /// Returns a cached cut in a range, preferably near its middle.
@@ -192,6 +197,7 @@ impl CutLog {
     ) -> Result<Option<CutLogEntry>, ApiError> {
         while !indexes.is_empty() {
             let term = term_containing_cut(home, indexes.start);
+            debug_assert!(term.stream_start.0 <= indexes.start, "cut indexes are contiguous across terms");
             let (lane, from) =
                 (order_lane(self.stream, term.origin), term.lane_offset(Offset(indexes.start)));
             let (mut batches, end) = read_lane_in_region(&self.read_router, lane, from, max_bytes).await?;
@@ -214,6 +220,7 @@ impl CutLog {
                 let (index, stored_at) = (term.stream_offset(batch.base_offset).0, Hlc(batch.hlc).time());
                 let entry =
                     CutLogEntry { index, cut: parse_order_record(lane, batch)?.lane_end_offsets, stored_at };
+                debug_assert!(index < indexes.end, "later cuts may be undecided, so they are never cached");
                 first.get_or_insert_with(|| entry.clone());
                 self.cache.lock().insert(entry);
             }

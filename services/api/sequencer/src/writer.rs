@@ -88,6 +88,19 @@ async fn write_next_order_record(
     let Some(record) = next_order_record(&home, local, &last, stable_ends, &finished_cut) else {
         return Ok(MIN_ORDER_RECORD_INTERVAL / 2);
     };
+    debug_assert!(
+        previous.is_none_or(|last| last.record.home_revision <= record.home_revision),
+        "the home revision never decreases within an order lane"
+    );
+    debug_assert!(
+        previous.is_none_or(|last| last.record.term != record.term
+            || record.lane_end_offsets.has_reached(&last.record.lane_end_offsets)),
+        "a region's cuts and votes never move back within a term"
+    );
+    debug_assert!(
+        record.lane_end_offsets.has_reached(&finished_cut),
+        "a term's first cut includes the last cut of the finished terms"
+    );
     let offset = previous.map_or(Offset::ZERO, |last| last.lane_end);
     let publish = record_to_publish_request((row.tenant, row.id), &record, offset, reads.clock().now())
         .map_err(|error| ApiError::new(Reason::Internal, error.to_string()))?;

@@ -111,6 +111,7 @@ impl ProtocolSession {
                 Ok(read)
             }));
         }
+        debug_assert_eq!(stored_results.len(), 0, "each read of a stored lane belongs to one fetch");
         results
     }
 
@@ -240,6 +241,11 @@ async fn combine_home_stream_reads(
     let bounds =
         home_partition_bounds(home, fetch.lane, &home.origins().into_iter().zip(lane_bounds).collect());
     let (lane, lane_from) = (Lane { origin: span.origin, ..fetch.lane }, span.lane_offset(fetch.from_offset));
+    debug_assert_eq!(
+        span.stream_offset(lane_from),
+        fetch.from_offset,
+        "the span contains the requested offset"
+    );
     read.start_offset = match read.start_offset > lane_from {
         true => span.stream_offset(read.start_offset).max(bounds.start_offset),
         false => bounds.start_offset.min(fetch.from_offset),
@@ -271,6 +277,7 @@ async fn combine_home_stream_reads(
     read.end_offset = bounds.end_offset.max(read_end);
     read.stable_offset =
         if fetch.read_committed { bounds.stable_offset.max(read_end) } else { bounds.stable_offset };
+    debug_assert!(read.stable_offset <= read.end_offset, "the stable offset never exceeds the end offset");
     Ok(read)
 }
 

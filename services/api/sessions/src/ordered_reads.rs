@@ -94,6 +94,7 @@ impl OrderedRead {
 
     /// Interleaves the results of [`OrderedRead::stored_lane_fetches`].
     pub async fn finish(self, reads: Vec<Result<FetchedLane, ApiError>>) -> Result<FetchedLane, ApiError> {
+        debug_assert_eq!(reads.len(), self.origins.len(), "each stored lane has one result");
         let reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
         let mut reads: BTreeMap<Origin, FetchedLane> = self.origins.iter().copied().zip(reads).collect();
         let (partition, from) = (self.fetch.lane.partition, self.fetch.from_offset);
@@ -163,6 +164,16 @@ impl OrderedRead {
             .iter_mut()
             .map(|(origin, read)| (*origin, std::mem::take(&mut read.batches).into()))
             .collect();
+        debug_assert!(
+            self.spans_to_read.first().is_none_or(|span| span.stream_start <= self.fetch.from_offset),
+            "the first span skips no requested offset"
+        );
+        debug_assert!(
+            self.spans_to_read
+                .windows(2)
+                .all(|pair| pair[0].stream_offset(pair[0].lane_end) == pair[1].stream_start),
+            "the spans of a read have contiguous stream offsets"
+        );
         let (mut event_count, mut bytes) = (0, 0);
         'spans: for span in &self.spans_to_read {
             let (lane, mut next) =

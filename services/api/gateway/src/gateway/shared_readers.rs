@@ -176,6 +176,11 @@ impl LaneResponseCache {
         }
         let response_start_byte = newest_batch
             .map_or(0, |newest_batch| newest_batch.response_start_byte + newest_batch.response_bytes as u64);
+        debug_assert_eq!(
+            self.batches.front().map_or(0, |oldest| response_start_byte - oldest.response_start_byte),
+            self.response_bytes.len() as u64,
+            "the ring buffer holds exactly the responses of the cached batches"
+        );
         while self.batches.len() == MAX_LANE_CACHE_BATCHES
             || self.response_bytes.len() + responses.len() > MAX_LANE_CACHE_RESPONSE_BYTES
         {

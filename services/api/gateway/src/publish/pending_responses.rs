@@ -58,6 +58,10 @@ impl PendingResponse {
 
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
         use v1::publish_batches_response::Result as BatchOutcome;
+        debug_assert!(
+            self.stored_batch.is_none(),
+            "a batch that awaits other regions is answered only by its stored acknowledgement"
+        );
         let result = match result {
             Ok(published) => BatchOutcome::Published(published),
             Err(error) => {

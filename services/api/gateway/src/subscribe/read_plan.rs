@@ -115,6 +115,7 @@ impl ReadPlan {
 
     /// Replaces the start cursor.
     pub fn start_at(&mut self, cursor: Cursor) {
+        debug_assert!(self.shards.is_empty(), "the cursor is replaced only before lanes are added");
         self.cursor = cursor;
     }
 
@@ -282,6 +283,11 @@ impl ReadPlan {
 
     /// Returns the next read, taking lanes in round-robin order.
     pub fn next_read(&mut self) -> Option<PlannedRead> {
+        debug_assert_eq!(
+            self.lanes_to_read.len(),
+            self.lanes_to_read_set.len(),
+            "a lane is queued at most once"
+        );
         let lane = self.lanes_to_read.pop_front()?;
         self.lanes_to_read_set.remove(&lane);
         let shard = self.shard(lane)?;

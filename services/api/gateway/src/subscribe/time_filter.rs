@@ -47,6 +47,10 @@ impl TimeFilter {
     /// Decides which of a lane's batches are delivered and which are skipped. Each batch is paired with its first
     /// unread offset.
     pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<BatchSelection> {
+        debug_assert!(
+            batches.windows(2).all(|pair| pair[0].0.next_offset() == pair[1].1),
+            "the unread offsets of one read are contiguous"
+        );
         let mut selections = Vec::with_capacity(batches.len());
         for (batch, first_offset) in batches {
             if !batch.is_marker_or_aborted() && self.may_match_batch(&batch.batch) {

@@ -177,6 +177,11 @@ impl Coordinator {
     /// Queues a write to the shard's log of the group's row and, for a work queue, of the queue rows that have changed.
     pub fn persist_group(&self, id: &GroupId, state: &mut GroupState, cell: &GroupCell) {
         if let Some(group) = &state.group {
+            debug_assert_eq!(
+                group.queue_settings.is_some(),
+                state.queue_state.is_some(),
+                "a group has queue state if and only if it has queue settings"
+            );
             state.term = group.effective_term();
             let mut rows = vec![group.encode_row(id)];
             // Write the group and queue rows together, because queue rows are ignored if their term (ownership

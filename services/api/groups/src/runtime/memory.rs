@@ -96,9 +96,11 @@ impl MemoryReservation {
     pub fn resize(&mut self, bytes: usize) {
         let previous_bytes = std::mem::replace(&mut self.reserved_bytes, bytes as u64);
         // Wrapping arithmetic turns the addition into a subtraction when the reservation shrinks.
-        self.memory_budget
+        let previous_total = self
+            .memory_budget
             .used_bytes
             .fetch_add(self.reserved_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
+        debug_assert!(previous_total >= previous_bytes, "the used bytes include every reservation");
     }
 
     /// Returns whether this reservation may grow. A reservation that holds all the used memory may exceed the limit,

@@ -139,6 +139,7 @@ impl RowWriter {
     /// Begins rewriting rows that are already in the log. Only one rewrite may run at a time.
     pub fn begin_rewrite(&self) -> RowRewrite<'_> {
         let mut pending = self.pending_rows.lock();
+        debug_assert!(pending.keys_changed_during_rewrite.is_none(), "only one rewrite runs at a time");
         pending.keys_changed_during_rewrite = Some(BTreeSet::new());
         RowRewrite { writer: self, write_ticket_at_start: pending.last_write_ticket }
     }
@@ -151,6 +152,10 @@ impl RowWriter {
 
     /// Waits until the change with this ticket, and all earlier ones, are committed.
     pub async fn wait_committed(&self, ticket: WriteTicket) -> Result<(), CommitError> {
+        debug_assert!(
+            ticket <= self.last_queued_ticket(),
+            "a ticket is awaited on the writer that issued it"
+        );
         let mut progress_rx = self.progress.clone();
         let is_committed_or_failed = |progress: &CommitProgress| match progress {
             CommitProgress::CommittedThrough(committed_ticket) => *committed_ticket >= ticket,
@@ -229,6 +234,10 @@ async fn run_row_writer(
             }
         }
         pending.lock().finish_write();
+        debug_assert!(
+            matches!(*progress_tx.borrow(), CommitProgress::CommittedThrough(ticket) if ticket <= last_ticket),
+            "tickets are committed in order, and never after a failed write"
+        );
         progress_tx.send_replace(CommitProgress::CommittedThrough(last_ticket));
     }
 }

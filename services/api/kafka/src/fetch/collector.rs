@@ -190,6 +190,11 @@ impl PartitionReadState {
     }
 
     fn into_response(self) -> PartitionResponse {
+        debug_assert_eq!(
+            self.budget.used_bytes,
+            self.batches.iter().map(Bytes::len).sum::<usize>(),
+            "the bytes counted as egress are the bytes returned"
+        );
         let records = PartitionRecords { batches: self.batches, leader_epoch: self.topic.leader_epoch() };
         let data = PartitionData::default()
             .with_high_watermark(self.high_watermark.0 as i64)
@@ -247,6 +252,7 @@ impl FetchCollector {
     /// Returns the reads to issue next. If some partitions are known to have more data, only those are read; otherwise
     /// all partitions that are not full.
     pub fn next_reads(&mut self) -> Vec<ReadRequest> {
+        debug_assert!(self.in_flight_reads.is_empty(), "only one round of reads is in flight");
         let has_more = self.has_more_data();
         let mut remaining_bytes = self.budget.remaining_bytes;
         let (mut in_flight, mut requests) = (Vec::new(), Vec::new());
@@ -267,6 +273,7 @@ impl FetchCollector {
 
     /// Applies the results of the reads from [`Self::next_reads`].
     pub fn add_results(&mut self, result: Vec<Result<ReadResult, ApiError>>) {
+        debug_assert_eq!(result.len(), self.in_flight_reads.len(), "each read has one result");
         for ((index, wants_batches), result) in
             std::mem::take(&mut self.in_flight_reads).into_iter().zip(result)
         {

@@ -88,6 +88,7 @@ impl Buf for ResponseQueue {
             }
             self.responses.pop_front();
         }
+        debug_assert_eq!(self.unsent_bytes, 0, "an empty queue has no unsent bytes");
     }
 }
 

@@ -142,6 +142,11 @@ impl Subscription {
             } else {
                 GAP_REASON_NOT_RETAINED
             };
+        debug_assert_eq!(
+            self.plan.cursor().next(due_read.lane.origin, due_read.lane.partition),
+            due_read.from_offset,
+            "a lane's cursor does not move during a read"
+        );
         let UndeliveredBatches { batches, gap } = self.plan.apply_read(due_read.lane, batches, end);
         if self.gaps_read_remotely.contains_key(&due_read.lane) {
             // Read the lane again, because it may have grown since its local gap was found.

@@ -12,7 +12,7 @@ use meridian_sim_hosts::control::{self, Exit, Fault, Host, Impairment, ProcessId
 use tokio::sync::{Barrier, SetOnce};
 use tokio::time::{Instant, sleep};
 
-use crate::node::Node;
+use crate::node::{Node, WITNESS_REGION};
 use crate::plan::Plan;
 use crate::report::{Failure, Report};
 use crate::violation::{Invariant, Violation};
@@ -122,7 +122,7 @@ impl Cluster {
 
     /// Lays out the network, and formats the disks.
     pub async fn install(&self, log_level: &str) -> Result<(), Violation> {
-        for &region in self.plan.region_names() {
+        for region in self.nodes.iter().filter(|node| node.number == 1).map(|node| node.region) {
             let (from, to) =
                 (self.hosts(|node| node.region == region), self.hosts(|node| node.region != region));
             let added_latency = Some(Duration::from_millis(self.plan.round_trip_ms) / 2);
@@ -142,6 +142,15 @@ impl Cluster {
                 .await
                 .require_success()?;
         }
+        Ok(())
+    }
+
+    /// Admits the witness, if the plan has one.
+    pub async fn add_witness(&self) -> Result<(), Violation> {
+        let Some(node) = self.nodes_in(WITNESS_REGION).next() else { return Ok(()) };
+        let args = format!("region add {WITNESS_REGION} --witness --config {}", node.config_path());
+        self.command(self.nodes[0].region, &args).await.require_success()?;
+        self.count("node: witness added");
         Ok(())
     }
 
@@ -175,6 +184,7 @@ impl Cluster {
                         self.add_to_timeline(format_args!("{} restarts", node.name()));
                         self.count("node: restarted");
                     }
+                    Some(Some(_)) if node.has_exited_after_removal() => continue,
                     Some(Some(exit)) => {
                         let log = fs::read_to_string(node.log_path()).unwrap_or_default();
                         let lines: Vec<_> = log.lines().collect();
@@ -182,6 +192,7 @@ impl Cluster {
                         return Invariant::NodesKeepRunning
                             .violated(format!("{} ended with {exit:?}:\n{tail}", node.name()));
                     }
+                    None if node.holds.get() > 0 => continue,
                     None => {}
                 }
                 node.was_told_to_stop.set(false);

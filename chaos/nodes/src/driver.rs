@@ -31,6 +31,7 @@ pub async fn run(plan: Plan, log_level: &str) -> Report {
 }
 
 async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
+    cluster.add_witness().await?;
     if cluster.plan.authentication {
         cluster.create_tenants().await?;
     }

@@ -6,11 +6,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use meridian_sim_hosts::control::{Host, ProcessId};
+use meridian_sim_hosts::control::{self, Exit, Fault, Host, ProcessId};
 
-use crate::plan::Plan;
+use crate::plan::{Plan, Workload};
 
 pub const KAFKA_PORT: u16 = 9092;
+pub const WITNESS_REGION: &str = "witness";
+/// The region that [`Workload::Regions`] adds. Its node and that node's replacement are held until they are needed.
+pub const SPARE_REGION: &str = "spare";
 const BLOCK_BYTES: usize = 4096;
 
 pub struct Node {
@@ -21,25 +24,50 @@ pub struct Node {
     pub host: Host,
     pub process: Cell<Option<ProcessId>>,
     pub was_told_to_stop: Cell<bool>,
-    /// The number of steps that keep the node from restarting.
+    /// The number of steps and workloads that keep the node from starting.
     pub holds: Cell<u32>,
+    pub is_being_removed: Cell<bool>,
 }
 
 impl Node {
     pub fn all_of(plan: &Plan) -> Vec<Self> {
-        let node = |index| {
-            let (region, number) = (index / plan.nodes_per_region, index % plan.nodes_per_region + 1);
-            Self {
-                id: index + 1,
-                region: plan.region_names()[region],
-                number,
-                host: Host::new(127, 0, region as u8 + 1, number as u8),
-                process: Cell::default(),
-                was_told_to_stop: Cell::default(),
-                holds: Cell::default(),
+        let has_spare = plan.workloads.iter().any(|&(workload, _)| workload == Workload::Regions);
+        let sizes = plan.region_names().iter().map(|&region| (region, plan.nodes_per_region));
+        let sizes = sizes
+            .chain(plan.witness.then_some((WITNESS_REGION, 1)))
+            .chain(has_spare.then_some((SPARE_REGION, 2)));
+        let mut nodes = Vec::new();
+        for (subnet, (region, size)) in (1..).zip(sizes) {
+            for number in 1..=size {
+                nodes.push(Self {
+                    id: nodes.len() + 1,
+                    region,
+                    number,
+                    host: Host::new(127, 0, subnet, number as u8),
+                    process: Cell::default(),
+                    was_told_to_stop: Cell::default(),
+                    holds: Cell::new(u32::from(region == SPARE_REGION)),
+                    is_being_removed: Cell::default(),
+                });
             }
-        };
-        (0..plan.regions * plan.nodes_per_region).map(node).collect()
+        }
+        nodes
+    }
+
+    fn is_founder(&self) -> bool {
+        ![WITNESS_REGION, SPARE_REGION].contains(&self.region)
+    }
+
+    /// Kills the node's process, if it has one. The node restarts unless it is held.
+    pub fn kill(&self) {
+        if let Some(process) = self.process.get() {
+            self.was_told_to_stop.set(true);
+            control::inject(Fault::Kill(process));
+        }
+    }
+
+    pub fn has_exited_after_removal(&self) -> bool {
+        self.is_being_removed.get() && self.process.get().and_then(control::exit_of) == Some(Exit::Code(2))
     }
 
     pub fn name(&self) -> String {
@@ -59,10 +87,15 @@ impl Node {
     }
 
     /// All timeouts keep their defaults.
-    pub fn write_config(&self, plan: &Plan, founders: &[Self], log_level: &str) -> io::Result<()> {
+    pub fn write_config(&self, plan: &Plan, nodes: &[Self], log_level: &str) -> io::Result<()> {
         let (Self { id, region, host, .. }, Plan { authentication, shards_per_region, .. }) = (self, plan);
+        let advertised = if self.is_founder() {
+            String::new()
+        } else {
+            format!(", advertise_peer = 'http://{host}:7501', advertise_client = '{}'", self.endpoint())
+        };
         let mut config = format!(
-            "node = {{ id = {id}, region = '{region}' }}\n\
+            "node = {{ id = {id}, region = '{region}'{advertised} }}\n\
              listen = {{ client = '{host}:7401', peer = '{host}:7501', admin = '{host}:7601', kafka = '{host}:{KAFKA_PORT}' }}\n\
              auth.required = {authentication}\n\
              log.level = {log_level:?}\n\
@@ -77,7 +110,7 @@ impl Node {
                 "[[cluster.regions]]\nid = {id}\nname = '{name}'\nshards = {shards_per_region}"
             );
         }
-        for founder @ Self { id, region, host, .. } in founders {
+        for founder @ Self { id, region, host, .. } in nodes.iter().filter(|node| node.is_founder()) {
             let addresses = format!("peer = 'http://{host}:7501'\nclient = '{}'", founder.endpoint());
             let _ = writeln!(config, "[[cluster.nodes]]\nid = {id}\nregion = '{region}'\n{addresses}");
         }

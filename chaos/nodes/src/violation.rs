@@ -25,6 +25,13 @@ pub enum Invariant {
     AbortedEventsStayHidden,
     /// Input whose offset is committed in a transaction takes effect once.
     InputIsProcessedOnce,
+    /// After the faults, no region serves a batch that precedes a confirmed trim.
+    TrimmedEventsStayDeleted,
+    ExpiredEventsAreDeleted,
+    /// A backup has every event that its region had acknowledged or mirrored when the backup started.
+    BackupsAreComplete,
+    /// A restore adds no duplicates, and preserves timestamps, partitions and the order within a partition.
+    RestoresMatchTheOriginal,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

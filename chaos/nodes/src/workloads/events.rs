@@ -1,7 +1,7 @@
 //! Keyed events. Live readers follow a stream through the faults, and sometimes resume in another region. Afterwards,
 //! every region is read from the start, and latest by key.
 
-mod history;
+pub mod history;
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -13,13 +13,15 @@ use meridian_sdk::{ConsumeError, ConsumerOptions, Item, Reason, SdkError, StartF
 use tokio::time::{Instant, sleep, timeout};
 
 use self::history::{History, ReadEvent, Reading};
-use super::writer::{POLL_INTERVAL, Position, Writer, acknowledged_events};
+use super::writer::{POLL_INTERVAL, Position, Writer};
 use crate::context::Context;
 use crate::plan::StreamKind;
 use crate::violation::{Invariant, Violation};
 
-const EVENTS_PER_SECOND: usize = 6;
-const LIVE_READER_COUNT: usize = 3;
+pub const EVENTS_PER_SECOND: usize = 6;
+pub const LIVE_READER_COUNT: usize = 3;
+/// Room for about three events, so that a slow reader's backlog stays on the server.
+const SLOW_READER_CREDIT_BYTES: u64 = 256;
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let writer = &Writer::create(context, "events").await?;
@@ -28,30 +30,34 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         (0..LIVE_READER_COUNT).map(|index| Reading::new(format!("live reader {index}"))).collect();
     let end = OnceCell::<Cursor>::new();
     let mut replays: Vec<(Reading, Option<Reading>)> = Vec::new();
-    let readers = live.iter_mut().zip(context.regions().iter().cycle());
-    let readers = join_all(readers.map(|(reading, &region)| follow(writer, region, reading, &end)));
+    let readers = follow_all(writer, &mut live, &end);
     let publish_and_replay = async {
         writer.publish_during_faults(EVENTS_PER_SECOND).await;
-        writer.publish_markers().await;
-        let mut cursor = writer.end_of(&writer.stream).await;
-        // The regions do not report late events that they have yet to append.
-        for (_, Position { lane, offset }) in acknowledged_events(&writer.sent()) {
-            cursor.advance(lane.origin, lane.partition, offset.plus(1));
-        }
+        let cursor = writer.mark_end().await;
         let end = end.get_or_init(|| cursor);
         for region in context.regions() {
             replays.push((Reading::new(format!("the final reader in {region}")), None));
         }
         join_all(replays.iter_mut().zip(context.regions()).map(|((reading, table), &region)| async move {
-            read(writer, region, reading, |reading| reading.has_reached(end)).await;
+            read_to(writer, region, reading, end).await;
             *table = Some(read_table(writer, region, reading.cursor.as_ref().unwrap_or(end)).await);
         }))
         .await;
     };
     let work = Box::pin(futures::future::join(readers, publish_and_replay));
     let progress = context.within_bound("publishing and reading", work).await;
-    let violations = History { live, replays }.check(&writer.sent());
+    let violations = History { live, replays, deletable_before: None }.check(&writer.sent());
     Ok(writer.finish(violations.into_iter().chain(progress.err())))
+}
+
+/// Runs live readers, which start in different regions.
+pub async fn follow_all(writer: &Writer<'_>, live: &mut [Reading], end: &OnceCell<Cursor>) {
+    let readers = live.iter_mut().zip(writer.context.regions().iter().cycle());
+    join_all(readers.map(|(reading, &region)| follow(writer, region, reading, end))).await;
+}
+
+pub async fn read_to(writer: &Writer<'_>, region: &str, reading: &mut Reading, end: &Cursor) {
+    read(writer, region, reading, |reading| reading.has_reached(end)).await;
 }
 
 /// Reads until `end` is known and reached.
@@ -119,8 +125,12 @@ async fn subscribe(
     should_stop: &impl Fn(&Reading) -> bool,
 ) -> Result<(), ConsumeError> {
     let from = reading.cursor.clone().map_or(StartFrom::Start, StartFrom::Cursor);
-    let options = ConsumerOptions { from, ..ConsumerOptions::default() };
-    let mut consumer = writer.clients[region].consumer(&writer.stream, options)?;
+    let mut options = ConsumerOptions { from, ..ConsumerOptions::default() };
+    if reading.is_slow {
+        options.credit_bytes = SLOW_READER_CREDIT_BYTES;
+    }
+    let stream = reading.other_stream.as_ref().unwrap_or(&writer.stream);
+    let mut consumer = writer.clients[region].consumer(stream, options)?;
     if reading.is_latest_by_key {
         consumer = consumer.latest_by_key();
     }
@@ -137,9 +147,13 @@ async fn subscribe(
                 let position = Position { lane: event.lane, offset: event.offset };
                 let is_late = may_have_late_events(writer.context)
                     && event.headers.iter().any(|header| header.key == LATE_HEADER);
-                writer.context.count(if is_late { "events: late event read" } else { "events: event read" });
+                writer.count(if is_late { "late event read" } else { "event read" });
                 let stream_offset = consumer.last_stream_offset();
-                reading.events.push(ReadEvent { number, position, stream_offset, is_late });
+                let (hlc, timestamp) = (event.hlc, event.timestamp);
+                reading.events.push(ReadEvent { number, position, stream_offset, hlc, timestamp, is_late });
+                if reading.is_slow && !writer.context.is_healed() {
+                    sleep(Duration::from_millis(rand::random_range(0..1500))).await;
+                }
             }
             Some(Item::Gap(gap)) => {
                 writer.trace("gap reported", format_args!("{}: {gap:?}", reading.name));

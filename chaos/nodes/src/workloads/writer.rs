@@ -30,6 +30,11 @@ impl Position {
         self.offset < cursor.next(self.lane.origin, self.lane.partition)
     }
 
+    /// Advances `cursor` past this position.
+    pub fn include_in(self, cursor: &mut Cursor) {
+        cursor.advance(self.lane.origin, self.lane.partition, self.offset.plus(1));
+    }
+
     #[cfg(test)]
     pub fn at(offset: u64) -> Self {
         Self { lane: Lane::default(), offset: Offset(offset) }
@@ -43,9 +48,12 @@ impl Display for Position {
 }
 
 /// An event's number is its index in [`Writer::sent`]. Each key has one publisher, which sends in that order.
+#[derive(Default)]
 pub struct SentEvent {
     pub key: String,
     pub acknowledged_at: Option<Position>,
+    /// The regions that the acknowledgement lists.
+    pub durable_in: Vec<String>,
     /// Whether the publisher was told that the event is not stored.
     pub is_rejected: bool,
 }
@@ -53,7 +61,7 @@ pub struct SentEvent {
 impl SentEvent {
     #[cfg(test)]
     pub fn acknowledged(offset: u64) -> Self {
-        Self { key: "key".into(), acknowledged_at: Some(Position::at(offset)), is_rejected: false }
+        Self { key: "key".into(), acknowledged_at: Some(Position::at(offset)), ..Self::default() }
     }
 }
 
@@ -131,6 +139,15 @@ impl<'a> Writer<'a> {
         .await;
     }
 
+    /// Publishes the markers, and returns a cursor that follows every acknowledged event.
+    pub async fn mark_end(&self) -> Cursor {
+        self.publish_markers().await;
+        let mut end = self.end_of(&self.stream).await;
+        // The regions do not report late events that they have yet to append.
+        acknowledged_events(&self.sent()).for_each(|(_, position)| position.include_in(&mut end));
+        end
+    }
+
     /// Returns whether the event was acknowledged. Only the client retries, so no number may be stored twice.
     async fn publish(&self, region: &str, key: String, partition: Option<Partition>) -> bool {
         let number = self.sent().len();
@@ -144,12 +161,13 @@ impl<'a> Writer<'a> {
                 return false;
             }
         };
-        self.sent.borrow_mut().push(SentEvent { key, acknowledged_at: None, is_rejected: false });
+        self.sent.borrow_mut().push(SentEvent { key, ..SentEvent::default() });
         let result = delivery.await;
         match &result {
             Ok(ack) => {
                 let position = Position { lane: ack.lane, offset: ack.offset };
                 self.sent.borrow_mut()[number].acknowledged_at = Some(position);
+                self.sent.borrow_mut()[number].durable_in = ack.regions.to_vec();
                 let what = if ack.duplicate { "retry deduplicated" } else { "publish acknowledged" };
                 self.trace(what, format_args!("{detail} at {position}"));
             }
@@ -197,9 +215,13 @@ impl<'a> Writer<'a> {
         end
     }
 
+    pub fn count(&self, what: &str) {
+        self.context.count(&format!("{}: {what}", self.workload));
+    }
+
     /// Counts an occurrence for the coverage report, and logs it.
     pub fn trace(&self, what: &str, detail: impl Display) {
-        self.context.count(&format!("{}: {what}", self.workload));
+        self.count(what);
         self.context.log(format_args!("{what}: {detail}"));
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use meridian_sdk::types::{Cursor, Lane, Offset};
+use meridian_sdk::types::{Cursor, Hlc, Lane, Offset, Timestamp};
 
 use crate::violation::{Invariant, Violation};
 use crate::workloads::writer::{Position, SentEvent, acknowledged_events};
@@ -13,6 +13,9 @@ pub struct ReadEvent {
     pub number: usize,
     pub position: Position,
     pub stream_offset: Option<Offset>,
+    /// The time at which the event's batch was stored.
+    pub hlc: Hlc,
+    pub timestamp: Timestamp,
     /// Whether the event is marked as appended after a forced move.
     pub is_late: bool,
 }
@@ -21,7 +24,13 @@ pub struct ReadEvent {
 #[derive(Default)]
 pub struct Reading {
     pub name: String,
+    /// The stream to read instead of the writer's.
+    pub other_stream: Option<String>,
     pub is_latest_by_key: bool,
+    /// Whether the reader falls behind during the faults.
+    pub is_slow: bool,
+    /// A reader without an initial cursor starts at the oldest retained event, and needs no gap for older ones.
+    pub has_initial_cursor: bool,
     pub events: Vec<ReadEvent>,
     pub gaps: Vec<(Lane, Range<Offset>)>,
     pub cursor: Option<Cursor>,
@@ -33,6 +42,10 @@ impl Reading {
         Self { name, ..Self::default() }
     }
 
+    pub fn from_cursor(name: String, cursor: &Cursor) -> Self {
+        Self { cursor: Some(cursor.clone()), has_initial_cursor: true, ..Self::new(name) }
+    }
+
     pub fn has_reached(&self, end: &Cursor) -> bool {
         self.cursor.as_ref().is_some_and(|cursor| cursor.has_reached(end))
     }
@@ -41,21 +54,29 @@ impl Reading {
         self.cursor.as_ref().is_some_and(|cursor| position.is_before(cursor))
     }
 
-    fn missing_events(&self, sent: &[SentEvent]) -> Vec<(usize, Position)> {
+    fn missing_events(
+        &self,
+        sent: &[SentEvent],
+        deletable_before: Option<&Cursor>,
+    ) -> Vec<(usize, Position)> {
         let received: BTreeSet<_> = self.events.iter().map(|event| (event.number, event.position)).collect();
-        acknowledged_events(sent).filter(|event| !received.contains(event)).collect()
+        let is_deletable = |at: Position| deletable_before.is_some_and(|cursor| at.is_before(cursor));
+        acknowledged_events(sent)
+            .filter(|&(number, at)| !received.contains(&(number, at)) && !is_deletable(at))
+            .collect()
     }
 
-    fn find_lost_event(&self, sent: &[SentEvent]) -> Option<String> {
-        let (number, position) = *self.missing_events(sent).first()?;
+    fn find_lost_event(&self, sent: &[SentEvent], deletable_before: Option<&Cursor>) -> Option<String> {
+        let (number, position) = *self.missing_events(sent, deletable_before).first()?;
         let verb = if self.has_passed(position) { "did not find" } else { "never reached" };
         Some(format!("{} {verb} event {number}, which was acknowledged at {position}", self.name))
     }
 
-    fn find_silent_skip(&self, sent: &[SentEvent]) -> Option<String> {
+    fn find_silent_skip(&self, sent: &[SentEvent], deletable_before: Option<&Cursor>) -> Option<String> {
         let is_in_gap =
             |at: Position| self.gaps.iter().any(|(lane, gap)| *lane == at.lane && gap.contains(&at.offset));
-        let mut missing = self.missing_events(sent).into_iter();
+        let mut missing =
+            self.missing_events(sent, deletable_before.filter(|_| !self.has_initial_cursor)).into_iter();
         let (number, position) = missing.find(|&(_, at)| self.has_passed(at) && !is_in_gap(at))?;
         Some(format!("{} skipped event {number} at {position}, and received no gap", self.name))
     }
@@ -74,7 +95,7 @@ impl Reading {
     }
 
     /// Late events and those with an unknown outcome may follow newer ones. Duplicates have their own rule.
-    fn find_reordered_key(&self, sent: &[SentEvent]) -> Option<String> {
+    pub fn find_reordered_key(&self, sent: &[SentEvent]) -> Option<String> {
         let (mut numbers, mut last_by_key) = (BTreeSet::new(), BTreeMap::new());
         self.events.iter().find_map(|&ReadEvent { number, is_late, .. }| {
             let SentEvent { key, acknowledged_at, .. } = &sent[number];
@@ -121,11 +142,15 @@ pub struct History {
     pub live: Vec<Reading>,
     /// Each region's final read, which reached the end or ran out of time, and its latest-by-key read if that finished.
     pub replays: Vec<(Reading, Option<Reading>)>,
+    /// The events before this cursor may have been trimmed, or may have expired.
+    pub deletable_before: Option<Cursor>,
 }
 
 impl History {
     pub fn check(&self, sent: &[SentEvent]) -> Vec<Violation> {
-        let lost_event = self.replays.iter().find_map(|(reading, _)| reading.find_lost_event(sent));
+        let deletable_before = self.deletable_before.as_ref();
+        let lost_event =
+            self.replays.iter().find_map(|(reading, _)| reading.find_lost_event(sent, deletable_before));
         let stale_key =
             self.replays.iter().find_map(|(reading, table)| reading.find_stale_key(table.as_ref()?, sent));
         let findings = [
@@ -142,7 +167,7 @@ impl History {
             (Invariant::ReadersAgree, self.find_disagreement()),
             (
                 Invariant::LossesAreReported,
-                self.readings().find_map(|reading| reading.find_silent_skip(sent)),
+                self.readings().find_map(|reading| reading.find_silent_skip(sent, deletable_before)),
             ),
             (Invariant::TablesAreCurrent, stale_key),
         ];
@@ -172,12 +197,12 @@ impl History {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
     use crate::violation::Invariant::*;
 
     /// Returns a reading of these event numbers, at consecutive offsets.
-    fn reading(numbers: &[usize]) -> Reading {
+    pub fn reading(numbers: &[usize]) -> Reading {
         let lane = Lane::default();
         let mut cursor = Cursor::start(lane.stream);
         cursor.set(lane.origin, lane.partition, Offset(numbers.len() as u64));
@@ -185,6 +210,8 @@ mod tests {
             number,
             position: Position::at(offset),
             stream_offset: None,
+            hlc: Hlc(offset),
+            timestamp: Timestamp(0),
             is_late: false,
         });
         Reading { events: events.collect(), cursor: Some(cursor), ..Reading::default() }
@@ -193,15 +220,18 @@ mod tests {
     /// Checks a legal history of two events with one key, after applying `change`.
     fn violated(change: impl FnOnce(&mut History, &mut [SentEvent])) -> Vec<Invariant> {
         let mut sent = [0, 1].map(SentEvent::acknowledged);
-        let mut history =
-            History { live: vec![reading(&[0, 1])], replays: vec![(reading(&[0, 1]), Some(reading(&[1])))] };
+        let mut history = History {
+            live: vec![reading(&[0, 1])],
+            replays: vec![(reading(&[0, 1]), Some(reading(&[1])))],
+            deletable_before: None,
+        };
         change(&mut history, &mut sent);
         history.check(&sent).iter().map(|violation| violation.invariant).collect()
     }
 
     fn reorder(history: &mut History, sent: &mut [SentEvent], is_late: bool) {
         sent.reverse();
-        *history = History { live: vec![reading(&[1, 0])], replays: Vec::new() };
+        *history = History { live: vec![reading(&[1, 0])], replays: Vec::new(), deletable_before: None };
         history.live[0].events[1].is_late = is_late;
     }
 
@@ -214,6 +244,22 @@ mod tests {
             history.live[0].gaps.push((Lane::default(), Offset(0)..Offset(1)));
         });
         assert!(with_gap.is_empty());
+    }
+
+    #[test]
+    fn a_trim_excuses_only_its_own_events_and_no_missing_gap() {
+        for (missing, has_initial_cursor, expected) in [
+            (0, false, vec![]),
+            (0, true, vec![LossesAreReported]),
+            (1, false, vec![AcknowledgedEventsSurvive, LossesAreReported]),
+        ] {
+            let found = violated(|history, _| {
+                history.deletable_before = reading(&[0]).cursor;
+                history.replays[0] = (Reading { has_initial_cursor, ..reading(&[0, 1]) }, None);
+                history.replays[0].0.events.remove(missing);
+            });
+            assert_eq!(found, expected);
+        }
     }
 
     #[test]

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use meridian_sim_hosts::control::{self, Exit, Fault, Host, Impairment, ProcessId, Program};
-use tokio::sync::{Barrier, SetOnce};
+use tokio::sync::{Barrier, Notify, SetOnce};
 use tokio::time::{Instant, sleep};
 
 use crate::node::{Node, WITNESS_REGION};
 use crate::plan::Plan;
-use crate::report::{Failure, Report};
+use crate::report::{Circumstance, Failure, Report};
 use crate::violation::{Invariant, Violation};
 
 /// The host of all clients and commands.
@@ -31,6 +31,8 @@ pub struct Cluster {
     /// The workloads and the steps wait here for each other.
     pub prepared: Barrier,
     pub healed_at: SetOnce<Instant>,
+    pub write_confirmed: Notify,
+    pub is_last_block_damaged: Cell<bool>,
     pub possible_forced_failovers: Cell<u32>,
     /// The tenant, name and partition count of each stream that may grow.
     pub growing_streams: RefCell<Vec<(&'static str, String, u32)>>,
@@ -57,6 +59,8 @@ impl Cluster {
             plan,
             report: RefCell::default(),
             healed_at: SetOnce::new(),
+            write_confirmed: Notify::new(),
+            is_last_block_damaged: Cell::default(),
             possible_forced_failovers: Cell::default(),
             growing_streams: RefCell::default(),
             started_at: Instant::now(),
@@ -89,7 +93,10 @@ impl Cluster {
         *self.report.borrow_mut().coverage.entry(what.into()).or_default() += 1;
     }
 
-    pub fn fail(&self, failure: Failure) {
+    pub fn fail(&self, mut failure: Failure) {
+        failure
+            .circumstances
+            .extend(self.is_last_block_damaged.get().then_some(Circumstance::LastBlockDamaged));
         self.log(&failure.violation);
         self.report.borrow_mut().failures.push(failure);
     }

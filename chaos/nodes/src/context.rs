@@ -1,7 +1,7 @@
 //! A workload's view of the cluster and of the run.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -11,27 +11,35 @@ use meridian_sdk::{Client, ClientOptions};
 
 use crate::cluster::{Cluster, TENANTS};
 use crate::node::{KAFKA_PORT, Node};
-use crate::plan::StreamKind;
-use crate::report::Move;
+use crate::plan::{Action, StreamKind};
+use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 
 /// The time after the last fault in which every workload must finish.
 const PROGRESS_BOUND: Duration = Duration::from_secs(120);
 
 pub struct Context {
-    cluster: Rc<Cluster>,
+    pub cluster: Rc<Cluster>,
     /// The workload's place in the plan.
     index: usize,
     tenant: &'static str,
     api_key: Option<String>,
     initial_partitions: RefCell<BTreeMap<String, u32>>,
+    circumstances: RefCell<BTreeSet<Circumstance>>,
 }
 
 impl Context {
     pub fn new(cluster: Rc<Cluster>, index: usize) -> Self {
         let tenant = if cluster.plan.authentication { TENANTS[index % TENANTS.len()] } else { "default" };
         let api_key = std::fs::read_to_string(format!("{tenant}.key")).ok().map(|key| key.trim().to_owned());
-        Self { cluster, index, tenant, api_key, initial_partitions: RefCell::default() }
+        Self {
+            cluster,
+            index,
+            tenant,
+            api_key,
+            initial_partitions: RefCell::default(),
+            circumstances: RefCell::default(),
+        }
     }
 
     pub fn kind(&self) -> StreamKind {
@@ -76,8 +84,12 @@ impl Context {
         self.cluster.growing_streams.borrow_mut().push((self.tenant, stream.into(), partitions));
     }
 
-    /// Asks the cluster how the homes of the workload's streams have moved.
-    pub async fn moves(&self) -> Vec<Move> {
+    pub fn observe(&self, circumstance: Circumstance) {
+        self.circumstances.borrow_mut().insert(circumstance);
+    }
+
+    /// Call this once, when the workload has ended.
+    pub async fn circumstances(&self) -> BTreeSet<Circumstance> {
         let mut descriptions = String::new();
         for stream in self.initial_partitions.take().into_keys() {
             descriptions += &self
@@ -85,8 +97,12 @@ impl Context {
                 .await
                 .unwrap_or_default();
         }
-        let kinds = [(Move::Planned, r#""kind":"planned""#), (Move::Forced, r#""kind":"forced""#)];
-        kinds.into_iter().filter(|(_, text)| descriptions.contains(text)).map(|(kind, _)| kind).collect()
+        let moves = [
+            (Circumstance::PlannedMove, r#""kind":"planned""#),
+            (Circumstance::ForcedMove, r#""kind":"forced""#),
+        ];
+        let moves = moves.into_iter().filter(|(_, text)| descriptions.contains(text)).map(|(kind, _)| kind);
+        moves.chain(self.circumstances.take()).collect()
     }
 
     /// Runs `meridian ARGS` in the workload's tenant, and returns its standard output.
@@ -140,6 +156,15 @@ impl Context {
     /// Whether an operator may have forced a failover so far, or a fault may have caused an automatic one.
     pub fn may_have_forced_failover(&self) -> bool {
         self.cluster.possible_forced_failovers.get() > 0
+    }
+
+    pub fn has_clock_jumps(&self) -> bool {
+        self.cluster.plan.has(Action::ClockJump)
+    }
+
+    /// Call this when the server confirms a write. Some steps wait for that moment.
+    pub fn on_confirmation(&self) {
+        self.cluster.write_confirmed.notify_waiters();
     }
 
     pub fn count(&self, what: &str) {

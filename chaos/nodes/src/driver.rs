@@ -57,9 +57,13 @@ async fn run_workload(cluster: &Rc<Cluster>, index: usize) -> Result<(), Violati
         result => result?,
     };
     if !violations.is_empty() {
-        let moves = context.moves().await;
+        let circumstances = context.circumstances().await;
         for violation in violations {
-            cluster.fail(Failure { violation, workload: Some((workload, kind)), moves: moves.clone() });
+            cluster.fail(Failure {
+                violation,
+                workload: Some((workload, kind)),
+                circumstances: circumstances.clone(),
+            });
         }
     }
     Ok(())

@@ -2,8 +2,11 @@
 //!
 //! Keep each trigger as narrow as the fault, and delete an entry together with its fault.
 
-use crate::plan::{Plan, StreamKind, Workload};
-use crate::report::{Failure, Move};
+use crate::plan::Plan;
+use crate::plan::StreamKind::*;
+use crate::plan::Workload::*;
+use crate::report::Circumstance::*;
+use crate::report::Failure;
 use crate::violation::Invariant::{self, *};
 
 pub struct KnownFailure {
@@ -12,16 +15,30 @@ pub struct KnownFailure {
     trigger: fn(&Plan, &Failure) -> bool,
 }
 
-const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
-    name: "a forced move of a home stream loses or splits transactions",
-    invariants: &[TransactionsAreWhole, ConfirmedCommitsSurvive, InputIsProcessedOnce],
-    trigger: |_, failure| {
-        failure.workload == Some((Workload::Bank, StreamKind::Home)) && failure.moves.contains(&Move::Forced)
+const FAILOVER: &[KnownFailure] = &[
+    KnownFailure {
+        name: "a forced move of a home stream loses or splits transactions",
+        invariants: &[TransactionsAreWhole, ConfirmedCommitsSurvive, InputIsProcessedOnce],
+        trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
     },
-}];
+    KnownFailure {
+        name: "latest-by-key readers and other readers order late events differently",
+        invariants: &[TablesAreCurrent],
+        trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
+    },
+    KnownFailure {
+        name: "a global group or queue changes region without its latest state",
+        invariants: &[FinishedWorkStaysFinished, FailedJobsBecomeDeadLetters],
+        trigger: |_, failure| {
+            failure.follows(ConsumersChangedRegion) && !failure.violation.detail.contains("no dead letter")
+        },
+    },
+];
+
+const DISKS_AND_BACKUPS: &[KnownFailure] = &[];
 
 pub fn find(plan: &Plan, failure: &Failure) -> Option<&'static KnownFailure> {
-    KNOWN_FAILURES.iter().find(|known| {
+    FAILOVER.iter().chain(DISKS_AND_BACKUPS).find(|known| {
         known.invariants.contains(&failure.violation.invariant) && (known.trigger)(plan, failure)
     })
 }

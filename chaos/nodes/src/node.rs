@@ -118,8 +118,8 @@ impl Node {
         fs::write(self.config_path(), config)
     }
 
-    /// Flips a bit in a written block of the volume, which is the last one half of the time. Returns the place.
-    pub fn corrupt_volume(&self) -> io::Result<String> {
+    /// Flips a bit in the volume's last written block, or else in an earlier one. Returns the place.
+    pub fn corrupt_volume(&self, in_last_block: bool) -> io::Result<String> {
         let mut paths: Vec<_> =
             fs::read_dir(format!("{}/volume", self.host))?.flatten().map(|entry| entry.path()).collect();
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "rounds"));
@@ -133,7 +133,7 @@ impl Node {
                 .filter(|(_, block)| **block != [0; BLOCK_BYTES][..block.len()]);
             blocks.extend(written.map(|(index, block)| (path, index * BLOCK_BYTES, block.to_vec())));
         }
-        let from_end = if rand::random_bool(0.5) { 0 } else { rand::random_range(0..blocks.len()) };
+        let from_end = if in_last_block { 0 } else { rand::random_range(1..blocks.len()) };
         let (path, start, block) = &blocks[blocks.len() - 1 - from_end];
         let byte = rand::random_range(0..=block.iter().rposition(|&byte| byte != 0).unwrap_or(0));
         let flipped = block[byte] ^ (1 << rand::random_range(0..8));

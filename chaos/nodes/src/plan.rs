@@ -18,6 +18,7 @@ pub struct Plan {
     pub seed: u64,
     pub regions: usize,
     pub nodes_per_region: usize,
+    pub witness: bool,
     pub shards_per_region: u32,
     pub round_trip_ms: u64,
     /// With authentication, the workloads alternate between two tenants.
@@ -34,6 +35,9 @@ pub enum Workload {
     Group,
     Queue,
     Bank,
+    Retention,
+    Backup,
+    Regions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +52,8 @@ pub enum StreamKind {
 #[serde(deny_unknown_fields)]
 pub struct Step {
     pub at_ms: u64,
+    /// Delays the step until the server next confirms a write.
+    pub after_confirmation: bool,
     pub for_ms: u64,
     pub action: Action,
     pub region: String,
@@ -94,6 +100,11 @@ impl Action {
         matches!(self, Self::Failover | Self::ForcedFailover)
     }
 
+    fn stops_mirroring(self) -> bool {
+        use Action::*;
+        matches!(self, Kill | PowerLoss | Pause | Isolate | OneWayPartition | PauseLink)
+    }
+
     fn needs_two_regions(self) -> bool {
         self.is_failover() || matches!(self, Self::PauseLink | Self::LimitLink)
     }
@@ -108,28 +119,38 @@ impl Plan {
         let random = &mut Xoshiro256PlusPlus::seed_from_u64(!seed);
         // A run's cost grows with its nodes, so most runs have three.
         let (regions, nodes_per_region) = match random.random_range(0..20) {
-            0..11 => (3, 1),
-            11..17 => (1, 3),
-            17..19 => (2, 1),
-            _ => pick(random, &[(5, 1), (2, 3), (3, 3), (1, 6)]),
+            0..9 => (3, 1),
+            9..14 => (1, 3),
+            14..18 => (2, 1),
+            18 => (1, random.random_range(4..=6)),
+            _ => pick(random, &[(5, 1), (2, 3), (3, 3)]),
         };
+        let witness = regions == 2 && random.random_bool(0.5);
+        let survives_a_region = regions >= 3 || witness;
         let kinds = [StreamKind::Regional, StreamKind::Home, StreamKind::Home, StreamKind::Ordered];
-        let kinds = &kinds[..if regions >= 3 { 4 } else { 3 }];
-        let workloads = [Workload::Events, Workload::Group, Workload::Queue, Workload::Bank];
+        let kinds = &kinds[..if survives_a_region { 4 } else { 3 }];
+        let workloads = {
+            use Workload::*;
+            [Events, Events, Group, Group, Queue, Queue, Bank, Bank, Bank, Retention, Backup]
+        };
         let mut plan = Self {
             seed,
             regions,
             nodes_per_region,
+            witness,
             shards_per_region: pick(random, &[1, 2, 4]),
             round_trip_ms: pick(random, &[10, 80, 200]),
             authentication: random.random_bool(0.25),
             min_regions: pick(random, &[1, 2]).min(regions),
-            automatic_failover: regions >= 3 && random.random_bool(0.5),
+            automatic_failover: survives_a_region && random.random_bool(0.5),
             workloads: (0..random.random_range(1..=3))
                 .map(|_| (pick(random, &workloads), pick(random, kinds)))
                 .collect(),
             steps: Vec::new(),
         };
+        if matches!(regions, 2 | 3) && random.random_bool(0.1) {
+            plan.workloads.push((Workload::Regions, StreamKind::Regional));
+        }
         plan.add_steps(random);
         plan
     }
@@ -141,12 +162,12 @@ impl Plan {
         });
         let possible: Vec<_> = possible.collect();
         let mut actions: Vec<_> = (0..random.random_range(1..=4)).map(|_| pick(random, &possible)).collect();
-        // The hardest case of each topology gets half of its runs.
-        actions.extend(random.random_bool(0.5).then_some(if self.regions > 1 {
-            Action::Failover
-        } else {
-            Action::Corrupt
-        }));
+        // Outages between regions and damage within one are the hardest cases, and get more runs.
+        if random.random_bool(0.6) {
+            let outages = [Action::Kill, Action::Isolate, Action::PauseLink];
+            actions.extend([if self.regions > 1 { pick(random, &outages) } else { Action::Corrupt }; 2]);
+        }
+        let operator_fails_over = self.regions > 1 && random.random_bool(0.6);
         let (mut at_ms, mut home) = (random.random_range(1000..4000), 0);
         while at_ms < FAULT_PERIOD_MS {
             let mut action = pick(random, &actions);
@@ -158,25 +179,39 @@ impl Plan {
             let region = if strikes_home { home } else { random.random_range(0..self.regions) };
             let other_region = (region + random.random_range(1..self.regions.max(2))) % self.regions;
             let strikes_one_node =
-                self.nodes_per_region > 1 && !action.needs_two_regions() && random.random_bool(0.6);
+                self.nodes_per_region > 1 && !action.needs_two_regions() && random.random_bool(0.4);
             let longest_ms = pick(random, &[1_000, 6_000, 18_000]);
-            self.steps.push(Step {
+            let mut step = Step {
                 at_ms,
+                after_confirmation: !action.needs_two_regions() && random.random_bool(0.5),
                 for_ms: random.random_range(longest_ms / 3..longest_ms),
                 action,
                 region: REGION_NAMES[region].into(),
                 node: strikes_one_node.then(|| random.random_range(1..=self.nodes_per_region)),
                 other_region: REGION_NAMES[other_region].into(),
-            });
-            if action.is_failover() {
+            };
+            if operator_fails_over && region == home && action.stops_mirroring() && random.random_bool(0.7) {
+                self.steps.push(step.clone());
+                at_ms += random.random_range(0..step.for_ms / 2);
+                let action = pick(random, &[Action::Failover, Action::ForcedFailover]);
+                step = Step { at_ms, action, node: None, after_confirmation: false, ..step };
+            }
+            if step.action.is_failover() {
                 home = other_region;
             }
+            self.steps.push(step);
             at_ms += pick(random, &[2, 30, 60, 90]) * random.random_range(0..100);
         }
     }
 
     pub fn has(&self, action: Action) -> bool {
         self.steps.iter().any(|step| step.action == action)
+    }
+
+    pub fn mentions(&self, text: &str) -> bool {
+        let heading = self.to_string();
+        let (_seed, settings) = heading.split_once(':').expect("the heading starts with the seed");
+        settings.contains(text) || self.steps.iter().any(|step| step.to_string().contains(text))
     }
 
     pub fn region_names(&self) -> &'static [&'static str] {
@@ -187,6 +222,13 @@ impl Plan {
     pub fn validate(&self) -> Result<(), String> {
         if !(1..=5).contains(&self.regions) || !(1..=6).contains(&self.nodes_per_region) {
             return Err("expected 1 to 5 regions of 1 to 6 nodes".into());
+        }
+        let changes: Vec<_> =
+            self.workloads.iter().filter(|(workload, _)| *workload == Workload::Regions).collect();
+        if !matches!((&changes[..], self.regions), ([], _) | ([(_, StreamKind::Regional)], 2..)) {
+            return Err(
+                "the Regions workload runs once, on a Regional stream, with two or more regions".into()
+            );
         }
         let exists = |step: &&Step| {
             [&step.region, &step.other_region]
@@ -228,8 +270,11 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, regions, nodes_per_region, min_regions, .. } = self;
         write!(f, "seed {seed}: {regions} x {nodes_per_region} nodes, min-regions {min_regions}")?;
-        let options =
-            [(self.automatic_failover, "automatic failover"), (self.authentication, "authentication")];
+        let options = [
+            (self.witness, "witness"),
+            (self.automatic_failover, "automatic failover"),
+            (self.authentication, "authentication"),
+        ];
         options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

@@ -1,6 +1,7 @@
 //! What a run reports to the process that supervises it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,18 +22,36 @@ pub struct Failure {
     pub violation: Violation,
     /// `None` if a node or an operation failed.
     pub workload: Option<(Workload, StreamKind)>,
-    /// How the homes of the workload's streams have moved.
-    pub moves: Vec<Move>,
+    pub circumstances: BTreeSet<Circumstance>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Move {
-    Planned,
-    Forced,
+/// Something that happened to a workload, and that the plan alone does not show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Circumstance {
+    /// The home of one of its streams was handed over.
+    PlannedMove,
+    ForcedMove,
+    /// Its global group or queue delivered events outside the region that created it.
+    ConsumersChangedRegion,
+    LastBlockDamaged,
+}
+
+impl Failure {
+    pub fn follows(&self, circumstance: Circumstance) -> bool {
+        self.circumstances.contains(&circumstance)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.workload.map_or(Ok(()), |(workload, kind)| write!(f, "{workload:?} on {kind:?}: "))?;
+        write!(f, "{}", self.violation)?;
+        self.circumstances.iter().try_for_each(|circumstance| write!(f, " [{circumstance:?}]"))
+    }
 }
 
 impl From<Violation> for Failure {
     fn from(violation: Violation) -> Self {
-        Self { violation, workload: None, moves: Vec::new() }
+        Self { violation, workload: None, circumstances: BTreeSet::new() }
     }
 }

@@ -1,6 +1,7 @@
 //! Simulates one plan, and describes the outcome.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
@@ -25,6 +26,8 @@ pub enum Error {
     Driver { seed: u64, exit: Exit },
     #[error("invalid plan {path}: {reason}; pass a seed, or a file that `shrink` wrote")]
     Plan { path: PathBuf, reason: String },
+    #[error("no plan has all of {0:?}; pass --with a text from a plan's first line, or the name of a step")]
+    NoSuchPlan(Vec<String>),
     #[error("cannot find the server {path}: {source}; run `make build`, or correct MERIDIAN_BIN")]
     Server { path: PathBuf, source: io::Error },
     #[error("cannot create {path}: {source}; name a new directory within an existing one")]
@@ -56,13 +59,26 @@ pub fn write_json(path: impl AsRef<Path>, value: &impl serde::Serialize) -> io::
     fs::write(path, serde_json::to_string_pretty(value)?)
 }
 
+fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
+    // `cp` keeps the volumes sparse.
+    let status = Command::new("cp").args(["-aT", "--"]).args([from, to]).status()?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("cannot copy them to {}", to.display())))
+    }
+}
+
 impl Run {
     pub fn simulate(plan: Plan, options: &Options) -> Result<Self, Error> {
         let server = meridian_chaos::meridian_binary_path();
         let server = server.canonicalize().map_err(|source| Error::Server { path: server.into(), source })?;
         let temporary = tempfile::TempDir::with_prefix_in("meridian-sim-", "/dev/shm")?;
-        let directory = options.keep.clone().unwrap_or_else(|| temporary.path().join("run"));
-        fs::create_dir(&directory).map_err(|source| Error::Directory { path: directory.clone(), source })?;
+        // Programs behave differently on other file systems, so even a run that is kept takes place here.
+        let directory = temporary.path().to_owned();
+        if let Some(path) = &options.keep {
+            fs::create_dir(path).map_err(|source| Error::Directory { path: path.clone(), source })?;
+        }
         std::os::unix::fs::symlink(server, directory.join(SERVER_LINK))?;
         // Unlike the path of this program, this link survives a rebuild.
         std::os::unix::fs::symlink("/proc/self/exe", directory.join(DRIVER_LINK))?;
@@ -82,8 +98,9 @@ impl Run {
             max_simulated_time: Duration::from_secs(600),
             trace_file: options.trace.clone(),
         };
-        let summary =
-            meridian_sim_hosts::run(&simulation).map_err(|source| Error::Supervisor { seed, source })?;
+        let summary = meridian_sim_hosts::run(&simulation);
+        options.keep.as_ref().map_or(Ok(()), |path| copy_contents(&simulation.directory, path))?;
+        let summary = summary.map_err(|source| Error::Supervisor { seed, source })?;
         if summary.driver_exit != Exit::Code(0) {
             return Err(Error::Driver { seed, exit: summary.driver_exit });
         }
@@ -106,8 +123,7 @@ impl fmt::Display for Run {
                 Some(known) => write!(f, "KNOWN ({}): ", known.name)?,
                 None => write!(f, "FAILED: ")?,
             }
-            failure.workload.map_or(Ok(()), |(workload, kind)| write!(f, "{workload:?} on {kind:?}: "))?;
-            writeln!(f, "{}", failure.violation)?;
+            writeln!(f, "{failure}")?;
         }
         let Summary { simulated_time, system_calls, trace_hash, .. } = self.summary;
         writeln!(f, "{simulated_time:.1?} simulated, {system_calls} system calls, trace {trace_hash:016x}")

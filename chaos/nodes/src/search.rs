@@ -19,6 +19,12 @@ pub struct Search {
     /// The number of seeds.
     #[arg(long, default_value = "100")]
     seeds: NonZero<usize>,
+    /// Skips the seeds whose plan lacks this text, such as "3 x 1", "Bank on Home" or "Isolate". Repeatable.
+    #[arg(long, value_name = "TEXT")]
+    with: Vec<String>,
+    /// Prints the timelines of known failures too.
+    #[arg(long)]
+    show_known: bool,
     /// Starts no seed after this many minutes.
     #[arg(long)]
     minutes: Option<NonZero<u32>>,
@@ -37,9 +43,11 @@ struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, run: Run) {
-        if run.new_failure().is_some() {
+    fn add(&mut self, run: Run, show_known: bool) {
+        if run.new_failure().is_some() || (show_known && !run.report.failures.is_empty()) {
             println!("{run}");
+        }
+        if run.new_failure().is_some() {
             self.failed_seeds.insert(run.plan.seed);
         }
         for known in run.report.failures.iter().filter_map(|failure| known_failures::find(&run.plan, failure))
@@ -61,7 +69,12 @@ impl Search {
         let has_time = |_: &u64| {
             self.minutes.is_none_or(|limit| started_at.elapsed().as_secs() / 60 < limit.get().into())
         };
-        let seeds = Mutex::new((from..=u64::MAX).take(self.seeds.get()).take_while(has_time));
+        let is_wanted = |seed: &u64| self.with.iter().all(|text| Plan::from_seed(*seed).mentions(text));
+        if !(0..100_000).any(|seed| is_wanted(&seed)) {
+            return Err(Error::NoSuchPlan(self.with.clone()));
+        }
+        let seeds =
+            Mutex::new((from..=u64::MAX).filter(is_wanted).take(self.seeds.get()).take_while(has_time));
         let coverage = Action::ALL.map(|action| (format!("step: {action:?}"), 0)).into();
         let totals = Mutex::new(Totals { coverage, ..Totals::default() });
         let allowed = sched_getaffinity(None).map_err(std::io::Error::from)?;
@@ -81,7 +94,7 @@ impl Search {
                         println!("FAILED: {error}");
                         totals.failed_seeds.insert(seed);
                     }
-                    result => totals.add(result?),
+                    result => totals.add(result?, self.show_known),
                 }
             }
             Ok::<_, Error>(())

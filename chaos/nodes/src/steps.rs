@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_sim_hosts::control::{Exit, Fault, Host, Impairment, inject};
-use tokio::time::sleep;
+use rand::seq::SliceRandom as _;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{CLIENT_HOST, Cluster, CommandOutput};
 use crate::node::Node;
@@ -13,6 +14,9 @@ use crate::plan::{Action, Step};
 /// Waits for the step's time, and returns when its fault has ended.
 pub async fn run(cluster: &Cluster, step: &Step) {
     sleep(Duration::from_millis(step.at_ms)).await;
+    if step.after_confirmation {
+        wait_for_confirmation(cluster).await;
+    }
     cluster.add_to_timeline(step);
     cluster.count(format!("step: {:?}", step.action));
     let Step { region, other_region, .. } = step;
@@ -119,9 +123,17 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
     }
 }
 
-/// Stops the nodes together. One stays down for the whole step, and the others return earlier.
-async fn stop_nodes(cluster: &Cluster, step: &Step, nodes: Vec<&Node>) {
-    for node in &nodes {
+/// Stops the nodes. One may stop early, and so fall behind. Of the others, one stays down for the whole step, and
+/// another may be damaged.
+async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
+    nodes.shuffle(&mut rand::rng());
+    for (index, node) in nodes.iter().enumerate() {
+        if index == 1 && rand::random_bool(0.7) {
+            cluster.add_to_timeline(format_args!("{} stops first", nodes[0].name()));
+            sleep(Duration::from_millis(rand::random_range(0..3000))).await;
+            wait_for_confirmation(cluster).await;
+            cluster.add_to_timeline("the other nodes stop");
+        }
         let process = node.process.get().expect("all nodes start before the first step");
         node.was_told_to_stop.set(true);
         node.holds.update(|holds| holds + 1);
@@ -131,16 +143,21 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, nodes: Vec<&Node>) {
             _ => Fault::Kill(process),
         });
     }
-    let random_node = || nodes[rand::random_range(0..nodes.len())];
     if step.action == Action::Corrupt {
-        let place = random_node().corrupt_volume().expect("the volume is accessible");
+        let in_last_block = rand::random_bool(0.6);
+        cluster.is_last_block_damaged.update(|is_damaged| is_damaged || in_last_block);
+        let place = nodes[nodes.len() / 2].corrupt_volume(in_last_block).expect("the volume is accessible");
         cluster.add_to_timeline(format_args!("a bit flips in {place}"));
     }
-    let last = random_node();
-    join_all(nodes.iter().map(async |node| {
-        let down_ms = if node.id == last.id { step.for_ms } else { rand::random_range(0..=step.for_ms / 2) };
+    join_all(nodes.iter().rev().enumerate().map(async |(index, node)| {
+        let down_ms = if index == 0 { step.for_ms } else { rand::random_range(0..=step.for_ms / 4) };
         sleep(Duration::from_millis(down_ms)).await;
         node.holds.update(|holds| holds - 1);
     }))
     .await;
+}
+
+/// A write is most at risk just after it has been confirmed.
+async fn wait_for_confirmation(cluster: &Cluster) {
+    let _ = timeout(Duration::from_secs(3), cluster.write_confirmed.notified()).await;
 }

@@ -47,6 +47,10 @@ pub fn seccomp_filter() -> Vec<sock_filter> {
     }
     filter.extend(REAL_CALLS.iter().flat_map(|&call| [skip_unless(BPF_JEQ, call as u32, 1), allow]));
     // Only log messages use the thread id, but RocksDB asks for it in each one. It is always 0.
-    filter.extend([skip_unless(BPF_JEQ, SYS_gettid as u32, 1), instruction(BPF_RET, SECCOMP_RET_ERRNO, 0), stop]);
+    filter.extend([
+        skip_unless(BPF_JEQ, SYS_gettid as u32, 1),
+        instruction(BPF_RET, SECCOMP_RET_ERRNO, 0),
+        stop,
+    ]);
     filter
 }

@@ -34,13 +34,14 @@ pub fn image(boot_time: Duration) -> [u8; IMAGE_BYTES] {
     let gettimeofday: [&[u8]; 7] = [
         b"\xf3\x48\x0f\xae\xc8\x48\xb9", // rdgsbase rax; mov rcx, boot_time
         &boot_time,
-        b"\x48\x01\xc8", // add rax, rcx
+        b"\x48\x01\xc8",                             // add rax, rcx
         b"\x31\xd2\xb9\xe8\x03\x00\x00\x48\xf7\xf1", // divide by 1000
         b"\x31\xd2\xb9\x40\x42\x0f\x00\x48\xf7\xf1", // divide by 1000000
-        b"\x48\x89\x07\x48\x89\x57\x08", // mov [rdi], rax; mov [rdi + 8], rdx
-        b"\x31\xc0\xc3", // return 0
+        b"\x48\x89\x07\x48\x89\x57\x08",             // mov [rdi], rax; mov [rdi + 8], rdx
+        b"\x31\xc0\xc3",                             // return 0
     ];
-    let global_function = |name_offset: u64, address| words(&[name_offset | 0x12 << 32 | 1 << 48, address, 0]);
+    let global_function =
+        |name_offset: u64, address| words(&[name_offset | 0x12 << 32 | 1 << 48, address, 0]);
     let parts = [
         // A 64-bit shared library for x86-64, with two program headers of 56 bytes.
         (0, b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\x3e\0\x01".to_vec()),
@@ -51,7 +52,10 @@ pub fn image(boot_time: Duration) -> [u8; IMAGE_BYTES] {
         (DYNAMIC_SECTION, words(&[4, HASH_TABLE, 5, STRINGS, 6, SYMBOLS])),
         // One bucket, whose chain holds the two symbols after the null symbol.
         (HASH_TABLE, [1_u32, 3, 1, 0, 2, 0].map(u32::to_le_bytes).concat()),
-        (SYMBOLS, [words(&[0; 3]), global_function(1, CLOCK_GETTIME), global_function(22, GETTIMEOFDAY)].concat()),
+        (
+            SYMBOLS,
+            [words(&[0; 3]), global_function(1, CLOCK_GETTIME), global_function(22, GETTIMEOFDAY)].concat(),
+        ),
         (STRINGS, b"\0__vdso_clock_gettime\0__vdso_gettimeofday".to_vec()),
         (CLOCK_GETTIME, clock_gettime.concat()),
         (GETTIMEOFDAY, gettimeofday.concat()),

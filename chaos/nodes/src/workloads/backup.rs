@@ -63,7 +63,7 @@ async fn back_up(writer: &Writer<'_>, directory: &str, last: Option<&Backup>) ->
     let (kind, flag) = if is_full { ("full", "--full") } else { ("incremental", "") };
     let mut required_events = events_stored_in(writer, region).await;
     let args = format!("backup create {directory} {flag} --json --timeout 5s");
-    let Ok(output) = writer.context.cluster_command(region, &args).await else {
+    let Ok(output) = writer.context.cluster.command(region, &args).await.require_success() else {
         writer.count(&format!("{kind} backup failed"));
         return None;
     };

@@ -244,6 +244,7 @@ impl<'a> Bank<'a> {
         let outcome = if self.context.is_healed() || rand::random_bool(0.8) {
             record(Outcome::Unknown, "commit requested");
             producer.commit().await?;
+            self.context.on_confirmation();
             record(Outcome::Committed, "commit confirmed")
         } else if rand::random_bool(0.6) {
             producer.abort().await?;

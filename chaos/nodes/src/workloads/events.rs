@@ -89,7 +89,7 @@ async fn read_table(writer: &Writer<'_>, region: &str, end: &Cursor) -> Reading 
 }
 
 /// Continues a reading from its cursor, and subscribes again after every error.
-async fn read(
+pub async fn read(
     writer: &Writer<'_>,
     region: &str,
     reading: &mut Reading,

@@ -1,9 +1,12 @@
 //! The workloads. Each records what its clients see, and checks that history against what users are promised.
 
+mod backup;
 mod bank;
 mod events;
 mod group;
 mod queue;
+mod regions;
+mod retention;
 mod writer;
 
 use crate::context::Context;
@@ -17,5 +20,8 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Group => Box::pin(group::run(context)).await,
         Workload::Queue => Box::pin(queue::run(context)).await,
         Workload::Bank => Box::pin(bank::run(context)).await,
+        Workload::Retention => Box::pin(retention::run(context)).await,
+        Workload::Backup => Box::pin(backup::run(context)).await,
+        Workload::Regions => Box::pin(regions::run(context)).await,
     }
 }

@@ -271,10 +271,12 @@ impl Operator<'_> {
         let expected = |(number, event): (usize, &SentEvent)| SentEvent {
             key: event.key.clone(),
             acknowledged_at: required.get().and_then(|required| required.get(&number).copied()),
+            durable_in: Vec::new(),
             ..*event
         };
         let sent: Vec<_> = self.writer.sent().iter().enumerate().map(expected).collect();
-        let violations = History { live: Vec::new(), replays: vec![(reading, None)] }.check(&sent);
+        let violations =
+            History { live: Vec::new(), replays: vec![(reading, None)], deletable_before: None }.check(&sent);
         violations.into_iter().chain(progress.err()).for_each(|violation| self.writer.report(violation));
         events
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use meridian_sdk::types::{Cursor, Lane, Offset, Partition};
-use meridian_sdk::{Client, Event, Publisher, PublisherOptions, Stored};
+use meridian_sdk::{Ack, Client, Event, Publisher, PublisherOptions, Stored};
 use tokio::time::sleep;
 
 use crate::context::Context;
@@ -148,17 +148,27 @@ impl<'a> Writer<'a> {
         end
     }
 
-    /// Returns whether the event was acknowledged. Only the client retries, so no number may be stored twice.
+    /// Returns whether the event was acknowledged.
     async fn publish(&self, region: &str, key: String, partition: Option<Partition>) -> bool {
+        self.publish_with(&self.publishers[region], key, partition).await.is_some()
+    }
+
+    /// Only the client retries, so no number may be stored twice.
+    pub async fn publish_with(
+        &self,
+        publisher: &Publisher,
+        key: String,
+        partition: Option<Partition>,
+    ) -> Option<Ack> {
         let number = self.sent().len();
         let event = Event::new(format!("{}{number}", self.value_prefix)).with_key(key.clone());
         let detail = format!("event {number} with key {key}");
         // Unlike `send`, this cannot yield, so events are queued in the order of their numbers.
-        let delivery = match self.publishers[region].try_send(Event { partition, ..event }) {
+        let delivery = match publisher.try_send(Event { partition, ..event }) {
             Ok(delivery) => delivery,
             Err(error) => {
                 self.trace("publish not queued", error);
-                return false;
+                return None;
             }
         };
         self.sent.borrow_mut().push(SentEvent { key, ..SentEvent::default() });
@@ -168,6 +178,7 @@ impl<'a> Writer<'a> {
                 let position = Position { lane: ack.lane, offset: ack.offset };
                 self.sent.borrow_mut()[number].acknowledged_at = Some(position);
                 self.sent.borrow_mut()[number].durable_in = ack.regions.to_vec();
+                self.context.on_confirmation();
                 let what = if ack.duplicate { "retry deduplicated" } else { "publish acknowledged" };
                 self.trace(what, format_args!("{detail} at {position}"));
             }
@@ -176,7 +187,7 @@ impl<'a> Writer<'a> {
                 self.trace("publish failed", format_args!("{detail}: {error}"));
             }
         }
-        result.is_ok()
+        result.ok()
     }
 
     pub fn sent(&self) -> Ref<'_, Vec<SentEvent>> {

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::history::{Delivery, History};
 use crate::context::Context;
+use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 use crate::workloads::writer::{POLL_INTERVAL, Position, Writer};
 
@@ -140,6 +141,9 @@ impl<'a> Deployment<'a> {
         requested_at: Instant,
     ) {
         self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
+        if region != self.first_region {
+            self.writer.context.observe(Circumstance::ConsumersChangedRegion);
+        }
         let may_repeat = self.may_repeat_work();
         self.history.borrow_mut().deliveries.push(Delivery {
             number,

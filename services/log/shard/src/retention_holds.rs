@@ -20,8 +20,9 @@ pub type MirroredSeqLookup = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
 /// Minimum time for which events stay readable if they have already expired when they arrive, for example after a
 /// region outage. If the retention period is shorter, the retention period applies instead.
 const LATE_ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(3600);
-/// Interval between snapshots of each shard's last applied seq.
-const APPLIED_SEQ_SNAPSHOT_INTERVAL_MS: u64 = 60_000;
+/// Minimum interval between snapshots of each shard's last applied seq. A mirror deletes an event only once a snapshot
+/// shows when it arrived, so this is shorter than the default interval between retention checks.
+const APPLIED_SEQ_SNAPSHOT_INTERVAL_MS: u64 = 5_000;
 const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 /// Tracks the expired events that are held for other regions or for late readers.
@@ -434,6 +435,16 @@ mod tests {
         assert_eq!(fair_byte_limit_per_lane(&mut [500, 10, 20], 100), 70, "the small ones keep theirs");
         assert_eq!(fair_byte_limit_per_lane(&mut [500, 400], 100), 50);
         assert_eq!(fair_byte_limit_per_lane(&mut [], 0), 0, "nothing is kept for others");
+    }
+
+    #[test]
+    fn every_retention_check_records_what_has_arrived() {
+        let mut state = RetentionHoldsState::default();
+        for check in 1..10 {
+            let now = Timestamp(check * 9_990);
+            state.record_snapshot(now, [(TEST_SHARD, Seq(check))]);
+            assert_eq!(state.applied_seq_at(TEST_SHARD, now), Seq(check));
+        }
     }
 
     #[test]

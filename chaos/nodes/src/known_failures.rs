@@ -22,6 +22,11 @@ const FAILOVER: &[KnownFailure] = &[
         trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
     },
     KnownFailure {
+        name: "a retry across a forced move is stored twice",
+        invariants: &[RetriesAreStoredOnce],
+        trigger: |_, failure| matches!(failure.workload, Some((_, Home))) && failure.follows(ForcedMove),
+    },
+    KnownFailure {
         name: "latest-by-key readers and other readers order late events differently",
         invariants: &[TablesAreCurrent],
         trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
@@ -35,7 +40,11 @@ const FAILOVER: &[KnownFailure] = &[
     },
 ];
 
-const DISKS_AND_BACKUPS: &[KnownFailure] = &[];
+const DISKS_AND_BACKUPS: &[KnownFailure] = &[KnownFailure {
+    name: "recovery discards a damaged last write, even if it was acknowledged",
+    invariants: &[AcknowledgedEventsSurvive, LossesAreReported, ReadersAgree],
+    trigger: |_, failure| failure.follows(LastBlockDamaged),
+}];
 
 pub fn find(plan: &Plan, failure: &Failure) -> Option<&'static KnownFailure> {
     FAILOVER.iter().chain(DISKS_AND_BACKUPS).find(|known| {

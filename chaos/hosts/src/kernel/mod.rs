@@ -138,7 +138,7 @@ impl Kernel {
         let slice_end = self.now + TIME_SLICE;
         let mut signal = 0;
         loop {
-            registers.gs_base = self.now.as_nanos() as u64;
+            registers.gs_base = vdso::gs_base(self.now);
             let stop = tracee.resume(&registers, std::mem::take(&mut signal))?;
             if stop == Stop::Gone {
                 self.remove_exited_thread(id);

@@ -18,7 +18,7 @@ use crate::control::Program;
 pub type Registers = libc::user_regs_struct;
 
 /// Ends a process that spins without a system call, which would otherwise block the whole simulation.
-const MAX_CPU_SECONDS_PER_PROCESS: u64 = 600;
+const MAX_CPU_SECONDS_PER_PROCESS: u64 = 180;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {

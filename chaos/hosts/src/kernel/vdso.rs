@@ -2,6 +2,9 @@
 //!
 //! The replacement has `clock_gettime` and `gettimeofday`; libc makes system calls for the other functions. It takes the
 //! monotonic time from the GS base register, which programs do not use and the supervisor sets whenever a thread resumes.
+//!
+//! The register's lowest byte counts the reads of the monotonic clock, and the thread yields when the count overflows.
+//! A task that busy-waits for another thread would otherwise never be preempted. Tokio reads that clock between tasks.
 
 use std::time::Duration;
 
@@ -11,19 +14,28 @@ const HASH_TABLE: u64 = 0x100;
 const SYMBOLS: u64 = 0x120;
 const STRINGS: u64 = 0x170;
 const CLOCK_GETTIME: u64 = 0x1a0;
-const GETTIMEOFDAY: u64 = 0x1e0;
-const IMAGE_BYTES: usize = 0x220;
+const GETTIMEOFDAY: u64 = 0x1f0;
+const IMAGE_BYTES: usize = 0x230;
+
+pub fn gs_base(now: Duration) -> u64 {
+    (now.as_nanos() as u64).next_multiple_of(256)
+}
 
 /// Returns an ELF image whose wall clock is `boot_time` plus the monotonic time.
 pub fn image(boot_time: Duration) -> [u8; IMAGE_BYTES] {
     let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let segment = |kind: u64, start, bytes| words(&[kind | 4 << 32, start, start, start, bytes, bytes, 8]);
     let boot_time = (boot_time.as_nanos() as u64).to_le_bytes();
-    let clock_gettime: [&[u8]; 10] = [
-        b"\xf3\x48\x0f\xae\xc8", // rdgsbase rax
-        b"\x85\xff\x74\x05",     // if the clock is CLOCK_REALTIME
-        b"\x83\xff\x05\x75\x0d", // or CLOCK_REALTIME_COARSE:
-        b"\x48\xb9",             //     mov rcx, boot_time
+    let clock_gettime: [&[u8]; 15] = [
+        b"\xf3\x48\x0f\xae\xc8",           // rdgsbase rax
+        b"\x85\xff\x74\x1b",               // if the clock is neither CLOCK_REALTIME
+        b"\x83\xff\x05\x74\x16",           // nor CLOCK_REALTIME_COARSE:
+        b"\xfe\xc0\xf3\x48\x0f\xae\xd8",   //     inc al; wrgsbase rax
+        b"\x75\x09",                       //     if al is 0:
+        b"\xb8\x18\0\0\0\x0f\x05\xeb\xe0", //         sched_yield, and start again
+        b"\x30\xc0",                       //     xor al, al
+        b"\xeb\x0f",                       // else:
+        b"\x30\xc0\x48\xb9",               //     xor al, al; mov rcx, boot_time
         &boot_time,
         b"\x48\x01\xc8",                 //     add rax, rcx
         b"\x31\xd2\xb9\x00\xca\x9a\x3b", // xor edx, edx; mov ecx, 1000000000
@@ -32,7 +44,7 @@ pub fn image(boot_time: Duration) -> [u8; IMAGE_BYTES] {
         b"\x31\xc0\xc3",                 // return 0
     ];
     let gettimeofday: [&[u8]; 7] = [
-        b"\xf3\x48\x0f\xae\xc8\x48\xb9", // rdgsbase rax; mov rcx, boot_time
+        b"\xf3\x48\x0f\xae\xc8\x30\xc0\x48\xb9", // rdgsbase rax; xor al, al; mov rcx, boot_time
         &boot_time,
         b"\x48\x01\xc8",                             // add rax, rcx
         b"\x31\xd2\xb9\xe8\x03\x00\x00\x48\xf7\xf1", // divide by 1000

@@ -129,9 +129,13 @@ fn check(
         .map(|&number| (number, acknowledged_copy(number)))
         .filter(|(_, copy)| copy.is_none_or(|event| !event.is_late))
         .collect();
-    let missing = required.keys().find(|&&number| count_copies(restored, number) == 0);
+    let is_missing = |number| count_copies(restored, number) == 0 && count_copies(original, number) > 0;
+    let missing = required.keys().find(|&&number| is_missing(number));
     let missing = missing.map(|number| format!("{} did not find event {number}", restored.name));
+    let lost = acknowledged_events(sent).find(|&(number, _)| count_copies(original, number) == 0);
+    let lost = lost.map(|(number, _)| format!("{} did not find event {number}", original.name));
     let findings = [
+        (Invariant::AcknowledgedEventsSurvive, lost),
         (Invariant::BackupsAreComplete, missing),
         (Invariant::RestoresMatchTheOriginal, find_difference(&required, original, restored)),
         (Invariant::KeysStayInOrder, restored.find_reordered_key(sent)),
@@ -195,6 +199,7 @@ mod tests {
     #[test]
     fn reports_each_broken_rule() {
         assert_eq!(violated(&[0, 2], |_| {}), [BackupsAreComplete]);
+        assert_eq!(violated(&[0], |original| original.events.truncate(1)), [AcknowledgedEventsSurvive]);
         assert_eq!(violated(&[1, 0], |_| {}), [RestoresMatchTheOriginal, KeysStayInOrder]);
         for found in [
             violated(&[0, 1, 1], |_| {}),

@@ -52,7 +52,8 @@ impl DirLock {
         }
         file.set_len(0).map_err(to_io_error)?;
         file.rewind().map_err(to_io_error)?;
-        file.write_all(std::process::id().to_string().as_bytes()).map_err(to_io_error)?;
+        // The id is optional. A node on a full disk must get the lock before it may release its reserved space.
+        let _ = file.write_all(std::process::id().to_string().as_bytes());
         Ok(Self { file })
     }
 

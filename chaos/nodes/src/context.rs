@@ -97,12 +97,10 @@ impl Context {
                 .await
                 .unwrap_or_default();
         }
-        let moves = [
-            (Circumstance::PlannedMove, r#""kind":"planned""#),
-            (Circumstance::ForcedMove, r#""kind":"forced""#),
-        ];
-        let moves = moves.into_iter().filter(|(_, text)| descriptions.contains(text)).map(|(kind, _)| kind);
-        moves.chain(self.circumstances.take()).collect()
+        if descriptions.contains(r#""kind":"forced""#) {
+            self.observe(Circumstance::ForcedMove);
+        }
+        self.circumstances.take()
     }
 
     /// Runs `meridian ARGS` in the workload's tenant, and returns its standard output.

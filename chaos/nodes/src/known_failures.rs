@@ -22,6 +22,11 @@ const FAILOVER: &[KnownFailure] = &[
         trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
     },
     KnownFailure {
+        name: "regions disagree on Kafka offsets after a forced move",
+        invariants: &[ReadersAgree],
+        trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
+    },
+    KnownFailure {
         name: "a retry across a forced move is stored twice",
         invariants: &[RetriesAreStoredOnce],
         trigger: |_, failure| matches!(failure.workload, Some((_, Home))) && failure.follows(ForcedMove),
@@ -42,8 +47,11 @@ const FAILOVER: &[KnownFailure] = &[
 
 const DISKS_AND_BACKUPS: &[KnownFailure] = &[KnownFailure {
     name: "recovery discards a damaged last write, even if it was acknowledged",
-    invariants: &[AcknowledgedEventsSurvive, LossesAreReported, ReadersAgree],
-    trigger: |_, failure| failure.follows(LastBlockDamaged),
+    invariants: &[AcknowledgedEventsSurvive, LossesAreReported, ReadersAgree, Progress],
+    trigger: |_, failure| {
+        failure.follows(LastBlockDamaged)
+            && (failure.violation.invariant != Progress || failure.follows(EventSkipped))
+    },
 }];
 
 pub fn find(plan: &Plan, failure: &Failure) -> Option<&'static KnownFailure> {

@@ -28,11 +28,12 @@ pub struct Failure {
 /// Something that happened to a workload, and that the plan alone does not show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Circumstance {
-    /// The home of one of its streams was handed over.
-    PlannedMove,
+    /// The home of one of its streams was moved without a handover.
     ForcedMove,
     /// Its global group or queue delivered events outside the region that created it.
     ConsumersChangedRegion,
+    /// Its group or queue passed over an event, for which the workload then waits in vain.
+    EventSkipped,
     LastBlockDamaged,
 }
 

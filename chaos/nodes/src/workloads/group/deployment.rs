@@ -166,6 +166,9 @@ impl<'a> Deployment<'a> {
     /// Checks the history, and returns the first violation of each invariant.
     pub fn finish(&self, progress: Result<(), Violation>) -> Vec<Violation> {
         let violations = self.history.borrow().check(&self.writer.sent(), self.may_repeat_work());
+        if violations.iter().any(|violation| violation.invariant == Invariant::LossesAreReported) {
+            self.writer.context.observe(Circumstance::EventSkipped);
+        }
         self.writer.finish(violations.into_iter().chain(progress.err()))
     }
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::home::StreamHome;
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Offset, Origin, Partition, StreamId};
 
 use crate::Cut;
@@ -78,6 +79,9 @@ fn lane_end_stored_by_region(
 /// Returns the number of cuts that a majority of voters is known to have accepted. Moving the home never discards these
 /// cuts.
 pub fn decided_cut_count(home: &StreamHome, last: &LastOrderRecords) -> u64 {
+    if NodeMutant::DecideWithoutMajority.is_enabled() {
+        return cut_count_before_offset(home, accepted_end_of_home_lane(home, last, home.origin));
+    }
     let accepted = majority_offset(&home.voters, |voter| accepted_end_of_home_lane(home, last, voter));
     cut_count_before_offset(home, accepted.min(order_lane_end(last, home.origin)))
 }
@@ -156,8 +160,15 @@ pub fn home_move_end_offsets(
     (last, stable_ends): (&LastOrderRecords, &Cut),
     has_ended: impl Fn(Origin) -> bool,
 ) -> Option<Cursor> {
-    let promise =
-        |origin: Origin| last.get(&origin).filter(|last| last.record.home_revision == home.revision);
+    let is_unfenced = |origin: Origin| {
+        NodeMutant::MoveWithoutFencing.is_enabled() && origin != local && origin != home.origin
+    };
+    let promise = |origin: Origin| {
+        last.get(&origin).filter(|last| {
+            last.record.home_revision == home.revision
+                || (is_unfenced(origin) && last.record.term == home.term)
+        })
+    };
     let next_start = promise(local)?.lane_end;
     let term_end = if let Some(old_home) = promise(home.origin) {
         old_home.lane_end
@@ -180,6 +191,9 @@ pub fn home_move_end_offsets(
     let stored_by = |voter: Origin| match promise(voter) {
         _ if voter == home.origin => term_end,
         _ if voter == local => order_lane_end(last, home.origin),
+        Some(vote) if is_unfenced(voter) => {
+            vote.record.stored_home_lane_end.max(vote.record.accepted_home_lane_end)
+        }
         promise => promise.map_or(Offset::ZERO, |promise| promise.record.stored_home_lane_end),
     };
     if majority_offset(next_voters, stored_by) < term_end {

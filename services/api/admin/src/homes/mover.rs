@@ -11,6 +11,7 @@ use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, HomeChange, StreamRow, possible_homes, require_stream_home,
 };
 use meridian_types::home::{Move, StreamHome};
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
@@ -277,7 +278,7 @@ pub async fn run_late_event_appender(admin: Admin) {
     loop {
         tokio::time::sleep(HOME_MOVE_POLL_INTERVAL).await;
         let (catalog, origin) = (admin.catalog().state(), admin.shard_host().local_origin());
-        if !is_placement_leader(&admin) {
+        if !is_placement_leader(&admin) || NodeMutant::LateEventsNotAppended.is_enabled() {
             continue;
         }
         let is_due = |(stream, home): &(StreamId, &Arc<StreamHome>)| {

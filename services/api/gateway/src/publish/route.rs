@@ -1,6 +1,7 @@
 //! Routes the publishes of a home stream to its home region, and builds the errors for when that region cannot accept
 //! them.
 
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};
 
@@ -18,8 +19,9 @@ pub(crate) enum HomeRoute {
 
 pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
     let catalog = gateway.catalog().state();
+    let has_fence = !NodeMutant::NoWriteFence.is_enabled();
     match catalog.homes().get(stream) {
-        Some(home) if home.pending_move.is_some() || catalog.origin_has_ended(home.origin) => {
+        Some(home) if (has_fence && home.pending_move.is_some()) || catalog.origin_has_ended(home.origin) => {
             HomeRoute::PausedForMove
         }
         Some(home) if home.origin != gateway.shard_host().local_origin() => {

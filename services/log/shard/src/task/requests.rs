@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use meridian_batch::BatchView;
 use meridian_types::home::ORDER_PARTITION;
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, NodeId, TenantId};
 
 use super::ShardTaskState;
@@ -29,6 +30,8 @@ impl ShardTaskState {
                 let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
                 if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin))
                     && !is_marker(&publish.batch)
+                    && !(NodeMutant::NoWriteFence.is_enabled()
+                        && home.as_ref().is_some_and(|home| home.origin == origin))
                 {
                     return reply.complete(Err(PublishRejection::NotLeader));
                 }

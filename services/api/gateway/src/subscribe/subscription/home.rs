@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use meridian_reads::lane_read::LaneBatch;
 use meridian_types::home::{Span, StreamHome};
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Lane, Offset, Partition};
 use meridian_wire::{ApiError, Reason};
 
@@ -88,7 +89,7 @@ impl Subscription {
             return Ok(());
         };
         *reader_knows_newer_home = is_cursor_from_newer_home(home, self.plan.cursor());
-        if *reader_knows_newer_home {
+        if *reader_knows_newer_home || NodeMutant::ReaderNotToldOfCut.is_enabled() {
             return Ok(());
         }
         let Some((lane, cut)) = first_event_read_past_cut(home, self.plan.cursor()) else { return Ok(()) };
@@ -121,7 +122,8 @@ impl Subscription {
     }
 
     fn next_readable_lane_range(&mut self, lane: Lane) -> Option<Span> {
-        let state = self.home_state.as_mut().filter(|state| !state.reader_knows_newer_home)?;
+        let ignores_lag = NodeMutant::LaggingNodeDelivers.is_enabled();
+        let state = self.home_state.as_mut().filter(|state| !state.reader_knows_newer_home || ignores_lag)?;
         let own_partition = state.delivers_in_order.then_some(lane.partition);
         let span = next_readable_lane_range(&state.home, self.plan.cursor(), lane, own_partition)?;
         if state.delivers_in_order

@@ -2,8 +2,10 @@
 //! every region is read from the start, and latest by key.
 
 pub mod history;
+mod homes;
 
 use std::cell::OnceCell;
+use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -20,14 +22,19 @@ use crate::violation::{Invariant, Violation};
 
 pub const EVENTS_PER_SECOND: usize = 6;
 pub const LIVE_READER_COUNT: usize = 3;
+/// Additional live readers that change region often, and so visit both homes while a move is known in only one.
+const ROAMING_READER_COUNT: usize = 2;
 /// Room for about three events, so that a slow reader's backlog stays on the server.
 const SLOW_READER_CREDIT_BYTES: u64 = 256;
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let writer = &Writer::create(context, "events").await?;
     context.ready().await;
-    let mut live: Vec<_> =
-        (0..LIVE_READER_COUNT).map(|index| Reading::new(format!("live reader {index}"))).collect();
+    let has_home = context.kind() != StreamKind::Regional;
+    let roaming_count = if has_home && context.regions().len() > 1 { ROAMING_READER_COUNT } else { 0 };
+    let mut live: Vec<_> = (0..LIVE_READER_COUNT + roaming_count)
+        .map(|index| Reading::new(format!("live reader {index}")))
+        .collect();
     let end = OnceCell::<Cursor>::new();
     let mut replays: Vec<(Reading, Option<Reading>)> = Vec::new();
     let readers = follow_all(writer, &mut live, &end);
@@ -46,14 +53,22 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     };
     let work = Box::pin(futures::future::join(readers, publish_and_replay));
     let progress = context.within_bound("publishing and reading", work).await;
-    let violations = History { live, replays, deletable_before: None }.check(&writer.sent());
-    Ok(writer.finish(violations.into_iter().chain(progress.err())))
+    let history = History { live, replays, deletable_before: None };
+    let mut violations = history.check(&writer.sent());
+    if has_home {
+        violations.extend(Box::pin(homes::check(writer, &history)).await.err());
+    }
+    Ok(writer.finish(progress.err().into_iter().chain(violations)))
 }
 
-/// Runs live readers, which start in different regions.
+/// Runs live readers, which start in different regions. Those after the first [`LIVE_READER_COUNT`] roam.
 pub async fn follow_all(writer: &Writer<'_>, live: &mut [Reading], end: &OnceCell<Cursor>) {
     let readers = live.iter_mut().zip(writer.context.regions().iter().cycle());
-    join_all(readers.map(|(reading, &region)| follow(writer, region, reading, end))).await;
+    join_all(readers.enumerate().map(|(index, (reading, &region))| {
+        let stay_ms = if index < LIVE_READER_COUNT { 1000..20_000 } else { 200..1500 };
+        follow(writer, region, stay_ms, reading, end)
+    }))
+    .await;
 }
 
 pub async fn read_to(writer: &Writer<'_>, region: &str, reading: &mut Reading, end: &Cursor) {
@@ -64,12 +79,13 @@ pub async fn read_to(writer: &Writer<'_>, region: &str, reading: &mut Reading, e
 async fn follow(
     writer: &Writer<'_>,
     mut region: &'static str,
+    stay_ms: Range<u64>,
     reading: &mut Reading,
     end: &OnceCell<Cursor>,
 ) {
     let is_finished = |reading: &Reading| end.get().is_some_and(|end| reading.has_reached(end));
     loop {
-        let move_at = Instant::now() + Duration::from_millis(rand::random_range(1000..20_000));
+        let move_at = Instant::now() + Duration::from_millis(rand::random_range(stay_ms.clone()));
         // Moving after the faults have ended would hide a subscription that is stuck.
         let should_move = || Instant::now() >= move_at && !writer.context.is_healed();
         read(writer, region, reading, |reading| is_finished(reading) || should_move()).await;
@@ -103,8 +119,9 @@ pub async fn read(
                 match cursor.filter(|_| may_have_late_events(writer.context)) {
                     Some(cursor) => {
                         writer.trace("reader rewound to a cut", detail);
-                        reading.events.retain(|event| event.position.is_before(&cursor));
-                        reading.cursor = Some(cursor);
+                        if let Err(violation) = reading.rewind(cursor) {
+                            writer.report(violation);
+                        }
                     }
                     None => writer.report(Invariant::ReadersAgree.violated(detail)),
                 }

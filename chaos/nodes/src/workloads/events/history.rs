@@ -35,6 +35,8 @@ pub struct Reading {
     pub gaps: Vec<(Lane, Range<Offset>)>,
     pub cursor: Option<Cursor>,
     pub has_caught_up: bool,
+    /// Whether the reader was ever told that it had read past a cut.
+    pub has_rewound: bool,
 }
 
 impl Reading {
@@ -48,6 +50,16 @@ impl Reading {
 
     pub fn has_reached(&self, end: &Cursor) -> bool {
         self.cursor.as_ref().is_some_and(|cursor| cursor.has_reached(end))
+    }
+
+    /// Forgets the events past a cut. Fails if the events so far were out of order, which no cut excuses.
+    pub fn rewind(&mut self, cursor: Cursor) -> Result<(), Violation> {
+        let reordered = self.find_reordered_offset();
+        self.events.retain(|event| event.position.is_before(&cursor));
+        self.cursor = Some(cursor);
+        self.has_rewound = true;
+        let reordered = reordered.filter(|_| !self.is_latest_by_key);
+        reordered.map_or(Ok(()), |detail| Err(Invariant::ReadersAgree.violated(detail)))
     }
 
     fn has_passed(&self, position: Position) -> bool {
@@ -174,7 +186,7 @@ impl History {
         findings.into_iter().filter_map(|(invariant, detail)| Some(invariant.violated(detail?))).collect()
     }
 
-    fn readings(&self) -> impl Iterator<Item = &Reading> {
+    pub fn readings(&self) -> impl Iterator<Item = &Reading> {
         self.replays.iter().map(|(reading, _)| reading).chain(&self.live)
     }
 
@@ -215,6 +227,15 @@ pub mod tests {
             is_late: false,
         });
         Reading { events: events.collect(), cursor: Some(cursor), ..Reading::default() }
+    }
+
+    /// Returns a reading of consecutive events with these stream offsets.
+    pub fn reading_at(stream_offsets: [u64; 3]) -> Reading {
+        let mut reading = reading(&[0, 1, 2]);
+        for (event, offset) in reading.events.iter_mut().zip(stream_offsets) {
+            event.stream_offset = Some(Offset(offset));
+        }
+        reading
     }
 
     /// Checks a legal history of two events with one key, after applying `change`.
@@ -259,6 +280,15 @@ pub mod tests {
                 history.replays[0].0.events.remove(missing);
             });
             assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn a_cut_does_not_excuse_a_repeated_stream_offset() {
+        for (stream_offsets, is_legal) in [([0, 1, 2], true), ([0, 1, 1], false)] {
+            let mut live = reading_at(stream_offsets);
+            assert_eq!(live.rewind(reading(&[0, 1]).cursor.unwrap()).is_ok(), is_legal);
+            assert_eq!(live.events.len(), 2);
         }
     }
 

@@ -592,7 +592,36 @@ fn recreated_queue_rejects_old_leases() {
 }
 
 #[test]
-fn caps_restored_retry_delay_at_15_minutes() {
+fn restored_lease_or_retry_delay_never_exceeds_its_duration() {
+    let start = Instant::now();
+    let clock_at = |millis| CurrentTime { instant: start, wall_time: Timestamp(millis) };
+    // The lease is granted at 500,000. Each outcome leaves the job unavailable for 20 s.
+    for outcome in [JobOutcome::ExtendLease(Duration::from_secs(20)), retry_outcome(Some(20_000), false)] {
+        for (written_ms, loaded_ms, remaining_ms) in [
+            (500_000, 504_000, 16_000),
+            (500_000, 200_000, 20_000),
+            (800_000, 504_000, 20_000),
+            (200_000, 204_000, 16_000),
+            (500_000, 800_000, 0),
+        ] {
+            let mut queue = queue(false);
+            feed_events(&mut queue, 0, 0, &[""]);
+            let leased = lease_events(&mut queue, 1, clock_at(500_000));
+            queue
+                .settle(leased[0].position, leased[0].lease_id, outcome.clone(), clock_at(written_ms))
+                .unwrap();
+            let rows = queue.take_changed_rows(&queue_id());
+            assert_eq!(
+                restore_from_rows(&queue, &rows, clock_at(loaded_ms)).next_deadline(),
+                Some(start + Duration::from_millis(remaining_ms)),
+                "{outcome:?} written at {written_ms} and loaded at {loaded_ms}"
+            );
+        }
+    }
+}
+
+#[test]
+fn caps_retry_delay_at_15_minutes_if_row_has_no_write_time() {
     let (mut queue, start) = (queue(false), Instant::now());
     feed_events(&mut queue, 0, 0, &[""]);
     let hour_ms = 3_600_000;
@@ -605,7 +634,10 @@ fn caps_restored_retry_delay_at_15_minutes() {
             time_at(start, hour_ms),
         )
         .unwrap();
-    let rows = queue.take_changed_rows(&queue_id());
+    let mut rows = queue.take_changed_rows(&queue_id());
+    let page = rows.last_mut().unwrap();
+    let jobs = v1::StoredJobs { written_ms: 0, ..v1::StoredJobs::decode(&page.value[..]).unwrap() };
+    page.value = jobs.encode_to_vec().into();
     // The next coordinator's clock is an hour behind.
     let mut restored_queue = restore_from_rows(&queue, &rows, time_at(start, 0));
     assert_eq!(lease_events(&mut restored_queue, 1, time_at(start, 899_999)), []);

@@ -32,7 +32,7 @@ use crate::group::CurrentTime;
 use crate::queue_settings::{MAX_DELIVERY_DELAY_MS, QueueSettings};
 use crate::stored::{GroupId, encode_row};
 
-/// Caps the remaining time of a lease loaded from the log, because the previous coordinator's clock may have differed.
+/// Caps the remaining time of a lease whose row has no `written_ms`, because the writer's clock may have differed.
 const MAX_RESTORED_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
 const MAX_RESTORED_RETRY_DELAY: Duration = Duration::from_millis(MAX_DELIVERY_DELAY_MS);
 
@@ -53,6 +53,7 @@ impl Queue {
                 rows.push(encode_row(key, &stored_settled));
             }
         }
+        let written_ms = self.jobs.clock.wall_time(self.jobs.clock.now()).0;
         for (page, jobs) in self.jobs.take_dirty_pages() {
             let key = [&id.jobs_key_prefix()[..], &page.to_be_bytes()].concat();
             if jobs.is_empty() {
@@ -60,7 +61,7 @@ impl Queue {
                 continue;
             }
             let jobs = jobs.into_iter().map(|(position, job)| self.encode_job(position, &job)).collect();
-            rows.push(encode_row(key, &v1::StoredJobs { term, jobs }));
+            rows.push(encode_row(key, &v1::StoredJobs { term, jobs, written_ms }));
         }
         if std::mem::take(&mut self.dead_letter_state.is_dirty) {
             rows.push(encode_row(id.dead_letters_key(), &self.dead_letter_state.to_stored(term)));
@@ -214,7 +215,7 @@ impl QueueLoader {
             let jobs = v1::StoredJobs::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
             let page = suffix.first_chunk::<2>().map(|page| u16::from_be_bytes(*page));
             let (Some(jobs), Some(page)) = (jobs, page) else { return };
-            jobs.jobs.iter().for_each(|stored| self.load_job(page, stored));
+            jobs.jobs.iter().for_each(|stored| self.load_job(page, stored, jobs.written_ms));
         } else if key[..] == letters_key[..]
             && let Ok(stored) = v1::StoredLetters::decode(&value[..])
             && stored.term == term
@@ -252,7 +253,7 @@ impl QueueLoader {
         }
     }
 
-    fn load_job(&mut self, page: u16, stored: &v1::StoredJob) {
+    fn load_job(&mut self, page: u16, stored: &v1::StoredJob, written_ms: u64) {
         let Some(lane) = lane_from_stored(&self.group_id, stored.partition, stored.origin.as_ref()) else {
             return;
         };
@@ -275,8 +276,10 @@ impl QueueLoader {
         } else {
             MAX_RESTORED_LEASE_DURATION
         };
-        let remaining_time = Duration::from_millis(stored.until_ms.saturating_sub(self.now.wall_time.0))
-            .min(max_remaining_time);
+        // This clock may be behind the writer's, but no more time can remain than when the row was written.
+        let now_ms = self.now.wall_time.0.max(written_ms);
+        let remaining_time =
+            Duration::from_millis(stored.until_ms.saturating_sub(now_ms)).min(max_remaining_time);
         let deadline_tick = self.queue.jobs.clock.to_tick(self.now.instant + remaining_time);
         let mut job = Job::new(stored.key.map(KeyHash::new));
         (job.lease_id, job.is_redriven) = (stored.number, stored.again);

@@ -42,11 +42,24 @@ impl GroupRequestContext<'_> {
             if is_regional && is_local || was_just_checked && !self.is_active_region_removed(&state) {
                 return Ok(());
             }
-            if is_local || !is_read_only {
+            if !is_local && !is_read_only {
                 state.mirrored_rows_checked_at = Instant::now();
             }
             state.active_region
         };
+        let result = self.check_mirrored_rows(active_region, is_read_only).await;
+        if active_region == ActiveRegion::Local {
+            // Concurrent requests must not rely on an unfinished check, which may yet find a takeover.
+            self.state()?.mirrored_rows_checked_at = Instant::now();
+        }
+        result
+    }
+
+    async fn check_mirrored_rows(
+        &self,
+        active_region: ActiveRegion,
+        is_read_only: bool,
+    ) -> Result<(), ApiError> {
         let group_record = self.manager.find_group(&self.id).await?;
         let is_deleted_or_missing =
             group_record.as_ref().is_none_or(|group_record| group_record.stored_group.deleted);
@@ -89,7 +102,7 @@ impl GroupRequestContext<'_> {
                 // has not been mirrored here yet. In that case, keep the previously known active region.
                 let region = if region == local_region { previous_region } else { region };
                 if region != previous_region {
-                    self.state()?.active_region = ActiveRegion::Remote(region, Instant::now());
+                    self.record_remote_activity(region, Instant::now())?;
                 }
                 if is_read_only || region != previous_region {
                     return Ok(());
@@ -107,7 +120,7 @@ impl GroupRequestContext<'_> {
                     .filter(|status| status.is_active)
                     .and_then(|status| group_last_active_at(&status.group))
                 {
-                    self.state()?.active_region = ActiveRegion::Remote(region, active_at);
+                    self.record_remote_activity(region, active_at)?;
                 }
                 if !may_take_over(&*self.state()?) {
                     return Ok(());
@@ -142,6 +155,15 @@ impl GroupRequestContext<'_> {
                     self.persist_group_and_positions(&mut state);
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Records when the group was active in `region`, unless a concurrent request has taken the group over.
+    fn record_remote_activity(&self, region: RegionId, active_at: Instant) -> Result<(), ApiError> {
+        let mut state = self.state()?;
+        if state.active_region != ActiveRegion::Local {
+            state.active_region = ActiveRegion::Remote(region, active_at);
         }
         Ok(())
     }

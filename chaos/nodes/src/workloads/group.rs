@@ -1,10 +1,13 @@
 //! A regional or global consumer group whose members join, commit, leave and crash.
 
 pub mod deployment;
+mod fencing;
 mod history;
 
+use std::cell::RefCell;
 use std::time::Duration;
 
+use meridian_sdk::types::mutant::NodeMutant;
 use meridian_sdk::{GroupError, GroupItem, GroupOptions, GroupScope};
 use tokio::time::{Instant, timeout};
 
@@ -18,12 +21,22 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let group = Deployment::create(context, "group", "").await?;
     context.ready().await;
+    let assignments = RefCell::new(Vec::new());
     let members = Box::pin(group.run(async |instance: Instance| {
+        if instance.stop_at.is_some()
+            && rand::random_bool(0.4)
+            && let Err(error) = Box::pin(fencing::run_member(&group, instance.region, &assignments)).await
+        {
+            group.writer.trace("stale member failed", format_args!("in {}: {error}", instance.region));
+        }
         if let Err(error) = Box::pin(run_member(&group, instance)).await {
             group.writer.trace("member failed", format_args!("in {}: {error}", instance.region));
         }
     }));
     let progress = context.within_bound("the consumer group", members).await;
+    let reordered = group.history.borrow().check_key_order(&group.writer.sent());
+    let unfenced = fencing::check(&assignments.take(), group.may_repeat_work());
+    reordered.into_iter().chain(unfenced).for_each(|violation| group.writer.report(violation));
     Ok(group.finish(progress))
 }
 
@@ -43,6 +56,13 @@ async fn run_member(group: &Deployment<'_>, instance: Instance) -> Result<(), Gr
                 };
                 let position = Position { lane: event.lane, offset: event.offset };
                 group.record_delivery(region, number, position, joined_at);
+                if instance.stop_at.is_some() && rand::random_bool(0.05) {
+                    writer.trace("member stopped before handling an event", position);
+                    if NodeMutant::CommitsWhatWasRead.is_enabled() {
+                        Box::pin(member.commit()).await?;
+                    }
+                    break;
+                }
                 group.history.borrow_mut().handled.insert(number);
                 if rand::random_bool(0.6) {
                     match Box::pin(member.commit_event(&event)).await {

@@ -1,9 +1,10 @@
 //! A regional or global work queue with a dead-letter stream. Workers finish, retry and abandon jobs, and some jobs
 //! always fail.
 
+mod leases;
 mod worker;
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 
 use futures::future::join;
@@ -16,6 +17,7 @@ use super::writer::{POLL_INTERVAL, Position};
 use crate::context::Context;
 use crate::violation::{Invariant, Violation};
 
+const MAX_ATTEMPTS: u32 = 4;
 const SOURCE_HEADERS: [&str; 2] = ["meridian-dead-lane", "meridian-dead-offset"];
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -26,22 +28,24 @@ struct DeadLetter {
 }
 
 fn always_fails(number: usize) -> bool {
-    number % 10 == 3
+    number % 4 == 1
 }
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let dead_stream = context.name("dead");
     context.command(context.regions()[0], &format!("stream create {dead_stream} --partitions 1")).await?;
+    let is_ordered = rand::random_bool(0.35);
     let options = format!(
-        "--lease 2s --max-attempts 3 --retry-backoff 200ms --dead-letter-stream {dead_stream} --ordered-by-key={}",
-        rand::random_bool(0.25)
+        "--lease 2s --max-attempts {MAX_ATTEMPTS} --retry-backoff 200ms --dead-letter-stream {dead_stream} \
+         --ordered-by-key={is_ordered}"
     );
     let queue = Deployment::create(context, "queue", &options).await?;
     context.ready().await;
     let (end, mut letters) = (OnceCell::new(), Vec::new());
+    let leases = RefCell::new(Vec::new());
     let workers = async {
         Box::pin(queue.run(async |instance: Instance| {
-            if let Err(error) = Box::pin(worker::run(&queue, instance)).await {
+            if let Err(error) = Box::pin(worker::run(&queue, instance, &leases)).await {
                 queue.writer.trace("worker failed", format_args!("in {}: {error}", instance.region));
             }
         }))
@@ -51,8 +55,13 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     };
     let work = Box::pin(join(workers, read_dead_letters(&queue, &dead_stream, &end, &mut letters)));
     let progress = context.within_bound("the work queue", work).await.map(drop);
-    let skipped = queue.history.borrow().skipped_events(&queue.writer.sent());
-    if let Some(detail) = check_dead_letters(&letters, &skipped, queue.may_repeat_work()) {
+    let (mut leases, sent, may_repeat) = (leases.take(), queue.writer.sent(), queue.may_repeat_work());
+    leases.retain(|lease| !(may_repeat && lease.may_repeat));
+    let shared = leases::check_ownership(&leases, &sent, is_ordered, context.has_clock_jumps());
+    let reordered = leases::check_key_order(&leases, &sent).filter(|_| is_ordered);
+    shared.into_iter().chain(reordered).for_each(|violation| queue.writer.report(violation));
+    let skipped = queue.history.borrow().skipped_events(&sent);
+    if let Some(detail) = check_dead_letters(&letters, &skipped, may_repeat) {
         queue.writer.report(Invariant::FailedJobsBecomeDeadLetters.violated(detail));
     }
     Ok(queue.finish(progress))

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use meridian_storage::{MAX_STATE_ROWS_PER_FRAME, StateRow};
+use meridian_types::mutant::NodeMutant;
 
 /// The state rows (key-value records) that will be written as one entry of the shard's log.
 #[derive(Debug, Default)]
@@ -79,6 +80,10 @@ impl StateRowBacklog {
 
     /// Removes all pending frames and returns their rows, oldest frame first.
     pub fn take_rows(&mut self) -> Vec<Vec<StateRow>> {
+        if NodeMutant::RowsTornApart.is_enabled() {
+            let rows = self.frames.drain(..).flat_map(|frame| frame.rows.into_iter().rev());
+            return rows.map(|(key, value)| vec![StateRow { key, value }]).collect();
+        }
         let into_state_rows = |frame: StateRowFrame| {
             frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect()
         };

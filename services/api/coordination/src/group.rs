@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Timestamp};
 
 use super::assignment::assign_partitions;
@@ -460,6 +461,7 @@ impl Group {
             let ownership = self.partition_ownership.get(partition.0 as usize);
             let is_owner = ownership.is_some_and(|ownership| {
                 ownership.epoch == epoch && ownership.owner.as_deref() == Some(member)
+                    || NodeMutant::CommitNotFenced.is_enabled()
             });
             if is_owner || is_standalone_commit && partition.0 < partitions {
                 accepted_partitions.insert(partition);

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use meridian_sdk::{SdkError, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::history::{Delivery, History};
@@ -17,6 +18,8 @@ const EVENTS_PER_SECOND: usize = 3;
 /// An instance that takes longer than this to stop is killed.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 
 /// One member or worker, from its start until it stops.
 #[derive(Clone, Copy)]
@@ -45,7 +48,7 @@ impl<'a> Deployment<'a> {
     /// Creates a stream, and runs `meridian KIND create` with `options`. `kind` is "group" or "queue".
     pub async fn create(context: &'a Context, kind: &'static str, options: &str) -> Result<Self, Violation> {
         let writer = Writer::create(context, kind).await?;
-        let (name, is_global) = (context.name("consumers"), rand::random_bool(0.75));
+        let (name, is_global) = (context.name("consumers"), rand::random_bool(0.6));
         let (scope, first_region) =
             if is_global { ("global", context.regions()[0]) } else { ("region", context.random_region()) };
         let args = format!("{kind} create {} {name} --scope {scope} {options}", writer.stream);
@@ -141,10 +144,7 @@ impl<'a> Deployment<'a> {
         requested_at: Instant,
     ) {
         self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
-        if region != self.first_region {
-            self.writer.context.observe(Circumstance::ConsumersChangedRegion);
-        }
-        let may_repeat = self.may_repeat_work();
+        let may_repeat = self.writer.context.may_have_forced_failover();
         self.history.borrow_mut().deliveries.push(Delivery {
             number,
             position,
@@ -159,8 +159,38 @@ impl<'a> Deployment<'a> {
         self.history.borrow_mut().confirmations.entry(position).or_insert((Instant::now(), region));
     }
 
+    pub fn random_endpoint(&self, region: &str) -> String {
+        let endpoints: Vec<_> = self.writer.clients[region].endpoints().split(", ").collect();
+        endpoints[rand::random_range(0..endpoints.len())].to_owned()
+    }
+
+    pub async fn stream_ref(&self, region: &str) -> Result<v1::StreamRef, SdkError> {
+        let tenant = self.writer.clients[region].tenant().await?.into();
+        Ok(v1::StreamRef { tenant, stream: self.writer.stream.clone() })
+    }
+
+    pub fn authorise<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(key) = self.writer.context.api_key() {
+            request
+                .metadata_mut()
+                .insert("authorization", format!("Bearer {key}").parse().expect("a key is ASCII"));
+        }
+        request
+    }
+
+    /// Reads the nodes' logs, because a group can move away and back without delivering an event in between.
+    fn has_changed_region(&self) -> bool {
+        self.is_global
+            && self.writer.context.cluster.nodes.iter().any(|node| {
+                let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
+                log.lines().any(|line| line.contains(TAKEOVER_WARNING) && line.contains(self.name.as_str()))
+            })
+    }
+
+    /// Whether the group or queue changed region, possibly by force. Call this when the instances have stopped.
     pub fn may_repeat_work(&self) -> bool {
-        self.is_global && self.writer.context.may_have_forced_failover()
+        self.writer.context.may_have_forced_failover() && self.has_changed_region()
     }
 
     /// Checks the history, and returns the first violation of each invariant.
@@ -168,6 +198,9 @@ impl<'a> Deployment<'a> {
         let violations = self.history.borrow().check(&self.writer.sent(), self.may_repeat_work());
         if violations.iter().any(|violation| violation.invariant == Invariant::LossesAreReported) {
             self.writer.context.observe(Circumstance::EventSkipped);
+        }
+        if self.has_changed_region() {
+            self.writer.context.observe(Circumstance::ConsumersChangedRegion);
         }
         self.writer.finish(violations.into_iter().chain(progress.err()))
     }

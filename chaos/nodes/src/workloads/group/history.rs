@@ -51,6 +51,23 @@ impl History {
         events
     }
 
+    /// Checks that a group first delivers a key's events in the order of their lane. Between lanes, the manual allows
+    /// faults to change the order.
+    pub fn check_key_order(&self, sent: &[SentEvent]) -> Option<Violation> {
+        let (mut positions, mut last_offsets) = (BTreeSet::new(), BTreeMap::new());
+        let mut first_deliveries =
+            self.deliveries.iter().filter(|delivery| positions.insert(delivery.position));
+        first_deliveries.find_map(|&Delivery { number, position, .. }| {
+            let key = &sent[number].key;
+            let later = last_offsets
+                .insert((key, position.lane), position.offset)
+                .filter(|last| *last > position.offset)?;
+            let detail =
+                format!("event {number} of key {key} at {position} was delivered after offset {later}");
+            Some(Invariant::KeysStayInOrder.violated(detail))
+        })
+    }
+
     /// `may_repeat` is false if no failover turned out to be forced, which is unknown while a failover is running.
     pub fn check(&self, sent: &[SentEvent], may_repeat: bool) -> Vec<Violation> {
         let skipped = self.skipped_events(sent).first().map(|&(number, position)| {
@@ -78,6 +95,22 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn only_redeliveries_may_be_out_of_key_order() {
+        let sent = [0, 1].map(SentEvent::acknowledged);
+        for (numbers, is_legal) in [([0_usize, 1, 0], true), ([1, 0, 1], false)] {
+            let deliveries = numbers.map(|number| Delivery {
+                number,
+                position: Position::at(number as u64),
+                region: "us",
+                requested_at: Instant::now(),
+                may_repeat: false,
+            });
+            let history = History { deliveries: deliveries.into(), ..History::default() };
+            assert_eq!(history.check_key_order(&sent).is_none(), is_legal, "{numbers:?}");
+        }
+    }
 
     #[test]
     fn reports_skipped_and_repeated_work() {

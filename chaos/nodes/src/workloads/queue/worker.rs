@@ -1,31 +1,40 @@
 //! A queue worker. It uses the Rust client's gRPC stubs, because `QueueWorker` does not tell the application whether
 //! the server confirmed an acknowledgement.
 
+use std::cell::RefCell;
 use std::error::Error;
 use std::time::Duration;
 
+use futures::future::join;
 use meridian_sdk::types::{Lane, Offset};
 use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use meridian_sdk::v1::settlement::Outcome;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::always_fails;
-use crate::context::Context;
-use crate::workloads::group::deployment::{Deployment, Instance};
+use super::leases::Lease;
+use super::{MAX_ATTEMPTS, always_fails};
+use crate::workloads::group::deployment::{CALL_TIMEOUT, Deployment, Instance};
 use crate::workloads::writer::{POLL_INTERVAL, Position};
 
 const LONG_POLL_MS: u64 = 1000;
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than the queue's lease, so that an extension with an unknown outcome cannot shorten it.
+const EXTENSION_MS: u64 = 3000;
+/// Allows for the rounding of stored deadlines.
+const EXPIRY_MARGIN_MS: u64 = 20;
+/// The share of leases and acknowledgements that release waiting steps, about as many as there are dead letters.
+const STEP_TRIGGER_PROBABILITY: f64 = 0.3;
 
 /// Works through one random node of the instance's region, and stops at the first failed call.
-pub async fn run(queue: &Deployment<'_>, instance: Instance) -> Result<(), Box<dyn Error>> {
+pub async fn run(
+    queue: &Deployment<'_>,
+    instance: Instance,
+    leases: &RefCell<Vec<Lease>>,
+) -> Result<(), Box<dyn Error>> {
     let (writer, context, region) = (&queue.writer, queue.writer.context, instance.region);
-    let client = &writer.clients[region];
-    let endpoints: Vec<_> = client.endpoints().split(", ").collect();
-    let endpoint = endpoints[rand::random_range(0..endpoints.len())].to_owned();
-    let mut service = timeout(CALL_TIMEOUT, QueueServiceClient::connect(endpoint)).await??;
-    let stream = v1::StreamRef { tenant: client.tenant().await?.into(), stream: writer.stream.clone() };
+    let mut service =
+        timeout(CALL_TIMEOUT, QueueServiceClient::connect(queue.random_endpoint(region))).await??;
+    let stream = queue.stream_ref(region).await?;
     let receive = v1::ReceiveRequest {
         stream: Some(stream.clone()),
         group: queue.name.clone(),
@@ -38,8 +47,8 @@ pub async fn run(queue: &Deployment<'_>, instance: Instance) -> Result<(), Box<d
     while !instance.should_stop(context) {
         let requested_at = Instant::now();
         let response =
-            timeout(CALL_TIMEOUT, service.receive(authorise(context, receive.clone()))).await??.into_inner();
-        let (mut settlements, mut finished_jobs) = (Vec::new(), Vec::new());
+            timeout(CALL_TIMEOUT, service.receive(queue.authorise(receive.clone()))).await??.into_inner();
+        let (mut settlements, mut outcomes) = (Vec::new(), Vec::new());
         for job in response.events {
             let (lane, event) = job.lane.zip(job.event).ok_or("a job has no lane or no event")?;
             let position = Position { lane: Lane::try_from(&lane)?, offset: Offset(event.offset) };
@@ -49,30 +58,49 @@ pub async fn run(queue: &Deployment<'_>, instance: Instance) -> Result<(), Box<d
             queue.record_delivery(region, number, position, requested_at);
             let (what, outcome) = choose_outcome(number, instance);
             writer.trace(what, format_args!("event {number}, attempt {}", job.tries));
-            let is_finished = matches!(outcome, Some(Outcome::Done(_)));
-            if is_finished {
-                // The acknowledgement may take effect even if this worker never receives the response.
-                queue.history.borrow_mut().handled.insert(number);
+            if let Some(outcome) = outcome {
+                outcomes.push((leases.borrow().len(), outcome.clone()));
+                settlements.push(v1::Settlement { lease: job.lease, outcome: Some(outcome) });
             }
-            if outcome.is_some() {
-                finished_jobs.push(is_finished.then_some(position));
-                settlements.push(v1::Settlement { lease: job.lease, outcome });
-            }
+            leases.borrow_mut().push(Lease {
+                number,
+                position,
+                attempt: job.tries,
+                requested_at,
+                received_at: Instant::now(),
+                held_until: earliest_expiry(requested_at, job.lease_ms),
+                may_repeat: context.may_have_forced_failover(),
+            });
         }
         if !settlements.is_empty() {
+            if rand::random_bool(STEP_TRIGGER_PROBABILITY) {
+                context.on_confirmation();
+            }
+            sleep(Duration::from_millis(rand::random_range(1..150))).await;
             let settle = v1::SettleRequest {
                 stream: Some(stream.clone()),
                 group: queue.name.clone(),
                 settlements,
                 region: response.region,
             };
-            let results =
-                timeout(CALL_TIMEOUT, service.settle(authorise(context, settle))).await??.into_inner();
-            for (result, finished_job) in results.leases.into_iter().zip(finished_jobs) {
-                match (result.error, finished_job) {
-                    (Some(error), _) => writer.trace("settlement refused", format_args!("{error:?}")),
-                    (None, Some(position)) => queue.record_confirmation(region, position),
-                    (None, None) => {}
+            let sent_at = Instant::now();
+            for (index, outcome) in &outcomes {
+                record_settlement(queue, &mut leases.borrow_mut()[*index], outcome);
+            }
+            let trigger_steps_during_write = async {
+                if rand::random_bool(STEP_TRIGGER_PROBABILITY) {
+                    sleep(Duration::from_millis(1)).await;
+                    context.on_confirmation();
+                }
+            };
+            let call = timeout(CALL_TIMEOUT, service.settle(queue.authorise(settle)));
+            let results = join(call, trigger_steps_during_write).await.0??.into_inner();
+            for (result, (index, outcome)) in results.leases.into_iter().zip(outcomes) {
+                match result.error {
+                    Some(error) => writer.trace("settlement refused", format_args!("{error:?}")),
+                    None => {
+                        record_acceptance(queue, region, &mut leases.borrow_mut()[index], &outcome, sent_at)
+                    }
                 }
             }
         }
@@ -81,26 +109,48 @@ pub async fn run(queue: &Deployment<'_>, instance: Instance) -> Result<(), Box<d
     Ok(())
 }
 
+fn earliest_expiry(requested_at: Instant, lease_ms: u64) -> Instant {
+    requested_at + Duration::from_millis(lease_ms.saturating_sub(EXPIRY_MARGIN_MS))
+}
+
+/// A settlement may take effect even if the worker never receives the response.
+fn record_settlement(queue: &Deployment<'_>, lease: &mut Lease, outcome: &Outcome) {
+    if !matches!(outcome, Outcome::ExtendMs(_)) {
+        lease.held_until = lease.held_until.min(Instant::now());
+    }
+    if matches!(outcome, Outcome::Done(_)) {
+        queue.history.borrow_mut().handled.insert(lease.number);
+    }
+}
+
+fn record_acceptance(
+    queue: &Deployment<'_>,
+    region: &'static str,
+    lease: &mut Lease,
+    outcome: &Outcome,
+    sent_at: Instant,
+) {
+    match outcome {
+        Outcome::Done(_) => queue.record_confirmation(region, lease.position),
+        Outcome::ExtendMs(lease_ms) => lease.held_until = earliest_expiry(sent_at, *lease_ms),
+        Outcome::GiveBack(_) if lease.attempt < MAX_ATTEMPTS => {}
+        // The coordinator is now publishing the dead letter.
+        Outcome::GiveBack(_) | Outcome::Reject(_) => queue.writer.context.on_confirmation(),
+    }
+}
+
 /// Returns a label for the coverage report, and the outcome to send. An abandoned job is left until its lease expires.
 fn choose_outcome(number: usize, instance: Instance) -> (&'static str, Option<Outcome>) {
     let is_unreliable = instance.stop_at.is_some();
     if is_unreliable && rand::random_bool(0.05) {
         ("job abandoned", None)
-    } else if always_fails(number) && rand::random_bool(0.2) {
+    } else if is_unreliable && rand::random_bool(0.03) {
+        ("job extended and abandoned", Some(Outcome::ExtendMs(EXTENSION_MS)))
+    } else if always_fails(number) && rand::random_bool(0.5) {
         ("job rejected", Some(Outcome::Reject("invalid job".into())))
     } else if always_fails(number) || (is_unreliable && rand::random_bool(0.1)) {
         ("job failed", Some(Outcome::GiveBack(v1::GiveBack::default())))
     } else {
         ("job finished", Some(Outcome::Done(true)))
     }
-}
-
-fn authorise<T>(context: &Context, message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    if let Some(key) = context.api_key() {
-        request
-            .metadata_mut()
-            .insert("authorization", format!("Bearer {key}").parse().expect("a key is ASCII"));
-    }
-    request
 }

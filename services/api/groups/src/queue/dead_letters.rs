@@ -19,6 +19,7 @@ use meridian_metadata::catalog::{
     CatalogChange, CommandOutcome, CreateStream, ShardSetChange, StreamRow, StreamSettings,
 };
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
+use meridian_types::mutant::NodeMutant;
 use meridian_types::settings::{MaxMessageBytes, Setting};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
@@ -163,7 +164,7 @@ impl QueueHandle {
             sequence,
             job_positions_and_lease_ids: letter_leases,
         };
-        if retried_batch.is_none() {
+        if retried_batch.is_none() && !NodeMutant::LettersNotNoted.is_enabled() {
             ticket =
                 self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }

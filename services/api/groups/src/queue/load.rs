@@ -8,6 +8,7 @@ use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
 use meridian_storage::StateRow;
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, ShardId};
 use meridian_wire::ApiError;
 
@@ -84,5 +85,12 @@ pub(crate) async fn load_queue_from_log(
         }
     }
     // Finish on a blocking thread, because this is slow for a queue with a million events.
-    tokio::task::spawn_blocking(move || loader.finish()).await.map_err(|_| manager.not_ready_error())
+    let mut queue =
+        tokio::task::spawn_blocking(move || loader.finish()).await.map_err(|_| manager.not_ready_error())?;
+    if NodeMutant::QueueReadsOn.is_enabled() {
+        for extent in Box::pin(manager.stream_extents(id.stream)).await? {
+            queue.advance_read_offset(extent.lane, extent.end_offset);
+        }
+    }
+    Ok(queue)
 }

@@ -11,6 +11,7 @@ use meridian_coordination::queue::lanes::LaneFilter;
 use meridian_coordination::queue::{JobOutcome, LeaseRequest, LeasedEvent, worker_key};
 use meridian_coordination::queue_settings::saturating_millis;
 use meridian_types::Lane;
+use meridian_types::mutant::NodeMutant;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
@@ -171,6 +172,7 @@ impl QueueHandle {
         }
         let positions_to_fetch: Vec<EventPosition> =
             leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
+        let ticket = if NodeMutant::LeasedBeforeKept.is_enabled() { WriteTicket::default() } else { ticket };
         let (persisted, fetched) = tokio::join!(
             self.wait_persisted(ticket),
             self.fetch_events(positions_to_fetch, TARGET_RESPONSE_BYTES)

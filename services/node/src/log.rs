@@ -41,7 +41,11 @@ pub fn init(log: &LogSection) -> Result<(), LogInitError> {
     };
     let filter = EnvFilter::try_new(expand_renamed_log_targets(&filter_directives))
         .map_err(|error| LogInitError::InvalidLevel(error.to_string()))?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // Reporting a failed write to stderr would panic, for example if the log file is on a full disk.
+    let builder = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr);
     let result = match log.format {
         LogFormat::Text => {
             let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());

@@ -24,7 +24,9 @@ mod usage_reports;
 mod waiting;
 mod witness;
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::future::OptionFuture;
 use meridian_admin::admin::Admin;
@@ -37,6 +39,7 @@ use meridian_shard::ShardHost;
 use meridian_stats::StatsCollector;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
+use meridian_storage::volume::release_reserve_for_startup;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 use meridian_transport::metrics::Metrics;
 use meridian_types::{Clock, Incarnation, Origin, SystemClock, Timestamp};
@@ -59,6 +62,9 @@ use crate::fd_limit;
 use crate::peer_dialer::PeerDialer;
 use crate::telemetry::{self, Telemetry};
 use crate::tls::NodeTls;
+
+/// Interval between attempts to start on a full disk.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State shared by all components of a node.
 struct Node {
@@ -150,9 +156,36 @@ fn run_node_blocking(
     data_dir: DataDir,
     stop_token: CancellationToken,
 ) -> Result<(), ServeError> {
-    runtime::run_on_new_runtime(config.runtime.workers, data_dir, async move |data_dir: &DataDir| {
-        Box::pin(run_components(config, tls, clock, data_dir, stop_token)).await
-    })
+    loop {
+        let (config, tls, clock, stop) = (config.clone(), tls.clone(), clock.clone(), stop_token.clone());
+        let result = runtime::run_on_new_runtime(
+            config.runtime.workers,
+            &data_dir,
+            async move |data_dir: &DataDir| {
+                Box::pin(run_components(config, tls, clock, data_dir, stop)).await
+            },
+        );
+        match result {
+            Err(error) if error.is_disk_full() => {
+                tracing::error!(%error, "the disk is full; the node starts as soon as there is space")
+            }
+            result => return result,
+        }
+        std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+        if stop_token.is_cancelled() {
+            return Ok(());
+        }
+    }
+}
+
+/// Gives reserved space to the Raft logs if the disk fills before the volume, which manages the reserve, is open.
+async fn release_reserve_while_joining(disk: &dyn Disk) -> Infallible {
+    loop {
+        tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
+        if let Err(error) = release_reserve_for_startup(disk) {
+            tracing::warn!(%error, "failed to check or release the reserved disk space");
+        }
+    }
 }
 
 /// Starts the node's components in order, and stops them in order.
@@ -194,6 +227,7 @@ async fn run_components(
     let join_result = tokio::select! {
         join_result = raft_groups.join(&node, &services.join_wait_reason) => Some(join_result.map_err(ServeError::from)),
         never = Box::pin(services.join_wait_reason.reject_clients(&listeners.clients.grpc_listeners, &node.config, tls, metrics)) => match never {},
+        never = release_reserve_while_joining(&*data_dir.volume_disk) => match never {},
         cause = wait_for_region_restore(&node) => Some(Err(cause)),
         () = stop_token.cancelled() => None,
     };
@@ -276,6 +310,10 @@ async fn open_storage_and_serve(
     // also flushes the index, which matters because after a region restore the node keeps only the frames that it has
     // applied.
     node.region.close();
+    if matches!(serve_result, Err(ServeError::RegionRestored { .. })) {
+        // Closing does not wait for disk space.
+        stop_token.run_until_cancelled(storage.shard_host.flush_index()).await;
+    }
     storage.close().await;
     *late_services.api_services_slot.write() = None;
     tracing::info!("stopped");

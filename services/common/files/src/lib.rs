@@ -1,6 +1,7 @@
 //! File helpers for configuration, certificates and private keys. They write small files atomically and read text as
 //! UTF-8 or UTF-16, but do not parse the contents.
 
+mod disk_full;
 mod private;
 mod rocks_logs;
 
@@ -8,6 +9,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
+pub use disk_full::DiskFullCause;
 pub use private::mode_if_not_private;
 pub use rocks_logs::find_log_that_hangs_rocksdb;
 

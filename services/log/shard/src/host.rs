@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_batch::OptionalBatchStageTracer;
 use meridian_storage::compaction::CompactionError;
-use meridian_storage::index::{FrameIndexUpdate, Index, IndexError, LaneState};
+use meridian_storage::index::{FrameIndexUpdate, Index, IndexError, KvError, LaneState};
 use meridian_storage::{
     DroppedFrameRun, FrameKind, FramePrefixes, RecoveredShard, RecoveredVolume, VolumeEntry, VolumeReader,
     WriteSubmission, WriterHandle,
@@ -38,6 +38,9 @@ const INDEX_FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of new volume files that triggers an index flush. A time limit alone is not enough, because crash
 /// recovery rereads all files written since the last flush, and those could total gigabytes.
 const VOLUME_FILES_PER_INDEX_FLUSH: usize = 8;
+/// Limit on consecutive index flushes that report a full disk although it has space. RocksDB normally resumes within
+/// 5 s, but after some errors only a restart helps.
+const MAX_INDEX_FLUSH_RETRIES_WITH_SPACE: u32 = 240;
 
 /// Initial and maximum delay between cleaner passes while files with an erased shard's frames remain.
 const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
@@ -676,8 +679,25 @@ impl ShardHost {
         tokio::task::spawn_blocking(move || writer.erase_recycled_data()).await?.map(|()| None)
     }
 
-    /// Flushes the index and waits for the flush to complete.
+    /// Flushes the index and waits for the flush to complete. On a full disk, this waits until there is space.
     pub async fn flush_index(&self) {
+        let Err(error) = self.try_flush_index().await else { return };
+        tracing::warn!(%error, "the index flush is waiting for disk space");
+        let mut retries_with_space = 0;
+        loop {
+            tokio::time::sleep(INDEX_FLUSH_POLL_INTERVAL).await;
+            let Err(error) = self.try_flush_index().await else { return };
+            let has_space =
+                !self.is_disk_full() && matches!(self.shared.writer.space_shortfall_bytes(0), Ok(0));
+            retries_with_space = if has_space { retries_with_space + 1 } else { 0 };
+            if retries_with_space == MAX_INDEX_FLUSH_RETRIES_WITH_SPACE {
+                (self.shared.on_fatal)(format!("the index has not recovered from a full disk: {error}"));
+            }
+        }
+    }
+
+    /// Fails only if the disk is full. Other index errors are fatal.
+    async fn try_flush_index(&self) -> Result<(), KvError> {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
         let is_damaged = !self.shared.reader.quarantine().first_damaged_seq_per_shard().is_empty();
         let run_flush = move || {
@@ -687,11 +707,13 @@ impl ShardHost {
         };
         match tokio::task::spawn_blocking(run_flush).await {
             Ok(Ok(())) => {}
+            Ok(Err(IndexError::Kv(error @ KvError::DiskFull { .. }))) => return Err(error),
             Ok(Err(error)) => (self.shared.on_fatal)(format!("the index cannot be flushed: {error}")),
             Err(error) => {
                 tracing::warn!(%error, "failed to flush the index to disk: the flush task stopped unexpectedly")
             }
         }
+        Ok(())
     }
 
     /// Drops all handles, waits for the tasks to end, and flushes the index.
@@ -708,7 +730,9 @@ impl ShardHost {
         if tokio::time::timeout(CLOSE_TIMEOUT, all_tasks).await.is_err() {
             tracing::debug!("some shard tasks are still in use");
         }
-        self.flush_index().await;
+        if let Err(error) = self.try_flush_index().await {
+            tracing::warn!(%error, "stopping without an index flush; the next start replays the volume");
+        }
     }
 }
 

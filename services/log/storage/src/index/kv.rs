@@ -145,6 +145,9 @@ pub enum KvError {
          volume, then restart the node"
     )]
     Damaged { detail: String },
+    /// Nothing was lost, and the operation can be repeated once the disk has space.
+    #[error("the disk has no space for the index ({detail}): free some space")]
+    DiskFull { detail: String },
     /// The disk or RocksDB failed. The operation may or may not have taken effect.
     #[error("the index cannot {operation}: {detail}")]
     Failed {

@@ -15,6 +15,7 @@ mod changes;
 #[cfg(test)]
 mod conformance;
 mod dead_bytes;
+mod deferred;
 mod erase;
 mod error;
 pub mod keys;

@@ -3,10 +3,13 @@
 //! The write-ahead log is disabled, because the volume is the log. Atomic flush is enabled, so the disk always holds a
 //! prefix of the batches across all column families, and a shard's applied position always matches its indexed data.
 //! Closing does not flush: without [`flush`](KeyValueStore::flush), a clean shutdown is the same as a crash.
+//!
+//! After a flush runs out of space, RocksDB keeps its memtables and rejects writes. It checks every 5 s for one write
+//! buffer of free space, and then flushes to new files. Until then, writes go to [`DeferredChanges`].
 
 use std::path::Path;
 
-use meridian_files::find_log_that_hangs_rocksdb;
+use meridian_files::{DiskFullCause, find_log_that_hangs_rocksdb};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use rocksdb::{
@@ -15,6 +18,7 @@ use rocksdb::{
 };
 use rustix::process::{Pid, setpriority_process};
 
+use super::deferred::DeferredChanges;
 use super::keys::{FORMAT_VERSION_KEY, Family, LATEST_FORMAT_VERSION, StoredFormatStatus};
 use super::kv::KvOperation;
 use super::{KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError, ScanDirection};
@@ -48,6 +52,7 @@ impl Default for RocksConfig {
 /// A [`KeyValueStore`] backed by a RocksDB directory.
 pub struct RocksKeyValueStore {
     db: DB,
+    deferred: DeferredChanges,
     compaction_enabled: Mutex<bool>,
 }
 
@@ -76,7 +81,11 @@ impl RocksKeyValueStore {
                 return Err(KvError::Damaged { detail: format!("no column family {}", family.name()) });
             }
         }
-        Ok(Self { db, compaction_enabled: Mutex::new(compaction_enabled) })
+        Ok(Self {
+            db,
+            deferred: DeferredChanges::default(),
+            compaction_enabled: Mutex::new(compaction_enabled),
+        })
     }
 
     /// Opens the flushed state of a store that a running process may be using. Changes nothing, and all writes fail.
@@ -87,7 +96,7 @@ impl RocksKeyValueStore {
         let family_descriptors = Family::ALL.iter().map(|family| family.name());
         let db = DB::open_cf_for_read_only(&options, dir, family_descriptors, false)
             .map_err(|error| to_kv_error(KvOperation::Open, dir, error))?;
-        Ok(Self { db, compaction_enabled: Mutex::new(false) })
+        Ok(Self { db, deferred: DeferredChanges::default(), compaction_enabled: Mutex::new(false) })
     }
 
     /// Pauses compactions while the disk cannot fit the largest one. A compaction that fills the disk would make the
@@ -99,18 +108,16 @@ impl RocksKeyValueStore {
             return;
         }
         let disable_compactions = if has_compaction_space { "false" } else { "true" };
-        let set_option = |family: &Family| {
-            let family = self.family(*family).ok()?;
-            self.db.set_options_cf(family, &[("disable_auto_compactions", disable_compactions)]).ok()
-        };
-        if Family::ALL.iter().all(|family| set_option(family).is_some()) {
-            *compaction_enabled = has_compaction_space;
-            tracing::info!(
-                held_back = !has_compaction_space,
-                "free disk space changed, so index compaction is now paused (if held_back=true) or \
-                 running again (if held_back=false)"
-            );
+        for family in Family::ALL.iter().filter_map(|family| self.family(*family).ok()) {
+            // On a full disk RocksDB applies the option, and then fails to update a file that the node never reads.
+            let _ = self.db.set_options_cf(family, &[("disable_auto_compactions", disable_compactions)]);
         }
+        *compaction_enabled = has_compaction_space;
+        tracing::info!(
+            held_back = !has_compaction_space,
+            "free disk space changed, so index compaction is now paused (if held_back=true) or \
+             running again (if held_back=false)"
+        );
     }
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, KvError> {
@@ -122,15 +129,13 @@ impl RocksKeyValueStore {
     fn to_kv_error(&self, operation: KvOperation, error: rocksdb::Error) -> KvError {
         to_kv_error(operation, self.db.path(), error)
     }
-}
 
-impl KeyValueStore for RocksKeyValueStore {
-    fn write(&self, batch: KvBatch) -> Result<(), KvError> {
+    fn write_to_db(&self, batch: &KvBatch) -> Result<(), KvError> {
         let mut write_batch = WriteBatch::default();
-        for change in batch.changes {
+        for change in &batch.changes {
             match change {
-                KvChange::Put { family, key, value } => write_batch.put_cf(self.family(family)?, key, value),
-                KvChange::Delete { family, key } => write_batch.delete_cf(self.family(family)?, key),
+                KvChange::Put { family, key, value } => write_batch.put_cf(self.family(*family)?, key, value),
+                KvChange::Delete { family, key } => write_batch.delete_cf(self.family(*family)?, key),
             }
         }
         let mut options = WriteOptions::default();
@@ -138,20 +143,13 @@ impl KeyValueStore for RocksKeyValueStore {
         self.db.write_opt(write_batch, &options).map_err(|error| self.to_kv_error(KvOperation::Write, error))
     }
 
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        self.db.get_cf(self.family(family)?, key).map_err(|error| self.to_kv_error(KvOperation::Read, error))
-    }
-
-    fn scan(
+    fn scan_db(
         &self,
         family: Family,
         range: &KeyRange,
         direction: ScanDirection,
         limit: usize,
     ) -> Result<Vec<KeyValuePair>, KvError> {
-        if range.is_empty() || limit == 0 {
-            return Ok(Vec::new());
-        }
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(range.start_key.as_slice());
         if let Some(to) = &range.end_key {
@@ -177,8 +175,36 @@ impl KeyValueStore for RocksKeyValueStore {
         iterator.status().map_err(|error| self.to_kv_error(KvOperation::Read, error))?;
         Ok(pairs)
     }
+}
+
+impl KeyValueStore for RocksKeyValueStore {
+    fn write(&self, batch: KvBatch) -> Result<(), KvError> {
+        self.deferred.write(batch, |batch| self.write_to_db(batch))
+    }
+
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
+        if let Some(value) = self.deferred.get(family, key) {
+            return Ok(value);
+        }
+        self.db.get_cf(self.family(family)?, key).map_err(|error| self.to_kv_error(KvOperation::Read, error))
+    }
+
+    fn scan(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        direction: ScanDirection,
+        limit: usize,
+    ) -> Result<Vec<KeyValuePair>, KvError> {
+        if range.is_empty() || limit == 0 {
+            return Ok(Vec::new());
+        }
+        self.deferred
+            .scan(family, range, direction, limit, |limit| self.scan_db(family, range, direction, limit))
+    }
 
     fn flush(&self) -> Result<(), KvError> {
+        self.deferred.drain(|batch| self.write_to_db(batch))?;
         self.pause_compactions_if_space_low();
         let family_descriptors =
             Family::ALL.iter().map(|&family| self.family(family)).collect::<Result<Vec<_>, _>>()?;
@@ -194,8 +220,10 @@ impl KeyValueStore for RocksKeyValueStore {
             let detail = "the disk has too little free space to compact it".to_owned();
             return Err(KvError::Failed { operation: KvOperation::Write, detail });
         }
+        self.deferred.drain(|batch| self.write_to_db(batch))?;
         self.db.compact_range_cf(self.family(family)?, Some(&range.start_key), range.end_key.as_ref());
-        Ok(())
+        // The bindings discard the result, so check that RocksDB has not stopped.
+        self.write_to_db(&KvBatch::default())
     }
 }
 
@@ -324,6 +352,10 @@ fn to_kv_error(operation: KvOperation, dir: &Path, error: rocksdb::Error) -> KvE
     let detail = error.into_string();
     match error_kind {
         ErrorKind::Corruption => KvError::Damaged { detail },
+        // RocksDB does not recover from an exceeded quota.
+        _ if DiskFullCause::from_message(&detail) == Some(DiskFullCause::NoSpace) => {
+            KvError::DiskFull { detail }
+        }
         // Detect a held lock from the message text, because RocksDB has no error kind for it.
         ErrorKind::IOError
             if operation == KvOperation::Open && detail.contains("lock") && detail.contains("LOCK") =>
@@ -414,6 +446,40 @@ mod tests {
             .map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200]))
             .collect();
         assert!(rows == expected_pairs, "mark {last_batch_number}, but {} rows", rows.len());
+    }
+
+    #[test]
+    fn keeps_serving_after_flush_runs_out_of_space() {
+        let store = TempStore::new();
+        let put = |key: u8| {
+            let mut batch = KvBatch::default();
+            batch.put(Family::Marks, [key], [key]);
+            store.kv().write(batch).expect("a write");
+        };
+        let count_rows = |store: &TempStore| {
+            store.kv().scan(Family::Marks, &KeyRange::all(), ScanDirection::Forward, 9).expect("a scan").len()
+        };
+        // Every write to the next table file fails with ENOSPC.
+        let links: Vec<_> =
+            (1..200).map(|number| store.dir.path().join(format!("{number:06}.sst"))).collect();
+        for link in &links {
+            std::os::unix::fs::symlink("/dev/full", link).expect("a link");
+        }
+        put(1);
+        let result = store.kv().flush();
+        assert!(matches!(result, Err(KvError::DiskFull { .. })), "{result:?}");
+        put(2);
+        assert_eq!(count_rows(&store), 2);
+        for link in links.iter().filter(|link| link.is_symlink()) {
+            // RocksDB also deletes them, as obsolete files.
+            let _ = std::fs::remove_file(link);
+        }
+        let start = std::time::Instant::now();
+        while let Err(error) = store.kv().flush() {
+            assert!(matches!(error, KvError::DiskFull { .. }) && start.elapsed().as_secs() < 60, "{error}");
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+        assert_eq!(count_rows(&store.crash()), 2);
     }
 
     #[test]

@@ -503,12 +503,16 @@ impl Index {
     }
 }
 
-/// Durably stores the format number.
+/// Stores the format number, durably unless the disk is full. Batches persist in order, so even then no later row
+/// reaches the disk without it.
 fn write_format_version(kv: &dyn KeyValueStore, format: u32) -> Result<(), KvError> {
     let mut batch = KvBatch::default();
     batch.put(Family::Default, FORMAT_VERSION_KEY, format.to_le_bytes());
     kv.write(batch)?;
-    kv.flush()
+    match kv.flush() {
+        Err(KvError::DiskFull { .. }) => Ok(()),
+        result => result,
+    }
 }
 
 /// Iterates over the frames of a row that starts at `first_offset`.

@@ -48,7 +48,7 @@ pub use recovery::{DamageKind, RecoveredVolume, TornTail, VolumeDamage};
 pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
 pub use replay_point::{PendingReplayPoints, ReplayPoint};
-pub(crate) use reserve::release_reserve_for_startup;
+pub use reserve::release_reserve_for_startup;
 pub use round_write::{RoundTiming, RoundWrite};
 pub(crate) use rounds::entry_count_and_bytes_that_fit;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};

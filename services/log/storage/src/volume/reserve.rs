@@ -282,8 +282,8 @@ impl SpaceReserve {
     }
 }
 
-/// Deletes reserve files until the disk has enough free space for startup.
-pub(crate) fn release_reserve_for_startup(disk: &dyn Disk) -> io::Result<()> {
+/// Deletes reserve files until the disk has enough free space for startup. The volume must not be open.
+pub fn release_reserve_for_startup(disk: &dyn Disk) -> io::Result<()> {
     let mut reserve_pieces = list_reserve_files(disk)?;
     while disk.available_bytes()? < MIN_STARTUP_FREE_BYTES
         && let Some(last_piece) = reserve_pieces.pop()

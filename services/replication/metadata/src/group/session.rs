@@ -10,6 +10,7 @@ use meridian_types::NodeId;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
+use openraft::storage::StorageHelper;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
 
@@ -98,7 +99,15 @@ impl<M: StateMachine> SharedGroupState<M> {
         let config = Arc::new(self.config.to_openraft_config(M::RAFT_GROUP_NAME)?);
         let network = RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         let id = u64::from(self.config.node.0);
-        let raft = Raft::new(id, config, network, self.store.log_store(), self.store.state_machine_store())
+        let (mut log, mut machine) = (self.store.log_store(), self.store.state_machine_store());
+        // Recovery may write. Run it before writes start to wait for disk space, because `Raft::new` cannot be stopped.
+        StorageHelper::new(&mut log, &mut machine)
+            .with_id(id)
+            .get_initial_state()
+            .await
+            .map_err(|error| RaftStartError::Raft(error.to_string()))?;
+        self.store.files.waits_for_space.store(true, Ordering::SeqCst);
+        let raft = Raft::new(id, config, network, log, machine)
             .await
             .map_err(|error| RaftStartError::Raft(error.to_string()))?;
         let is_stopping = Arc::new(AtomicBool::new(false));
@@ -112,6 +121,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         let _guard = self.lifecycle_lock.lock().await;
         if let Some(session) = self.running_raft.swap(None) {
             session.is_stopping.store(true, Ordering::SeqCst);
+            self.store.files.waits_for_space.store(false, Ordering::SeqCst);
             if let Err(error) = session.raft.shutdown().await {
                 tracing::warn!(group = M::RAFT_GROUP_NAME, %error, "Raft did not shut down cleanly");
             }

@@ -165,18 +165,15 @@ impl AnchorFile {
     fn write_slot(&self, slot: &[u8], byte_offset: u64) -> Result<(), StoreError> {
         // Keep the write's error kind, because a write that fails for lack of space can be retried.
         self.file.write(slot, byte_offset).map_err(StoreError::io(&self.path))?;
-        // Hide the error kind of a failed sync so that no caller retries, because the disk's contents are then
-        // unknown.
-        let sync_result = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
-        sync_result.map_err(StoreError::io(&self.path))
+        self.file.sync().map_err(StoreError::failed_sync(&self.path))
     }
 
     pub(crate) fn anchor(&self) -> &RaftAnchor {
         &self.anchor
     }
 
-    /// Applies `change` to the stored state and syncs the file. After an error the process must exit, because the
-    /// disk's contents are unknown.
+    /// Applies `change` to the stored state and syncs the file. After any error but a full disk the process must
+    /// exit, because the disk's contents are unknown.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut RaftAnchor)) -> Result<(), StoreError> {
         let mut next_state = self.anchor.clone();
         change(&mut next_state);
@@ -194,7 +191,7 @@ impl AnchorFile {
 /// Syncs the parent directory of `path`, which makes renames and new files in it durable.
 pub(crate) fn sync_parent_dir(path: &Path) -> Result<(), StoreError> {
     let dir = path.parent().unwrap_or(path);
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::io(dir))
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::failed_sync(dir))
 }
 
 fn encode_anchor_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {

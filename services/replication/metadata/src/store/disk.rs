@@ -1,7 +1,10 @@
 //! The files of one Raft group on one node: the RocksDB log, the snapshots and the anchor file. The anchor records the
 //! vote and how far the log must reach, so that lost entries are detected. One lock serialises all writes.
 
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
@@ -13,10 +16,15 @@ use super::codec::{
     log_index_from_key,
 };
 use super::error::StoreError;
+use super::open::check_wal_files;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
 /// A small memtable keeps WAL replay at startup short.
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Temporary file that tests for space before the log is reopened, because each failed open leaves files behind.
+pub(super) const SPACE_PROBE_FILE: &str = "space-probe";
+const SPACE_PROBE_BYTES: usize = 256 * 1024;
 
 /// The open log, anchor and snapshot files of one Raft group.
 pub(crate) struct RaftGroupFiles {
@@ -24,6 +32,10 @@ pub(crate) struct RaftGroupFiles {
     pub(super) dir: PathBuf,
     db: RwLock<Option<DB>>,
     writer_state: Mutex<LogWriterState>,
+    /// Whether a write ran out of space, and so may have left part of a record in the WAL.
+    pub(super) needs_reopen: AtomicBool,
+    /// Whether writes wait on a full disk. Set only while Raft is running, so that they never block a shutdown.
+    pub(crate) waits_for_space: AtomicBool,
 }
 
 /// State guarded by the write lock.
@@ -36,7 +48,13 @@ pub(super) struct LogWriterState {
 
 impl RaftGroupFiles {
     pub(super) fn new(dir: PathBuf, db: DB, writer: LogWriterState) -> Self {
-        Self { dir, db: RwLock::new(Some(db)), writer_state: Mutex::new(writer) }
+        Self {
+            dir,
+            db: RwLock::new(Some(db)),
+            writer_state: Mutex::new(writer),
+            needs_reopen: AtomicBool::new(false),
+            waits_for_space: AtomicBool::new(false),
+        }
     }
 
     /// The RocksDB directory.
@@ -78,10 +96,62 @@ impl RaftGroupFiles {
         work(db).map_err(|error| rocksdb_error(&self.dir, &error))
     }
 
+    /// Repeats `write` while the disk is full, because openraft treats every storage error as fatal. No lock is held
+    /// between attempts.
+    pub(super) async fn retry_while_disk_full(
+        &self,
+        write: impl Fn() -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let mut has_warned = false;
+        loop {
+            match write() {
+                Err(error) if error.is_disk_full() && self.waits_for_space.load(Ordering::SeqCst) => {
+                    if !has_warned {
+                        tracing::warn!(%error, "a Raft write is waiting for disk space; free some space");
+                    }
+                    has_warned = true;
+                }
+                result => return result,
+            }
+            tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The caller must hold the write lock.
     fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
+        if self.needs_reopen.load(Ordering::Relaxed) {
+            self.reopen_log()?;
+        }
         let mut options = WriteOptions::default();
         options.set_sync(true);
-        self.with_db(|db| db.write_opt(batch, &options))
+        let result = self.with_db(|db| db.write_opt(batch, &options));
+        self.needs_reopen.store(result.as_ref().is_err_and(StoreError::is_disk_full), Ordering::Relaxed);
+        result
+    }
+
+    /// Moves the WAL's complete records to a table file and starts a new WAL. RocksDB's own recovery does the same, but
+    /// only every 5 s, and never after an exceeded quota.
+    fn reopen_log(&self) -> Result<(), StoreError> {
+        let probe_path = self.dir.join(SPACE_PROBE_FILE);
+        let probe_result = fs::write(&probe_path, vec![1u8; SPACE_PROBE_BYTES]);
+        let _ = fs::remove_file(&probe_path);
+        probe_result.map_err(StoreError::io(probe_path))?;
+
+        let to_store_error = |error: rocksdb::Error| rocksdb_error(&self.dir, &error);
+        // Preallocation for the new WAL could take the space that the other new files need.
+        let mut options =
+            db_options(false).get_options_from_string("allow_fallocate=false").map_err(to_store_error)?;
+        // Accept an incomplete last record, but no corruption, because the log is not compared with the anchor here.
+        options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+        let (mut db, log_dir) = (self.db.write(), Self::log_dir(&self.dir));
+        drop(db.take().ok_or(StoreError::Closed)?);
+        check_wal_files(&log_dir)?;
+        let result = DB::open(&options, &log_dir).map(|reopened| *db = Some(reopened));
+        if result.is_err() {
+            // Keep the entries readable until the next attempt.
+            *db = Some(DB::open_for_read_only(&options, &log_dir, false).map_err(to_store_error)?);
+        }
+        result.map_err(to_store_error)
     }
 
     /// Appends consecutive entries. The log and the anchor are synced on return.
@@ -131,11 +201,11 @@ impl RaftGroupFiles {
                 .delete_range(log_entry_key(0).as_slice(), log_entry_key(purge_through.index + 1).as_slice());
             batch.put(super::codec::LAST_PURGED_ID_KEY, encode_last_purged_id(&purge_through));
             self.write(batch)?;
-            writer.last_purged_id = Some(purge_through);
             if writer.last_log_id.is_none_or(|last| last.index <= purge_through.index) {
                 writer.last_log_id = Some(purge_through);
                 writer.anchor.update(|anchor| anchor.last_log_id = Some(log_id_to_wire(&purge_through)))?;
             }
+            writer.last_purged_id = Some(purge_through);
             Ok(())
         })
     }

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use meridian_files::DiskFullCause;
+
 /// An error from opening or using the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -41,6 +43,23 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Whether a write failed for lack of space, and may be repeated.
+    pub(super) fn is_disk_full(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => {
+                matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+            }
+            Self::RocksDb { message, .. } => DiskFullCause::from_message(message).is_some(),
+            _ => false,
+        }
+    }
+
+    /// Hides the error kind of a failed sync so that no caller retries, because the disk's contents are then unknown.
+    pub(super) fn failed_sync(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
+        let path = path.into();
+        move |source| Self::Io { path, source: io::Error::other(source) }
+    }
+
     pub(crate) fn io(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { path, source }

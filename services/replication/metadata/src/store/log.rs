@@ -75,15 +75,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let vote = vote_to_wire(vote);
-        Ok(run_blocking(|| self.files.lock_writer_state().anchor.update(|anchor| anchor.vote = Some(vote)))?)
+        let save =
+            || self.files.lock_writer_state().anchor.update(|anchor| anchor.vote = Some(vote_to_wire(vote)));
+        Ok(self.files.retry_while_disk_full(|| run_blocking(save)).await?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let committed = committed.as_ref().map(log_id_to_wire);
-        Ok(run_blocking(|| {
+        let save = || {
+            let committed = committed.as_ref().map(log_id_to_wire);
             self.files.lock_writer_state().anchor.update(|anchor| anchor.committed = committed)
-        })?)
+        };
+        Ok(self.files.retry_while_disk_full(|| run_blocking(save)).await?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -96,7 +98,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        match self.files.append(&entries) {
+        match self.files.retry_while_disk_full(|| self.files.append(&entries)).await {
             Ok(()) => {
                 callback.io_completed(Ok(()));
                 Ok(())
@@ -109,10 +111,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        Ok(self.files.truncate(last_log_id)?)
+        Ok(self.files.retry_while_disk_full(|| self.files.truncate(last_log_id)).await?)
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        Ok(self.files.purge(log_id)?)
+        Ok(self.files.retry_while_disk_full(|| self.files.purge(log_id)).await?)
     }
 }

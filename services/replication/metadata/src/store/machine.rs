@@ -96,7 +96,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> Result<(), io::Error> {
         let machine = M::restore(&snapshot).map_err(io::Error::other)?;
-        self.files.save_snapshot(meta, snapshot)?;
+        self.files.retry_while_disk_full(|| self.files.save_snapshot(meta, snapshot.clone())).await?;
         let _guard = self.published.update_lock.lock();
         if self.published.latest_state().last_applied_id < meta.last_log_id {
             self.published.publish(AppliedState {
@@ -128,7 +128,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
             last_membership: self.applied_state.membership.clone(),
         };
         let snapshot_bytes = run_blocking(|| self.applied_state.state_machine.snapshot());
-        self.files.save_snapshot(&meta, snapshot_bytes.clone())?;
+        self.files.retry_while_disk_full(|| self.files.save_snapshot(&meta, snapshot_bytes.clone())).await?;
         Ok(Snapshot { meta, snapshot: snapshot_bytes })
     }
 }

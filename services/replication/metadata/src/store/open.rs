@@ -171,7 +171,7 @@ pub(super) fn read_store<M: StateMachine>(
 }
 
 /// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
-fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
+pub(super) fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
     match find_log_that_hangs_rocksdb(log_dir).map_err(StoreError::io(log_dir))? {
         Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
         None => Ok(()),

@@ -77,8 +77,9 @@ fn write_snapshot_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result
     let mut file = File::create(&temp_path).map_err(StoreError::io(&temp_path))?;
     file.write_all(&header)
         .and_then(|()| file.write_all(&body))
-        .and_then(|()| file.sync_all())
+        .inspect_err(|_| _ = fs::remove_file(&temp_path))
         .map_err(StoreError::io(&temp_path))?;
+    file.sync_all().map_err(StoreError::failed_sync(&temp_path))?;
     fs::rename(&temp_path, path).map_err(StoreError::io(path))?;
     sync_parent_dir(path)
 }

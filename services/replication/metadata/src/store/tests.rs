@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use meridian_types::{DiskUuid, NodeId, StreamName, TenantId, Timestamp};
 use openraft::entry::RaftEntry as _;
@@ -15,6 +17,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::StoreError;
+use super::disk::SPACE_PROBE_FILE;
 use super::log::LogStore;
 use super::machine::StateMachineStore;
 use super::open::{NodeIdentity, RaftStore};
@@ -332,4 +335,50 @@ async fn rejects_corruption_without_modifying_files() {
     }
     // An SST file also holds filters and statistics that are never read, so some bit flips in it are harmless.
     assert!(outcome_counts["table"].0 > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partial_wal_record_does_not_hide_later_entries() {
+    let dir = TempDir::new().unwrap();
+    let store = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
+    let append = |index: u64| store.files.append(&[raft_entry(1, index, create_stream(format!("s{index}")))]);
+    append(0).unwrap();
+    append(1).unwrap();
+    // Cut the last record short, as a write on a full disk does.
+    let mut paths = fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
+    let wal = paths.find(|path| path.extension().is_some_and(|extension| extension == "log")).unwrap();
+    let bytes = fs::read(&wal).unwrap();
+    // Replace the file, because RocksDB restores the length of its open file on closing.
+    fs::remove_file(&wal).unwrap();
+    fs::write(&wal, &bytes[..bytes.len() - 5]).unwrap();
+    store.files.needs_reopen.store(true, Ordering::SeqCst);
+    for waits_for_space in [false, true] {
+        // The first attempt fails with ENOSPC, and removes the link.
+        symlink("/dev/full", dir.path().join(SPACE_PROBE_FILE)).unwrap();
+        store.files.waits_for_space.store(waits_for_space, Ordering::SeqCst);
+        let result = store.files.retry_while_disk_full(|| append(1)).await;
+        assert_eq!(result.is_ok(), waits_for_space, "{result:?}");
+    }
+    append(2).unwrap();
+    store.files.close();
+    let reopened = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
+    assert_eq!(read_contents(&reopened).await.unwrap().entries, [log_id(1, 0), log_id(1, 1), log_id(1, 2)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_is_rewritten_after_full_disk() {
+    let dir = TempDir::new().unwrap();
+    populate_store(dir.path()).await;
+    let store = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
+    store.files.waits_for_space.store(true, Ordering::SeqCst);
+    let temp_path = dir.path().join(format!("snapshots/{:020}-1-1.new", 44));
+    symlink("/dev/full", &temp_path).unwrap();
+    store.state_machine_store().get_snapshot_builder().await.build_snapshot().await.unwrap();
+    assert!(!temp_path.is_symlink());
+    assert_eq!(read_contents(&store).await.unwrap().snapshot_log_id, Some(log_id(1, 44)));
+}
+
+#[test]
+fn failed_sync_is_not_retried() {
+    assert!(!StoreError::failed_sync("anchor")(std::io::ErrorKind::StorageFull.into()).is_disk_full());
 }

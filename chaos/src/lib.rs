@@ -11,6 +11,7 @@ mod command;
 mod consumed;
 mod http;
 mod load;
+mod locate;
 mod ports;
 mod seed;
 mod shards;

@@ -11,7 +11,7 @@ from typing import Any
 WORKSPACE_FILES = ("Cargo.toml", "Cargo.lock", ".cargo/*", ".config/nextest.toml", "infra/rocksdb*.sh")
 
 # Files outside a crate's folder that are compiled into it.
-EXTRA_SOURCES = {"meridian-wire": ("proto/*",)}
+EXTRA_SOURCES = {"meridian-chaos-live": ("chaos/src/locate.rs",), "meridian-wire": ("proto/*",)}
 
 # Files outside a crate's folder that only its tests read.
 EXTRA_TEST_INPUTS = {

@@ -11,6 +11,8 @@ pub mod disk;
 pub mod error;
 mod host_lock;
 pub mod invariants;
+#[path = "../../src/locate.rs"]
+mod locate;
 pub mod net;
 pub mod record;
 pub mod runner;

@@ -1,12 +1,14 @@
 //! Tests `meridian disk` on a real node's data directory: while the node runs, after it stops, and with damaged files.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 use serde_json::Value;
+
+use crate::dev_cluster::DevCluster;
 
 const MERIDIAN_BINARY: &str = env!("CARGO_BIN_EXE_meridian");
 
@@ -27,21 +29,6 @@ fn run_json(args: &[&str], code: i32) -> Value {
     serde_json::from_str(&run_expecting(code, args).0).unwrap()
 }
 
-/// Starts a single-node cluster in one process.
-fn start_cluster(dir: &str) -> Child {
-    let args = ["dev", "--regions", "us", "--data", dir, "--until-stdin-ends"];
-    let mut dev_process = Command::new(MERIDIAN_BINARY)
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(dev_process.stdout.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().starts_with("cluster: ")), "dev ended");
-    dev_process
-}
-
 /// Records what an inspection must not change: the names, contents and modification times of files and directories.
 fn snapshot_tree(path: &Path, entries: &mut BTreeMap<PathBuf, (Vec<u8>, [i64; 4])>) {
     let metadata = path.symlink_metadata().unwrap();
@@ -59,7 +46,9 @@ fn inspects_disk_without_modifying_it() {
     let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (cluster_dir, node, cluster, events) =
         (path_of("w"), path_of("w/us-1"), path_of("w/cluster.json"), path_of("events"));
-    let mut dev_process = start_cluster(&cluster_dir);
+    let mut command = Command::new(MERIDIAN_BINARY);
+    command.args(["dev", "--regions", "us"]);
+    let dev_cluster = DevCluster::start(&mut command, Path::new(&cluster_dir), Duration::MAX);
     run_expecting(0, &["stream", "create", "orders", "--partitions", "1", "--cluster", &cluster]);
     std::fs::write(&events, "{\"key\":\"a\",\"value\":\"some bytes that are long enough\"}\n".repeat(100))
         .unwrap();
@@ -84,8 +73,7 @@ fn inspects_disk_without_modifying_it() {
             && stdout.contains("all completed writes are intact"),
         "{stdout}"
     );
-    drop(dev_process.stdin.take());
-    assert!(dev_process.wait().unwrap().success());
+    dev_cluster.stop();
 
     let take_snapshot = || {
         let mut entries = BTreeMap::new();

@@ -18,10 +18,12 @@ mod sinks;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+
+use crate::dev_cluster::DevCluster;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How quickly a command must fail when retrying cannot help, as with missing credentials.
@@ -67,40 +69,10 @@ impl TestUser {
         let output = publisher.wait_with_output().unwrap();
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }
-}
 
-/// A running `meridian dev`, killed when dropped.
-struct DevCluster(Child);
-
-impl DevCluster {
-    fn start(user: &TestUser, dir: &Path, extra_args: &str) -> Self {
-        let log_path = dir.with_extension("log");
-        let log_file = std::fs::File::create(&log_path).unwrap();
-        let command_line =
-            format!("dev --regions us,eu --data {}{extra_args} --until-stdin-ends", dir.display());
-        let mut command = user.command(&command_line);
-        command.stdin(Stdio::piped()).stdout(log_file.try_clone().unwrap()).stderr(log_file);
-        let mut dev_cluster = Self(command.spawn().unwrap());
-        let started_at = Instant::now();
-        let read_log = || std::fs::read_to_string(&log_path).unwrap();
-        while !read_log().contains("cluster: ") {
-            assert_eq!(dev_cluster.0.try_wait().unwrap(), None, "{}", read_log());
-            assert!(started_at.elapsed() < READY_TIMEOUT, "{}", read_log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        dev_cluster
-    }
-
-    fn stop(mut self) {
-        drop(self.0.stdin.take());
-        assert!(self.0.wait().unwrap().success());
-    }
-}
-
-impl Drop for DevCluster {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+    /// Starts the regions us and eu.
+    fn start_cluster(&self, dir: &Path, extra_args: &str) -> DevCluster {
+        DevCluster::start(&mut self.command(&format!("dev --regions us,eu{extra_args}")), dir, READY_TIMEOUT)
     }
 }
 
@@ -116,7 +88,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     let cluster = dir.join("cluster.json");
     let with_cluster_option = |line: &str| format!("{line} --cluster {}", cluster.display());
     // Start without TLS or authentication first.
-    let dev_cluster = DevCluster::start(&user, &dir, "");
+    let dev_cluster = user.start_cluster(&dir, "");
     user.run_ok(&with_cluster_option("stream create orders --partitions 2"));
     // An endpoint forwards admin calls to the region that `--region` names. Other commands must not ignore the option.
     let with_endpoint = |line: &str| format!("{line} --endpoint {}", first_node_endpoint(&cluster));
@@ -135,7 +107,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     }
     dev_cluster.stop();
 
-    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
+    let dev_cluster = user.start_cluster(&dir, " --secure");
     assert!(user.run_ok(&with_cluster_option("auth whoami")).starts_with("user:owner\nAPI key "));
     let nodes = user.run_ok(&with_cluster_option("node list"));
     assert!(nodes.contains("https://127.0.0.1:") && !nodes.contains("http://"), "{nodes}");
@@ -206,7 +178,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     dev_cluster.stop();
     let moved_dir = user.0.path().join("moved");
     std::fs::rename(&dir, &moved_dir).unwrap();
-    let dev_cluster = DevCluster::start(&user, &moved_dir, "");
+    let dev_cluster = user.start_cluster(&moved_dir, "");
     let cluster = moved_dir.join("cluster.json");
     let verify_output = user.run_ok(&format!("verify orders --wait 30s --cluster {}", cluster.display()));
     assert!(verify_output.contains("2 events"), "{verify_output}");
@@ -267,7 +239,7 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     let dir: PathBuf = user.0.path().join("data");
     let cluster = dir.join("cluster.json");
     let with_cluster_option = |line: &str| format!("{line} --cluster {}", cluster.display());
-    let dev_cluster = DevCluster::start(&user, &dir, " --secure --processes");
+    let dev_cluster = user.start_cluster(&dir, " --secure --processes");
     user.run_ok(&with_cluster_option("stream create paint-orders"));
     user.publish_via_stdin(
         r#"{"who":"ada-7f3a","colour":"blue-91bc"}"#,

@@ -2,12 +2,15 @@
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
+
+use crate::dev_cluster::DevCluster;
 
 const MERIDIAN_BINARY: &str = env!("CARGO_BIN_EXE_meridian");
 const BAD_INPUT_EXIT_CODE: i32 = 2;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run_meridian(args: &[&str]) -> Output {
     Command::new(MERIDIAN_BINARY).args(args).stdin(Stdio::null()).output().unwrap()
@@ -22,66 +25,23 @@ fn run_expecting_rejection(args: &[&str]) -> String {
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "not in time: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// A single-region cluster with one process per node, killed when dropped.
-struct DevCluster {
-    process: Child,
-    dir: PathBuf,
+/// Starts a single-region cluster with one process per node.
+fn start_cluster(dir: &Path, extra_args: &[&str]) -> DevCluster {
+    let args = ["dev", "--regions", "us", "--processes"];
+    DevCluster::start(Command::new(MERIDIAN_BINARY).args(args).args(extra_args), dir, TIMEOUT)
 }
 
-impl DevCluster {
-    fn start(dir: &Path, extra_args: &[&str]) -> Self {
-        let log = std::fs::File::create(dir.with_extension("out")).unwrap();
-        let data_dir = dir.to_str().unwrap();
-        let args = ["dev", "--regions", "us", "--data", data_dir, "--processes"];
-        let process = Command::new(MERIDIAN_BINARY)
-            .args(args)
-            .args(extra_args)
-            // Stop the cluster when the test process exits for any reason, which closes the cluster's stdin.
-            .arg("--until-stdin-ends")
-            .stdin(Stdio::piped())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let mut dev_cluster = Self { process, dir: dir.to_owned() };
-        // Check the output too, because `cluster.json` could be left from an earlier run.
-        wait_until("the world is ready", || {
-            assert_eq!(dev_cluster.process.try_wait().unwrap(), None, "dev ended: {}", dev_cluster.output());
-            dev_cluster.output().contains("cluster: ") && dir.join("cluster.json").exists()
-        });
-        dev_cluster
-    }
-
-    fn node_pid(&self) -> u32 {
-        let text = std::fs::read(self.dir.join("cluster.json")).unwrap();
-        let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
-        u32::try_from(json["regions"][0]["nodes"][0]["pid"].as_u64().unwrap()).unwrap()
-    }
-
-    fn output(&self) -> String {
-        std::fs::read_to_string(self.dir.with_extension("out")).unwrap()
-    }
-
-    /// Sends SIGTERM to `meridian dev` and waits for it to exit.
-    fn stop(&mut self) {
-        send_signal("TERM", self.process.id());
-        assert!(self.process.wait().unwrap().success(), "{}", self.output());
-    }
-}
-
-impl Drop for DevCluster {
-    fn drop(&mut self) {
-        // Killing `meridian dev` also stops its node, which exits when its stdin closes.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+/// Sends SIGTERM to `meridian dev` and waits for it to exit.
+fn terminate(cluster: &mut DevCluster) {
+    send_signal("TERM", cluster.process.id());
+    assert!(cluster.process.wait().unwrap().success(), "{}", cluster.output());
 }
 
 fn send_signal(name: &str, pid: u32) {
@@ -100,7 +60,7 @@ fn is_running(pid: u32) -> bool {
 fn startup_errors_name_their_cause() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("world");
-    let mut dev_cluster = DevCluster::start(&data_dir, &[]);
+    let mut dev_cluster = start_cluster(&data_dir, &[]);
     let config = data_dir.join("us-1/node.toml");
     let file = config.to_str().unwrap().to_owned();
 
@@ -108,7 +68,7 @@ fn startup_errors_name_their_cause() {
     assert!(in_use_error.contains("in use by process"), "{in_use_error}");
     let in_use_error = run_expecting_rejection(&["dev", "--data", data_dir.to_str().unwrap()]);
     assert!(in_use_error.contains("in use by process"), "{in_use_error}");
-    dev_cluster.stop();
+    terminate(&mut dev_cluster);
 
     let text = std::fs::read_to_string(&config).unwrap();
     let error = run_expecting_rejection(&["format", "--config", &file]);
@@ -147,7 +107,7 @@ fn startup_errors_name_their_cause() {
 fn killed_node_restarts_manually_or_with_respawn() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("world");
-    let mut dev_cluster = DevCluster::start(&data_dir, &[]);
+    let mut dev_cluster = start_cluster(&data_dir, &[]);
     let first_pid = dev_cluster.node_pid();
     send_signal("KILL", first_pid);
     wait_until("dev says so", || dev_cluster.output().contains("us-1: died: signal: 9"));
@@ -164,18 +124,18 @@ fn killed_node_restarts_manually_or_with_respawn() {
     let list_args = ["stream", "list", "--timeout", "30s", "--cluster", cluster.to_str().unwrap()];
     assert!(run_meridian(&list_args).status.success(), "same ports, same data");
     // `meridian dev` stops only the nodes that it started.
-    dev_cluster.stop();
+    terminate(&mut dev_cluster);
     assert_eq!(manually_started_node.try_wait().unwrap(), None);
     send_signal("TERM", manually_started_node.id());
     assert!(manually_started_node.wait().unwrap().success(), "SIGTERM drains and ends in order");
 
-    let mut dev_cluster = DevCluster::start(&data_dir, &["--respawn"]);
+    let mut dev_cluster = start_cluster(&data_dir, &["--respawn"]);
     let second_pid = dev_cluster.node_pid();
     send_signal("KILL", second_pid);
     wait_until("cluster.json names the new process", || dev_cluster.node_pid() != second_pid);
     let respawned_pid = dev_cluster.node_pid();
     assert!(is_running(respawned_pid));
-    dev_cluster.stop();
+    terminate(&mut dev_cluster);
     assert!(!is_running(respawned_pid), "the nodes stop with dev");
 }
 
@@ -186,7 +146,7 @@ fn dev_adds_a_region_whose_link_can_be_paused() {
     let (data, cluster_file) = (data_dir.to_str().unwrap(), data_dir.join("cluster.json"));
     let error = run_expecting_rejection(&["dev", "add-region", "eu", "--data", data]);
     assert!(error.contains("no local cluster is running"), "{error}");
-    let _dev_cluster = DevCluster::start(&data_dir, &[]);
+    let _dev_cluster = start_cluster(&data_dir, &[]);
     let error = run_expecting_rejection(&["dev", "add-region", "eu", "--from", "soon", "--data", data]);
     assert!(error.contains("soon") && !data_dir.join("eu-1").exists(), "{error}");
     let run = |args: &[&str]| {
@@ -273,7 +233,7 @@ fn format_if_empty_is_repeatable_and_reports_the_disk() {
 #[test]
 fn dev_stops_cleanly_when_stdin_closes() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = DevCluster::start(&dir.path().join("world"), &[]);
+    let mut dev = start_cluster(&dir.path().join("world"), &[]);
     let node_pid = dev.node_pid();
     drop(dev.process.stdin.take());
     assert!(dev.process.wait().unwrap().success(), "{}", dev.output());
@@ -283,7 +243,7 @@ fn dev_stops_cleanly_when_stdin_closes() {
 #[test]
 fn node_exits_when_dev_is_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = DevCluster::start(&dir.path().join("world"), &[]);
+    let mut dev = start_cluster(&dir.path().join("world"), &[]);
     let node_pid = dev.node_pid();
     dev.process.kill().unwrap();
     dev.process.wait().unwrap();

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use tempfile::TempDir;
 
-use super::{DevCluster, TestUser};
+use super::TestUser;
 
 const TARGET: &str = "--cluster data/cluster.json --region us";
 
@@ -60,7 +60,7 @@ fn invalid_files_are_rejected_without_a_cluster() {
 #[test]
 fn files_are_applied_compared_exported_and_pruned() {
     let user = TestUser(TempDir::new().unwrap());
-    let _cluster = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+    let _cluster = user.start_cluster(&user.0.path().join("data"), " --secure");
     let run_ok = |line: &str| run(&user, 0, line, "");
     let settings = "tenant: shop, regions: [us, eu], priority: high, deletionProtection: true, \
         maxMessageBytes: 2MiB, regionRetention: {eu: {retention: 1d}}, contract: {owner: ada}";

@@ -10,7 +10,7 @@ use meridian_types::TenantName;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{DevCluster, TestUser, first_node_endpoint};
+use super::{TestUser, first_node_endpoint};
 
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
@@ -79,7 +79,7 @@ fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
 fn incremental_backup_verifies_and_restores() {
     let user = TestUser(TempDir::new().unwrap());
     let (dir, backups) = (user.0.path().join("data"), user.0.path().join("backups"));
-    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
+    let dev_cluster = user.start_cluster(&dir, " --secure");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
     let (us_target_args, eu) = (format!("{cluster} --region us"), format!("{cluster} --region eu"));
     user.run_ok(&format!("tenant create shop {cluster}"));
@@ -249,7 +249,7 @@ fn incremental_backup_verifies_and_restores() {
     dev_cluster.stop();
 
     let other_cluster_dir = user.0.path().join("other");
-    let dev_cluster = DevCluster::start(&user, &other_cluster_dir, " --secure");
+    let dev_cluster = user.start_cluster(&other_cluster_dir, " --secure");
     let cluster = format!("--cluster {}", other_cluster_dir.join("cluster.json").display());
     let other_cluster_eu_args = format!("{cluster} --region eu");
     assert!(
@@ -276,7 +276,7 @@ fn restores_large_event_after_size_limit_is_lowered() {
     const SIZE_LIMIT_LABEL: &str = "kafka.max.message.bytes";
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
-    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
+    let dev_cluster = user.start_cluster(&dir, " --secure");
     let us_target_args = format!("--cluster {} --region us", dir.join("cluster.json").display());
     user.run_ok(&format!(
         "stream create big --partitions 1 --label {SIZE_LIMIT_LABEL}=5242880 {us_target_args}"
@@ -316,7 +316,7 @@ fn restores_share_group_settings_of_each_tenant() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let start_cluster = |name: &str| {
         let dir = user.0.path().join(name);
-        (DevCluster::start(&user, &dir, ""), first_node_endpoint(&dir.join("cluster.json")))
+        (user.start_cluster(&dir, ""), first_node_endpoint(&dir.join("cluster.json")))
     };
     let admin = |node: &str, tenant: &str| {
         let options = ClientOptions { tenant: TenantName::new(tenant).unwrap(), ..ClientOptions::default() };

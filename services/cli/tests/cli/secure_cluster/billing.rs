@@ -29,7 +29,7 @@ struct BillingFixture {
 impl BillingFixture {
     fn start() -> Self {
         let user = clock::user_on_fake_clock();
-        let dev_cluster = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+        let dev_cluster = user.start_cluster(&user.0.path().join("data"), " --secure");
         // Write the card as UTF-16 with a BOM, as PowerShell's `>` does.
         let utf16 = [0xfeff].into_iter().chain(RATE_CARD_TOML.encode_utf16()).flat_map(u16::to_le_bytes);
         std::fs::write(user.0.path().join("list.toml"), utf16.collect::<Vec<u8>>()).unwrap();

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::backup::parse_json;
-use super::{DevCluster, READY_TIMEOUT, TestUser};
+use super::{READY_TIMEOUT, TestUser};
 
 /// A running `consume --group` or `queue work` process, killed when dropped.
 pub struct MemberProcess {
@@ -74,7 +74,7 @@ pub fn publish(user: &TestUser, numbers: std::ops::Range<u64>, target: &str) {
 fn two_members_share_stream_and_group_can_be_reset() {
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
-    let _dev = DevCluster::start(&user, &dir, "");
+    let _dev = user.start_cluster(&dir, "");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
     let us_target_args = format!("{cluster} --region us");
     let run_group_command = |line: &str| user.run_ok(&format!("group {line} {us_target_args}"));

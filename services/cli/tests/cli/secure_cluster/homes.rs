@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{DevCluster, TestUser};
+use super::TestUser;
 
 #[test]
 fn homes_are_created_moved_and_failed_over() {
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
-    let _cluster = DevCluster::start(&user, &dir, "");
+    let _cluster = user.start_cluster(&dir, "");
     let on_cluster = |line: &str| format!("{line} --cluster {}", dir.join("cluster.json").display());
     let (run_ok, run_err) = (|line| user.run_ok(&on_cluster(line)), |line| user.run_err(&on_cluster(line)));
     let run_json = |line| serde_json::from_str::<Value>(&run_ok(line)).unwrap();

@@ -4,15 +4,15 @@
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::TestUser;
 use super::backup::parse_json;
 use super::groups::{MemberProcess, publish, wait_until};
-use super::{DevCluster, TestUser};
 
 #[test]
 fn imports_topic_and_group_exactly_once_despite_restarts() {
     let user = TestUser(TempDir::new().unwrap());
     let home = user.0.path();
-    let dev = DevCluster::start(&user, &home.join("data"), " --secure --kafka");
+    let dev = user.start_cluster(&home.join("data"), " --secure --kafka");
     let read_home_file = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
     let find_broker = || {
         read_home_file("data.log")

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::TestUser;
 use super::backup::{assert_restored, parse_json, publish, read_events};
-use super::{DevCluster, TestUser};
 
 /// A SeaweedFS server on loopback, killed when dropped.
 struct SeaweedStore {
@@ -121,7 +121,7 @@ fn backup_round_trips_through_object_store() {
     let dir = TempDir::new().unwrap();
     let store = SeaweedStore::start(&seaweedfs_path, dir.path());
     let data_dir = user.0.path().join("data");
-    let dev_cluster = DevCluster::start(&user, &data_dir, "");
+    let dev_cluster = user.start_cluster(&data_dir, "");
     let cluster_args = format!("--cluster {} --region us", data_dir.join("cluster.json").display());
     user.run_ok(&format!("stream create orders --partitions 2 {cluster_args}"));
     let run = |key: &str, line: &str| run_with_store(&user, store.port, key, line);

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::TestUser;
 use super::backup::parse_json;
 use super::groups::{MemberProcess, publish, wait_until};
-use super::{DevCluster, TestUser};
 
 /// The worker's handler. It waits for the file `go`, then prints its event, or fails for event 77.
 const HANDLER_SCRIPT: &str = r#"event=$(cat)
@@ -25,7 +25,7 @@ fn handled_event_numbers(workers: [&MemberProcess; 2]) -> Vec<u64> {
 fn two_workers_share_queue_and_dead_letter_is_redriven() {
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
-    let _dev = DevCluster::start(&user, &dir, "");
+    let _dev = user.start_cluster(&dir, "");
     let us_target_args = format!("--cluster {} --region us", dir.join("cluster.json").display());
     let run_queue_command = |line: &str| user.run_ok(&format!("queue {line} {us_target_args}"));
     let describe_queue =

@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::TestUser;
 use super::groups::wait_until;
-use super::{DevCluster, TestUser};
 
 #[test]
 fn restrictions_are_shown_verified_and_restored() {
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
-    let _cluster = DevCluster::start(&user, &dir, "");
+    let _cluster = user.start_cluster(&dir, "");
     let on_cluster = |line: &str| format!("{line} --cluster {}", dir.join("cluster.json").display());
     let (run_ok, run_err) = (|line| user.run_ok(&on_cluster(line)), |line| user.run_err(&on_cluster(line)));
     let run_json = |line| serde_json::from_str::<Value>(&run_ok(line)).unwrap();

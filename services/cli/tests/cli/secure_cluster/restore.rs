@@ -23,7 +23,7 @@ fn publish_keys(user: &TestUser, keys: std::ops::Range<u32>, value: &str, target
 
 fn start_dev_cluster() -> (TestUser, DevCluster) {
     let user = TestUser(TempDir::new().unwrap());
-    let dev = DevCluster::start(&user, &user.0.path().join("data"), "");
+    let dev = user.start_cluster(&user.0.path().join("data"), "");
     (user, dev)
 }
 
@@ -58,7 +58,7 @@ fn restores_latest_values_across_regions_and_added_partitions() {
 #[test]
 fn missing_home_tenants_are_restored_and_existing_ones_stay() {
     let user = TestUser(TempDir::new().unwrap());
-    let _dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+    let _dev = user.start_cluster(&user.0.path().join("data"), " --secure");
     for line in [
         "tenant create shop",
         "tenant create bank",

@@ -28,7 +28,7 @@ fn start_old_cluster(extra_args: &str) -> (TestUser, DevCluster) {
         std::fs::write(user.0.path().join(file), schema.to_string()).unwrap();
     }
     std::fs::write(user.0.path().join("ping.proto"), "syntax = \"proto3\";\nmessage Ping {}\n").unwrap();
-    let cluster = DevCluster::start(&user, &user.0.path().join("old"), extra_args);
+    let cluster = user.start_cluster(&user.0.path().join("old"), extra_args);
     let run = |line: &str| user.run_ok(&format!("{line} {OLD}"));
     run("stream create orders --partitions 1");
     run("schema register shop/money money.avsc");
@@ -73,7 +73,7 @@ fn restore_keeps_schemas_ids_and_contracts() {
     let registry = describe_registry(&user, OLD);
     old_cluster.stop();
 
-    let _new_cluster = DevCluster::start(&user, &user.0.path().join("new"), "");
+    let _new_cluster = user.start_cluster(&user.0.path().join("new"), "");
     json_of("schema register other text.avsc", NEW);
     let error = user.run_err(&format!("backup restore backups {NEW}"));
     assert!(
@@ -113,7 +113,7 @@ fn restore_follows_apply() {
     old_cluster.stop();
 
     // The files have only the latest version of `orders-value`, which gets the id of the event's older version.
-    let _new_cluster = DevCluster::start(&user, &user.0.path().join("new"), "");
+    let _new_cluster = user.start_cluster(&user.0.path().join("new"), "");
     let run = |line: &str| user.run_ok(&format!("{line} {NEW}"));
     run("apply -f bus.yaml");
     let contract = run("schema contract orders --json");
@@ -144,7 +144,7 @@ fn restore_follows_apply() {
 fn import_copies_a_registry_and_follows_new_versions() {
     let (user, _old_cluster) = start_old_cluster(" --secure --kafka");
     let home = user.0.path();
-    let _new_cluster = DevCluster::start(&user, &home.join("new"), "");
+    let _new_cluster = user.start_cluster(&home.join("new"), "");
     let read_file = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
     let cluster_file = parse_json(&read_file("old/cluster.json"));
     let regions = cluster_file["regions"].as_array().unwrap();

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::TestUser;
 use super::backup::parse_json;
-use super::{DevCluster, TestUser};
 
 const ORDER: &str = r#"{"type":"record","name":"Order","fields":[{"name":"id","type":"long"}]}"#;
 const ORDER_WITH_NOTE: &str = r#"{"type":"record","name":"Order","fields":[
@@ -91,7 +91,7 @@ fn check_works_without_a_cluster() {
 fn manages_versions_settings_and_contracts() {
     let user = user_with_schema_files();
     let dir = user.0.path().join("data");
-    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
+    let dev_cluster = user.start_cluster(&dir, " --secure");
     let schema = |code, line: &str| run_expecting(&user, code, &in_us(&format!("schema {line}")));
     let schema_json = |line: &str| parse_json(&user.run_ok(&in_us(&format!("schema {line} --json"))));
     user.run_ok(&in_us("stream create orders"));
@@ -175,7 +175,7 @@ fn manages_versions_settings_and_contracts() {
 #[test]
 fn publish_encodes_and_consume_decodes() {
     let user = user_with_schema_files();
-    let _dev = DevCluster::start(&user, &user.0.path().join("data"), "");
+    let _dev = user.start_cluster(&user.0.path().join("data"), "");
     let run = |line: &str| user.run_ok(&in_us(line));
     let consume = |arguments: &str| run(&format!("consume {arguments} --until-latest"));
     let rows = |stream: &str| -> Vec<Value> {

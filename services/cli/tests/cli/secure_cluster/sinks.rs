@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::backup::{parse_json, publish};
-use super::{DevCluster, clock};
+use super::clock;
 
 const RATE_CARD_TOML: &str = "currency = 'EUR'\n[[period]]\nfrom = 2020-01-01\n[[period.price]]\nmeter = 'ingress'\nunit = 'B'\nprice = 0.01\n";
 
@@ -46,7 +46,7 @@ fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
 #[test]
 fn webhook_receives_usage_and_invoice() {
     let user = clock::user_on_fake_clock();
-    let dev_cluster = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+    let dev_cluster = user.start_cluster(&user.0.path().join("data"), " --secure");
     let add_cluster_flag = |line: &str| format!("{line} --cluster data/cluster.json");
     let run_ok = |line: &str| user.run_ok(&add_cluster_flag(line));
     let webhook = Arc::new(Mutex::new(WebhookState::default()));

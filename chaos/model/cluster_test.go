@@ -3,7 +3,6 @@
 package model
 
 import (
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"os"
@@ -15,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"meridian.internal/meridian.git/chaos/model/internal/devcluster"
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
 
@@ -48,34 +48,19 @@ func startCluster(t *testing.T, regions string, nodes int) *cluster {
 			must(t, os.RemoveAll(dir))
 		}
 	})
-	c.spawn(filepath.Join(dir, "dev.log"), "dev", "--processes", "--kafka", "--data", dir, "--regions", regions, "--nodes", strconv.Itoa(nodes))
-	eventually(t, "the cluster starts", func() error {
-		text, err := os.ReadFile(filepath.Join(dir, "cluster.json"))
-		if err != nil {
-			return err
-		}
-		return json.Unmarshal(text, c)
-	})
+	dev, err := devcluster.Start(dir, eventuallyTimeout, "--processes", "--kafka", "--regions", regions, "--nodes", strconv.Itoa(nodes), "--until-stdin-ends")
+	must(t, err)
+	t.Cleanup(dev.Stop)
+	must(t, devcluster.Describe(dir, c))
 	return c
 }
 
 // spawn starts a server that stops when the test ends, even if the test is killed.
 func (c *cluster) spawn(logFile string, args ...string) int {
-	log, err := os.OpenFile(logFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	server, err := devcluster.Spawn(logFile, append(args, "--until-stdin-ends")...)
 	must(c.t, err)
-	defer log.Close()
-	command := exec.Command(os.Getenv("MERIDIAN_BIN"), append(args, "--until-stdin-ends")...)
-	command.Stdout, command.Stderr = log, log
-	stdin, err := command.StdinPipe()
-	must(c.t, err)
-	must(c.t, command.Start())
-	exited := make(chan error, 1)
-	go func() { exited <- command.Wait() }()
-	c.t.Cleanup(func() {
-		stdin.Close()
-		<-exited
-	})
-	return command.Process.Pid
+	c.t.Cleanup(server.Stop)
+	return server.Pid
 }
 
 func (c *cluster) stop(n *node, signal syscall.Signal) {

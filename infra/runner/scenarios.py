@@ -7,7 +7,21 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from .steps import BENCHES, BUILD_BINARY, BUILD_OPERATOR, NEXTEST, PACKAGED_CLIENTS, Step, nextest, npm, rust_tests
+from .steps import (
+    BENCHES,
+    BUILD_BINARY,
+    BUILD_OPERATOR,
+    GO_LAUNCHER,
+    NEXTEST,
+    PACKAGED_CLIENTS,
+    PYTHON_LAUNCHER,
+    SHELL_LAUNCHER,
+    TYPESCRIPT_LAUNCHER,
+    Step,
+    nextest,
+    npm,
+    rust_tests,
+)
 
 # Patterns of files
 
@@ -119,11 +133,15 @@ def kubernetes(name: str, scenarios: str, *covers: str) -> Step:
 def client(language: str) -> Step:
     folder = f"services/sdk/{language}"
     shared = ["services/sdk/scenarios/*", "services/sdk/vectors/*", "proto/*"]
+    if language == "java":
+        shared.append(SHELL_LAUNCHER)
     return end_to_end(f"{language}-client", f"{folder}/test.sh", f"{folder}/*", f"docs/develop/{language}.md", *shared)
 
 
 def kafka_clients(part: str, *covers: str) -> Step:
-    return end_to_end(f"kafka-clients:{part}", f"services/api/kafka/clients/test.sh {part}", *KAFKA_FILES, *covers)
+    return end_to_end(
+        f"kafka-clients:{part}", f"services/api/kafka/clients/test.sh {part}", *KAFKA_FILES, SHELL_LAUNCHER, *covers
+    )
 
 
 # The stream kind and the nodes per region that each seed selects. See `layouts` in chaos/model/model_test.go.
@@ -132,7 +150,7 @@ MODEL_LAYOUTS = ["ordered-1", "regional-3", "home-1", "regional-1", "home-3", "o
 
 def model(layout: str) -> Step:
     command = f"chaos/model/test.sh -seed {MODEL_LAYOUTS.index(layout)} -seeds 1"
-    return end_to_end(f"model:{layout}", command, "chaos/model/*", "services/tools/backup/src/*", *SERVER)
+    return end_to_end(f"model:{layout}", command, "chaos/model/*", GO_LAUNCHER, "services/tools/backup/src/*", *SERVER)
 
 
 def released(in_rotation: bool) -> Iterator[Step]:
@@ -173,8 +191,8 @@ ROTATION = [
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
     kafka_clients("failover", *FAILOVER_FILES),
-    end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*"),
-    end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),
+    end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*", TYPESCRIPT_LAUNCHER),
+    end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", SHELL_LAUNCHER, "proto/*"),
     all_clients("conformance:short", "services/sdk/conformance/test.sh", *CONFORMANCE_FILES),
     end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
     end_to_end("package:hosts", "infra/package/test.sh hosts", "infra/package/*", "docs/get-started/install.md"),
@@ -193,14 +211,14 @@ ON_DEMAND = [
     Step("sim:random", "make sim sim-mutants", SIMULATED_FILES),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),
     end_to_end("faults", 'make chaos STATE="$PROGRESS_FOLDER/faults.jsonl"', *DATA_PATH, "chaos/live/*"),
-    end_to_end("browser:full", browser(""), "services/console/*", "services/api/admin/src/*"),
+    end_to_end("browser:full", browser(""), "services/console/*", TYPESCRIPT_LAUNCHER, "services/api/admin/src/*"),
     all_clients("conformance:full", "services/sdk/conformance/test.sh --full", *CONFORMANCE_FILES, *SERVER),
     all_clients(
         "sdk-packages",
         "\n".join(f"services/sdk/{client}/test.sh install" for client in PACKAGED_CLIENTS),
         *(f"services/sdk/{client}/*" for client in PACKAGED_CLIENTS),
     ),
-    all_clients("client-benches", "benches/clients/run.sh --smoke", "benches/clients/*"),
+    all_clients("client-benches", "benches/clients/run.sh --smoke", "benches/clients/*", PYTHON_LAUNCHER),
     end_to_end("package:secured", "infra/package/test.sh secured", "infra/package/*", "docs/operate/security.md"),
     end_to_end("region", "terraform/modules/region/test.sh", "terraform/modules/region/*", "docs/operate/regions.md"),
     end_to_end("openstack", "terraform/modules/region-openstack/test.sh", "terraform/modules/region*"),

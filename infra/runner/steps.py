@@ -110,6 +110,12 @@ def slow_lint(name: str, command: str, *covers: str) -> Step:
     return Step(name, command, [*covers, "infra/lint-go.sh"], lane=Lane.BACKGROUND)
 
 
+# These start `meridian dev` for the suites in their language.
+SHELL_LAUNCHER = "infra/testing/dev-cluster.sh"
+GO_LAUNCHER = "services/sdk/go/internal/devcluster/*"
+PYTHON_LAUNCHER = "services/sdk/python/tests/dev_cluster.py"
+TYPESCRIPT_LAUNCHER = "services/sdk/typescript/test/dev-cluster.ts"
+
 CONSOLE_FILES = ["services/console/web/*", "proto/*", "docs/reference/errors.md", "docs/operate/runbook.md"]
 # Each of these clients has a test.sh with the same commands. Its `lint` also downloads and compiles what the tests
 # need, so that this work runs beside the Rust build.
@@ -120,7 +126,7 @@ QUICK_LINTS = [
     Step(
         "lint-scripts", "infra/lint-scripts.sh", ["*.sh", ".ci/run", "*.py", "*pyproject.toml", "infra/package/deb/*"]
     ),
-    Step("lint-console", f"{npm('lint')}\n{npm('check')}", CONSOLE_FILES, [BUILD_CONSOLE]),
+    Step("lint-console", f"{npm('lint')}\n{npm('check')}", [*CONSOLE_FILES, TYPESCRIPT_LAUNCHER], [BUILD_CONSOLE]),
     Step("cargo-deny", "infra/deny.sh", ["Cargo.lock", "*Cargo.toml", "deny.toml"], [FETCH_CRATES]),
 ]
 SLOW_LINTS = [

@@ -4,11 +4,11 @@ import json
 import os
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from .dev_cluster import DevCluster
 from .workload import PARTITIONS, BenchmarkError
 
 START_TIMEOUT_SECONDS = 60
@@ -43,26 +43,9 @@ def isolated_environment() -> dict[str, str]:
 def running_node(binary: str, parent: Path | None) -> Iterator[Node]:
     """Starts a node in a new directory under `parent`, and removes both afterwards."""
     with tempfile.TemporaryDirectory(prefix="meridian-client-bench-", dir=parent) as directory:
-        data, log = Path(directory, "data"), Path(directory, "log")
-        with log.open("w") as output:
-            process = subprocess.Popen(
-                [binary, "dev", "--kafka", "--regions", "us", "--data", str(data)],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=isolated_environment(),
-            )
+        dev = DevCluster(binary, Path(directory, "data"), "--kafka", "--regions", "us", env=isolated_environment())
         try:
-            deadline = time.monotonic() + START_TIMEOUT_SECONDS
-            while not any(line.startswith("cluster: ") for line in log.read_text().splitlines()):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise BenchmarkError(f"the node did not start:\n{log.read_text()}")
-                time.sleep(0.05)
-            yield Node(binary, data / "cluster.json")
+            dev.wait_until_ready(START_TIMEOUT_SECONDS, BenchmarkError)
+            yield Node(binary, dev.file)
         finally:
-            process.terminate()
-            try:
-                process.wait(STOP_TIMEOUT_SECONDS)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+            dev.close(STOP_TIMEOUT_SECONDS)

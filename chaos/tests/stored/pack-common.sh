@@ -4,9 +4,9 @@ release=$(realpath "$1")
 archive=$(realpath "$(dirname "$0")")/$2.tar.gz
 folder=$(mktemp -d)
 data=$folder/data
-export MERIDIAN_CLUSTER=$data/cluster.json
-dev=''
-trap '[[ -z "$dev" ]] || kill "$dev" || true; wait || true; rm -rf "$folder"' EXIT
+# shellcheck source=infra/testing/dev-cluster.sh
+source "$(dirname "$0")/../../../infra/testing/dev-cluster.sh"
+trap 'stop_dev || true; wait || true; rm -rf "$folder"' EXIT
 
 meridian() {
     "$release" "$@"
@@ -20,18 +20,7 @@ record() {
 
 # Starts the regions us, eu and ap.
 start() {
-    "$release" dev --processes --data "$data" --base-port 35000 --regions us,eu,ap --wan us-eu=1ms,us-ap=1ms,eu-ap=1ms >"$folder/log" 2>&1 &
-    dev=$!
-    until grep -q '^cluster: ' "$folder/log"; do
-        kill -0 "$dev" || { cat "$folder/log" >&2; exit 1; }
-        sleep 0.1
-    done
-}
-
-stop() {
-    kill "$dev"
-    wait "$dev" || true
-    dev=''
+    start_dev "$release" "$data" --processes --base-port 35000 --regions us,eu,ap --wan us-eu=1ms,us-ap=1ms,eu-ap=1ms
 }
 
 # Writes the archive. Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.

@@ -12,5 +12,5 @@ start
 meridian grant create group:platform owner cluster
 meridian grant create 'group:/Order Team' developer 'orders*'
 record . grant list
-stop
+stop_dev
 pack

@@ -33,5 +33,5 @@ meridian verify orders --wait 60s
 for region in us eu ap; do record . consume orders --until-latest --region "$region"; done
 record . stream describe orders
 record . tenant list
-stop
+stop_dev
 pack

@@ -19,5 +19,5 @@ echo '"last"' | meridian publish orders --region us
 
 meridian verify orders --wait 60s
 for region in us eu ap; do record . consume orders --until-latest --region "$region"; done
-stop
+stop_dev
 pack

@@ -93,7 +93,7 @@ record . invoice replay INV-000001
 # The catalog keeps the nodes' ports, so they must be outside the range of the tests' nodes.
 jq -e 'all(.nodes[]; .client_port >= 35000 and .client_port < 35005)' "$data/dev.json" >/dev/null ||
     { echo 'dev add-region fell back to other ports: free 35003 to 35304, and try again' >&2; exit 1; }
-stop
+stop_dev
 
 # The witness stays in the catalog, but `meridian dev` must not start it: on other ports, it would never become ready.
 edit_dev_config '(.regions[] | select(.witness)).removed = true'

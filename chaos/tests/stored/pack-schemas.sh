@@ -55,5 +55,5 @@ record . schema list
 record . schema list orders-value --deleted
 record . schema config
 record . schema config clicks-value
-stop
+stop_dev
 pack

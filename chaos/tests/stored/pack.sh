@@ -36,26 +36,14 @@ kafka=127.0.0.1:17700
 kafka_eu=127.0.0.1:17701
 century=36500d
 month=$(date -u +%Y-%m)
-dev=''
-trap '[[ -z "$dev" ]] || kill "$dev" || true; wait || true; rm -rf "$folder"' EXIT
+# shellcheck source=infra/testing/dev-cluster.sh
+source "$(dirname "$0")/../../../infra/testing/dev-cluster.sh"
+trap 'stop_dev || true; wait || true; rm -rf "$folder"' EXIT
 
 # Starts the cluster in a folder. Further arguments are options of `meridian dev`.
 start() {
-    export MERIDIAN_CLUSTER=$1/cluster.json
-    : >"$folder/log"
     # Below the ephemeral ports, so that nothing listens on these addresses when the archive is opened.
-    "$release" dev --processes --data "$1" --base-port 17400 "${@:2}" >"$folder/log" 2>&1 &
-    dev=$!
-    until grep -q '^cluster: ' "$folder/log"; do
-        kill -0 "$dev" || { cat "$folder/log" >&2; exit 1; }
-        sleep 0.1
-    done
-}
-
-stop() {
-    kill "$dev"
-    wait "$dev" || true
-    dev=''
+    start_dev "$release" "$1" --processes --base-port 17400 "${@:2}"
 }
 
 meridian() {
@@ -155,12 +143,12 @@ CARD
     meridian organisation create leaver --rate-card committed
     eventually meridian invoice seal leaver --month "$month" --early --yes
     meridian backup create "$folder/backup"
-    stop
+    stop_dev
     invoice=INV-000002
 fi
 
 start "$data"
-stop
+stop_dev
 # Format the nodes again: with small files that are settled without delay, and with authentication.
 for node in "$data"/*-1; do
     rm -r "$node"/{volume,index,catalog,placement}
@@ -414,7 +402,7 @@ PYTHON
     echo 'behind the transaction' | meridian publish stalled --text --region eu
     meridian verify stalled --wait 60s
 fi
-kill -KILL "$(awk '$1 == "eu" { print $5 }' "$folder/log")"
+kill -KILL "$(awk '$1 == "eu" { print $5 }' "$dev_log")"
 events 50 650 | publish orders us lz4
 
 if has_level_13; then
@@ -427,7 +415,7 @@ for stream in orders grown large; do
     meridian consume "$stream" --limit 10 --with-metadata --region us --print-cursor \
         >"$data/read/$stream.first" 2>"$data/read/$stream.cursor"
 done
-stop
+stop_dev
 cp "$data/us-1/usage-reports" "$data/read/"
 # The test moves the other listeners to free ports, and adds one for Kafka itself.
 sed -i '/^kafka = /d' "$data"/*/node.toml
@@ -508,7 +496,7 @@ if has_level_13; then
         record 'del(.id, .created_at_ms, .version, .home.term, .home.segments)' stream describe "$stream-again"
     done
 fi
-stop
+stop_dev
 
 # Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.
 rm "$data"/*/log

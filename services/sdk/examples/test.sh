@@ -55,29 +55,17 @@ python/stubs.sh "$python"
 [[ -n "$go_skip_reason" ]] || (cd go && go build -o "$venv/bin/orders-go" .)
 
 tmp_dir=$(mktemp -d)
-cluster=''
-trap 'stop_cluster; rm -rf "$tmp_dir"' EXIT
-stop_cluster() {
-    [[ -z "$cluster" ]] || { kill "$cluster" 2>/dev/null || true; wait "$cluster" || true; }
-    cluster=''
-}
+source ../../../infra/testing/dev-cluster.sh
+trap 'stop_dev || true; rm -rf "$tmp_dir"' EXIT
 
 # Starts two regions in their own directory. Sets $address to the node in us, and $kafka_us and $kafka_eu to the Kafka listeners.
 start_cluster() {
-    # Empty the log first, or the loop below can match the previous cluster's line.
-    : >"$tmp_dir/log"
-    "${MERIDIAN_BIN:?}" dev --kafka --regions us,eu --data "$tmp_dir/$1" "${@:2}" >"$tmp_dir/log" 2>&1 &
-    cluster=$!
-    until grep -q '^cluster: ' "$tmp_dir/log"; do
-        kill -0 $cluster 2>/dev/null || { cat "$tmp_dir/log" >&2; exit 1; }
-        sleep 0.1
-    done
-    export MERIDIAN_CLUSTER=$tmp_dir/$1/cluster.json
+    start_dev "${MERIDIAN_BIN:?}" "$tmp_dir/$1" --kafka --regions us,eu "${@:2}"
     address=$("$python" -c 'import json, sys; print(json.load(open(sys.argv[1]))["regions"][0]["nodes"][0]["endpoint"])' \
         "$MERIDIAN_CLUSTER")
     address=${address#*://}
-    kafka_us=$(sed -n 's/^Kafka in us: //p' "$tmp_dir/log")
-    kafka_eu=$(sed -n 's/^Kafka in eu: //p' "$tmp_dir/log")
+    kafka_us=$(dev_addresses 'Kafka in us')
+    kafka_eu=$(dev_addresses 'Kafka in eu')
 }
 
 # Runs an example twice: the second run resumes from the cursor of the first and must read only the new events.
@@ -160,7 +148,7 @@ check_all() {
 }
 start_cluster plain
 check_all
-stop_cluster
+stop_dev || true
 start_cluster secure --secure
 export MERIDIAN_TLS_CA=$tmp_dir/secure/pki/ca.crt
 MERIDIAN_API_KEY=$(cat "$tmp_dir/secure/owner.key")

@@ -24,7 +24,8 @@ for tool in javac mvn; do
 done
 mkdir -p "$out"
 work=$(mktemp -d)
-trap '[[ -z ${cluster:-} ]] || { kill "$cluster"; wait "$cluster" || true; }; rm -rf "$work"' EXIT
+source ../../../infra/testing/dev-cluster.sh
+trap 'stop_dev; rm -rf "$work"' EXIT
 
 # cached STEP PATH... -- COMMAND...: runs the command unless it has succeeded on the same file contents. Concurrent runs wait.
 cached() {
@@ -82,14 +83,8 @@ build_bench() {
 }
 
 start_cluster() {
-    "$MERIDIAN_BIN" dev --secure --regions us --nodes 1 --data "$work/cluster" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} >"$work/log" 2>&1 &
-    cluster=$!
-    until grep -qs '^cluster: ' "$work/log"; do
-        kill -0 "$cluster" || { cat "$work/log" >&2; exit 1; }
-        sleep 0.1
-    done
+    start_dev "$MERIDIAN_BIN" "$work/cluster" --secure --regions us --nodes 1 ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"}
     unset MERIDIAN_ENDPOINT MERIDIAN_CONTEXT MERIDIAN_API_KEY MERIDIAN_API_KEY_FILE
-    export MERIDIAN_CLUSTER=$work/cluster/cluster.json
 }
 
 package() {

@@ -106,10 +106,9 @@ for client in "${wanted[@]}"; do
 done
 
 folder=$(mktemp -d)
-cluster_pid=''
+source ../../../../infra/testing/dev-cluster.sh
 end() {
-    [[ -z "$cluster_pid" ]] || { kill "$cluster_pid" 2>/dev/null || true; wait "$cluster_pid" || true; }
-    cluster_pid=''
+    stop_dev || true
 }
 leave() {
     local status=$?
@@ -124,18 +123,13 @@ trap leave EXIT
 
 # Starts a cluster in its own directory, and looks up the addresses of its Kafka and schema registry listeners.
 start() {
-    "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}" >"$folder/$1.log" 2>&1 &
-    cluster_pid=$!
-    until grep -qs '^cluster: ' "$folder/$1.log"; do
-        kill -0 $cluster_pid 2>/dev/null || { cat "$folder/$1.log" >&2; exit 1; }
-        sleep 0.1
-    done
-    KAFKA_US=$(sed -n 's/^Kafka in us: //p' "$folder/$1.log")
-    KAFKA_EU=$(sed -n 's/^Kafka in eu: //p' "$folder/$1.log")
-    KAFKA_AP=$(sed -n 's/^Kafka in ap: //p' "$folder/$1.log")
-    REGISTRY_US=$(sed -n 's/^schema registry in us: //p' "$folder/$1.log")
-    REGISTRY_EU=$(sed -n 's/^schema registry in eu: //p' "$folder/$1.log")
-    export KAFKA_US KAFKA_EU KAFKA_AP REGISTRY_US REGISTRY_EU MERIDIAN_CLUSTER=$folder/$1/cluster.json
+    start_dev "$MERIDIAN_BIN" "$folder/$1" --kafka ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}"
+    KAFKA_US=$(dev_addresses 'Kafka in us')
+    KAFKA_EU=$(dev_addresses 'Kafka in eu')
+    KAFKA_AP=$(dev_addresses 'Kafka in ap')
+    REGISTRY_US=$(dev_addresses 'schema registry in us')
+    REGISTRY_EU=$(dev_addresses 'schema registry in eu')
+    export KAFKA_US KAFKA_EU KAFKA_AP REGISTRY_US REGISTRY_EU
 }
 
 # Runs each available client's tests for this kind of cluster.
@@ -190,7 +184,6 @@ if [[ -n "$has_oauth" ]]; then
     export JWKS_FILE=$folder/jwks.json
     printf '%s\n' '[[auth.oidc]]' 'issuer = "https://127.0.0.1"' 'audience = "meridian"' "jwks_file = '$JWKS_FILE'" 'clock_skew = "0s"' \
         >>"$folder/oauth/us-1/node.toml"
-    rm "$folder/oauth.log"
     start oauth
     echo 'Kafka clients: oauth, on a secure cluster'
     MERIDIAN_TLS_CA=$folder/oauth/pki/ca.crt MERIDIAN_API_KEY=$(cat "$folder/oauth/owner.key") go_test -run '^TestOAuth'

@@ -2,21 +2,15 @@
 
 import { type ChildProcess, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdirSync, mkdtempSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { createInterface } from 'node:readline';
+import { type DevCluster, type NodeEntry, startDev } from '../../../sdk/typescript/test/dev-cluster.ts';
 
 const READY_TIMEOUT_MS = 200_000;
 /** The cluster's first port, for machines on which only some ports may be used. */
 const BASE_PORT = process.env.MERIDIAN_BASE_PORT;
-
-interface NodeEntry {
-  id: number;
-  admin: string;
-  dir: string;
-}
 
 /** A node that was started and waits to be admitted. */
 export interface PendingNode {
@@ -39,7 +33,7 @@ export class TestCluster {
   readonly #pendingNodes: ChildProcess[] = [];
 
   private constructor(
-    private readonly dev: ChildProcess,
+    private readonly dev: DevCluster,
     private readonly directory: string,
     /** The console's base URL. */
     readonly console: string,
@@ -53,16 +47,8 @@ export class TestCluster {
     secure = false,
     env = process.env,
   }: ClusterOptions = {}): Promise<TestCluster> {
-    const binary = process.env.MERIDIAN_BIN;
-    if (binary === undefined)
-      throw new Error(
-        'MERIDIAN_BIN names no program: make build, then MERIDIAN_BIN=…/bin/meridian npm run e2e',
-      );
     const directory = mkdtempSync(join(tmpdir(), 'meridian-e2e-'));
     const args = [
-      'dev',
-      '--data',
-      directory,
       '--regions',
       names.join(','),
       '--nodes',
@@ -71,34 +57,9 @@ export class TestCluster {
       '--until-stdin-ends',
       ...(BASE_PORT === undefined ? [] : ['--base-port', BASE_PORT]),
     ];
-    const dev = spawn(binary, secure ? [...args, '--secure'] : args, {
-      env,
-      stdio: ['pipe', 'pipe', 'pipe'],
-    });
-    const log: string[] = [];
-    createInterface({ input: dev.stderr }).on('line', (line) => log.push(line));
-    const fields = new Map<string, string>();
-    const ready = new Promise<void>((resolve, reject) => {
-      const timer = setTimeout(
-        () => reject(new Error(`the cluster is not ready:\n${log.join('\n')}`)),
-        READY_TIMEOUT_MS,
-      );
-      dev.once('exit', () => reject(new Error(`the cluster ended:\n${log.join('\n')}`)));
-      createInterface({ input: dev.stdout }).on('line', (line) => {
-        const [name = '', value = ''] = line.split(/: (.*)/);
-        fields.set(name, value);
-        // `cluster` is the last line of the start-up output.
-        if (name !== 'cluster') return;
-        clearTimeout(timer);
-        resolve();
-      });
-    });
-    await ready;
-    const cluster = JSON.parse(readFileSync(fields.get('cluster') ?? '', 'utf8')) as {
-      regions: { name: string; nodes: NodeEntry[] }[];
-    };
-    const regions = new Map(cluster.regions.map((region) => [region.name, region.nodes]));
-    return new TestCluster(dev, directory, fields.get('console') ?? '', regions, env);
+    const dev = await startDev(directory, secure ? [...args, '--secure'] : args, READY_TIMEOUT_MS, { env });
+    const regions = new Map(dev.regions.map((region) => [region.name, region.nodes]));
+    return new TestCluster(dev, directory, dev.console, regions, env);
   }
 
   /** Returns the base URL of the console of a region's first node. */
@@ -162,10 +123,7 @@ export class TestCluster {
 
   async stop(): Promise<void> {
     for (const node of this.#pendingNodes) node.kill('SIGKILL');
-    const ended = this.dev.exitCode === null ? once(this.dev, 'exit') : undefined;
-    this.dev.stdin?.end();
-    await ended;
-    rmSync(this.directory, { recursive: true, force: true });
+    await this.dev.stop();
   }
 
   /** Returns the ids of the processes that this cluster has started. */

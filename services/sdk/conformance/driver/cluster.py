@@ -10,9 +10,10 @@ import urllib.request
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 
-from .agents import STEP_TIMEOUT, abbreviate, until
-from .events import Event, Json, Position, require
-from .processes import Process, output_of
+from .agents import STEP_TIMEOUT, abbreviate
+from .dev_cluster import DevCluster
+from .events import Event, Failure, Json, Position, require
+from .processes import ENVIRONMENT, STOP_TIMEOUT, Process, output_of
 
 REGIONS = {"us": 1, "eu": 2}
 GROUP = "work"
@@ -115,19 +116,14 @@ def fetch(url: str) -> str:
 
 @contextlib.asynccontextmanager
 async def start_cluster(folder: Path, *flags: str) -> AsyncIterator[Cluster]:
-    log = folder.with_suffix(".log")
-    command = [binary(), "dev", "--regions", ",".join(REGIONS), "--data", str(folder), "--until-stdin-ends", *flags]
-    dev = await Process.start(command, log)
+    flags = ("--regions", ",".join(REGIONS), "--until-stdin-ends", *flags)
+    dev = DevCluster(binary(), folder, *flags, env=ENVIRONMENT, preexec_fn=os.setpgrp)
     cluster = None
     try:
-        await until(
-            lambda: "\ncluster: " in log.read_text() or dev.child.returncode is not None,
-            lambda: f"the cluster is not ready:\n{log.read_text()}",
-        )
-        require(dev.child.returncode is None, f"the cluster failed to start:\n{log.read_text()}")
+        await asyncio.to_thread(dev.wait_until_ready, STEP_TIMEOUT, Failure)
         cluster = Cluster(folder)
         yield cluster
     finally:
         if cluster:
             await asyncio.gather(*(process.kill() for process in cluster.restarted.values()))
-        await dev.stop()
+        await asyncio.to_thread(dev.close, STOP_TIMEOUT)

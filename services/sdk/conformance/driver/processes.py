@@ -46,13 +46,6 @@ class Process:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.child.pid, number)
 
-    async def stop(self) -> None:
-        """Closes stdin, so that the child can stop its own children first. Kills it if it does not exit."""
-        assert self.child.stdin
-        self.child.stdin.close()
-        await asyncio.wait([asyncio.create_task(self.child.wait())], timeout=STOP_TIMEOUT)
-        await self.kill()
-
     async def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
         await self.child.wait()

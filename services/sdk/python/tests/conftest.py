@@ -1,10 +1,11 @@
 """Fixtures for the in-memory cluster, and for a real node with TLS and authentication."""
 
 import os
-import subprocess
+from contextlib import closing
 
 import pytest
-from support import CLEAN_ENV, until
+from dev_cluster import DevCluster
+from support import CLEAN_ENV, DEADLINE
 
 from meridian_sdk import Client
 from meridian_sdk._fake import FakeNode
@@ -52,16 +53,10 @@ def intercept(monkeypatch):
 def cluster_file(tmp_path_factory):
     if not BINARY:
         pytest.skip("MERIDIAN_BIN is not set")
-    directory = tmp_path_factory.mktemp("cluster")
-    log = directory / "log"
-    command = [BINARY, "dev", "--secure", "--regions=us", "--data", directory / "data", "--until-stdin-ends"]
-    with (
-        log.open("w") as output,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=CLEAN_ENV) as dev,
-    ):
-        until(lambda: "\ncluster: " in log.read_text() or dev.poll() is not None)
-        assert dev.poll() is None, log.read_text()
-        yield directory / "data/cluster.json"
+    data = tmp_path_factory.mktemp("cluster") / "data"
+    with closing(DevCluster(BINARY, data, "--secure", "--regions=us", "--until-stdin-ends", env=CLEAN_ENV)) as dev:
+        dev.wait_until_ready(DEADLINE)
+        yield dev.file
 
 
 @pytest.fixture

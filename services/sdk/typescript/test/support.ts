@@ -2,7 +2,7 @@
 
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import type { TestContext } from 'node:test';
@@ -11,8 +11,10 @@ import { fileURLToPath } from 'node:url';
 import { connectWith } from '../src/client.js';
 import type { CallListener, RawCall } from '../src/net/transport.js';
 import { MemoryServer } from '../src/testing/server.js';
+import { startDev } from './dev-cluster.js';
 
 export const PACKAGE_DIR = fileURLToPath(new URL('../../..', import.meta.url));
+const SPAWN_OPTIONS = { cwd: PACKAGE_DIR, timeout: 200_000, killSignal: 'SIGINT' } as const;
 
 export async function until(condition: () => unknown, describe: () => string = () => String(condition)): Promise<void> {
   for (let polls = 0; !condition(); polls++) {
@@ -62,7 +64,7 @@ export async function setUp(t: TestContext, partitions = 1) {
 }
 
 export function start(command: string, args: string[], options: { env?: NodeJS.ProcessEnv; cwd?: string } = {}) {
-  const child = spawn(command, args, { cwd: PACKAGE_DIR, timeout: 200_000, killSignal: 'SIGINT', ...options });
+  const child = spawn(command, args, { ...SPAWN_OPTIONS, ...options });
   const run = {
     child,
     stdout: '',
@@ -79,25 +81,9 @@ export function start(command: string, args: string[], options: { env?: NodeJS.P
 /** Starts a secure cluster of one node on free ports. `env` points programs at it, and at no other cluster. */
 export async function startCluster(t: TestContext) {
   const dir = mkdtempSync(join(tmpdir(), 'meridian-node-'));
-  const dev = start(process.env.MERIDIAN_BIN!, [
-    'dev',
-    '--secure',
-    '--regions',
-    'us',
-    '--nodes',
-    '1',
-    '--data',
-    join(dir, 'data'),
-  ]);
-  t.after(async () => {
-    dev.child.kill('SIGINT');
-    await dev.exited;
-    rmSync(dir, { recursive: true });
-  });
-  await until(() => (dev.stdout + dev.stderr).includes('\ncluster: ') || dev.hasExited);
-  if (dev.hasExited) throw new Error(`the cluster failed to start:\n${dev.stdout}${dev.stderr}`);
-  const cluster = join(dir, 'data', 'cluster.json');
-  const { regions } = JSON.parse(readFileSync(cluster, 'utf8')) as { regions: { nodes: { endpoint: string }[] }[] };
+  const flags = ['--secure', '--regions', 'us', '--nodes', '1'];
+  const { file: cluster, regions, stop } = await startDev(dir, flags, 60_000, SPAWN_OPTIONS);
+  t.after(stop);
   const inherited = Object.entries(process.env).filter(([name]) => !/^(MERIDIAN_|NODE_TEST_)/.test(name));
   return {
     cluster,

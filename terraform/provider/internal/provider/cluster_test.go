@@ -4,7 +4,6 @@ package provider
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
@@ -18,6 +17,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 
 	meridian "meridian.internal/meridian.git/services/sdk/go"
+	"meridian.internal/meridian.git/terraform/provider/internal/devcluster"
 )
 
 // factories lets terraform-plugin-testing run the provider in the test's process.
@@ -29,8 +29,7 @@ var factories = map[string]func() (tfprotov6.ProviderServer, error){
 type testCluster struct {
 	dir, cluster string
 	client       *meridian.Client
-	process      *exec.Cmd
-	exited       <-chan error
+	process      *devcluster.Process
 }
 
 var (
@@ -77,36 +76,23 @@ func startCluster(options ...string) (*testCluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	log, err := os.Create(filepath.Join(dir, "dev.log"))
-	if err != nil {
+	c := &testCluster{dir: dir, cluster: filepath.Join(dir, "cluster.json")}
+	deadline := time.Now().Add(3 * time.Minute)
+	if c.process, err = devcluster.Start(dir, time.Until(deadline), append(options, "--secure", "--processes")...); err != nil {
+		_ = os.RemoveAll(dir)
 		return nil, err
 	}
-	c := &testCluster{dir: dir, cluster: filepath.Join(dir, "data", "cluster.json")}
-	c.process = exec.Command(os.Getenv("MERIDIAN_BIN"), append([]string{"dev", "--secure", "--processes",
-		"--data", filepath.Join(dir, "data")}, options...)...)
-	c.process.Stdout, c.process.Stderr = log, log
-	if err := c.process.Start(); err != nil {
-		return nil, err
-	}
-	exited := make(chan error, 1)
-	go func() { exited <- c.process.Wait() }()
-	c.exited = exited
-	for deadline := time.Now().Add(3 * time.Minute); time.Now().Before(deadline) && len(exited) == 0; time.Sleep(200 * time.Millisecond) {
-		if _, err := os.Stat(c.cluster); err != nil {
-			continue
-		}
+	for ; time.Now().Before(deadline); time.Sleep(200 * time.Millisecond) {
 		if c.client, err = meridian.Connect(context.Background(), meridian.Settings{Cluster: c.cluster}); err == nil {
 			return c, nil
 		}
 	}
-	output, _ := os.ReadFile(log.Name())
 	c.stop()
-	return nil, fmt.Errorf("no world: %s", output)
+	return nil, fmt.Errorf("cannot connect to the cluster: %w", err)
 }
 
 func (c *testCluster) stop() {
-	_ = c.process.Process.Signal(os.Interrupt)
-	<-c.exited
+	c.process.Stop()
 	_ = os.RemoveAll(c.dir)
 }
 
@@ -136,14 +122,10 @@ type testNode struct {
 
 // nodes returns the node of each region, in the order us, eu, ap.
 func (c *testCluster) nodes() ([]testNode, error) {
-	output, err := os.ReadFile(c.cluster)
-	if err != nil {
-		return nil, err
-	}
 	var cluster struct {
 		Regions []struct{ Nodes []testNode }
 	}
-	if err := json.Unmarshal(output, &cluster); err != nil {
+	if err := devcluster.Describe(c.dir, &cluster); err != nil {
 		return nil, err
 	}
 	var nodes []testNode

@@ -1,0 +1,1 @@
+../../../services/sdk/python/tests/dev_cluster.py

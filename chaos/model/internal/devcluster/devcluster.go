@@ -1,0 +1,1 @@
+../../../../services/sdk/go/internal/devcluster/devcluster.go

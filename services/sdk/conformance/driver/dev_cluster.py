@@ -1,0 +1,1 @@
+../../python/tests/dev_cluster.py

@@ -17,7 +17,8 @@ use crate::reads::ReadRouter;
 const NOT_READY_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl ReadRouter {
-    /// Returns the extents of a stream's lanes in the local replicas of `shards`.
+    /// Returns the extents of a stream's lanes in the local replicas of `shards`. The offsets exclude trimmed batches
+    /// even before the cleaner has deleted them.
     pub async fn local_lane_extents(
         &self,
         stream: StreamId,
@@ -26,25 +27,33 @@ impl ReadRouter {
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let (reads, reader) = (self.clone(), self.shard_host().reader());
         run_blocking(move || {
-            let mut extents = Vec::new();
+            let (catalog, mut extents) = (reads.catalog().state(), Vec::new());
             for (lane, state) in reader.lanes_of(stream)? {
                 if !shards.contains(&state.shard) || lane.partition == ORDER_PARTITION {
                     continue;
                 }
+                let trim_offset = catalog.trimmed_before_offset(lane).min(state.end_offset);
+                let start_offset = if trim_offset > state.start_offset {
+                    // A trim deletes only whole batches. A damaged batch must not fail the lookup of all lanes.
+                    let header = reader.header_at_offset(lane, trim_offset).ok().flatten();
+                    header.map_or(trim_offset, |header| header.base_offset)
+                } else {
+                    state.start_offset
+                };
                 let offset_at_time = match time {
                     Some(time) => reader.offset_at_time(lane, time)?,
                     None => None,
                 };
-                let offset_at_time = offset_at_time.unwrap_or(state.end_offset);
+                let offset_at_time = offset_at_time.unwrap_or(state.end_offset).max(start_offset);
                 let retained_bytes = state.total_bytes.saturating_sub(state.dropped_bytes);
                 let last_stable_offset = reads.last_stable_offset(
                     lane,
-                    reader.last_stable_offset(lane, &state)?,
+                    reader.last_stable_offset(lane, &state)?.max(start_offset),
                     state.end_offset,
                 );
                 extents.push(StoredLaneExtent {
                     lane,
-                    start_offset: state.start_offset,
+                    start_offset,
                     end_offset: state.end_offset,
                     retained_bytes,
                     offset_at_time,
@@ -64,14 +73,16 @@ impl ReadRouter {
         limit: usize,
     ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
         let reader = self.shard_host().reader();
+        // Skip trimmed batches that the cleaner has not deleted yet.
+        let start = from.max(self.catalog().state().trimmed_before_offset(lane));
         // Caught-up readers are served from the cache without a blocking thread.
         let cached_read =
-            self.shard_of(lane).and_then(|shard| reader.cached_lane_frames(shard, lane, from, limit));
+            self.shard_of(lane).and_then(|shard| reader.cached_lane_frames(shard, lane, start, limit));
         let lane_read = match cached_read {
             Some(lane_read) => lane_read,
             None => {
                 let lane_reader = reader.clone();
-                let lane_read = run_blocking(move || lane_reader.lane_frames(lane, from, limit)).await?;
+                let lane_read = run_blocking(move || lane_reader.lane_frames(lane, start, limit)).await?;
                 if reader.has_pending_read_ahead() {
                     // Read ahead: read and verify the next frames while the current ones are being delivered.
                     drop(tokio::task::spawn_blocking(move || reader.read_ahead()));

@@ -105,6 +105,39 @@ pub fn values_by_partition(batches: &[v1::Batch]) -> BTreeMap<u32, Vec<String>> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn trim_applies_to_whole_batches_as_soon_as_it_returns() {
+    let node = TestNode::start().await;
+    let stream = StreamId(node.create_stream("a", 1).await.id);
+    for _ in 0..3 {
+        node.publish_batch(batch_request("a", 0, batch_of(&["x", "y"], None))).await.unwrap();
+    }
+    for (trim_offset, first_retained) in [(3, 2), (4, 4), (6, 6)] {
+        let mut cursor = Cursor::start(stream);
+        cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(1));
+        let old_cursor = From::Cursor(cursor.to_bytes().into());
+        cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(trim_offset));
+        let request =
+            v1::TrimStreamRequest { stream: Some(stream_ref("a")), before: cursor.to_bytes().into() };
+        node.streams().trim_stream(request).await.unwrap();
+
+        let mut behind = SubscriptionReader::open(&node, "a", old_cursor, AMPLE_CREDIT_BYTES).await;
+        let mut earliest = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
+        let gap = loop {
+            match behind.next().await.unwrap() {
+                Response::Gap(gap) => break gap,
+                Response::Mark(mark) => assert!(!mark.caught_up),
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!((gap.first, gap.next), (1, first_retained));
+        for reader in [&mut behind, &mut earliest] {
+            let values = values_by_partition(&reader.read_until_caught_up().await.0);
+            assert_eq!(values.values().flatten().count() as u64, 6 - first_retained);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn starts_from_earliest_latest_time_or_cursor() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await;

@@ -30,8 +30,8 @@ pub fn check_ownership(
         let is_same_job = (old.number, old.position) == (number, position);
         let is_repeated =
             old.attempt == attempt || (old.attempt > attempt && old.received_at < new.requested_at);
-        // A last attempt is refunded if it expires on a shared worker, and once more if it was never delivered.
-        if is_same_job && is_repeated && attempt < MAX_ATTEMPTS - 1 {
+        // A last attempt is refunded if it expires on a shared worker.
+        if is_same_job && is_repeated && attempt < MAX_ATTEMPTS {
             return Some(format!(
                 "event {number} at {position} had attempt {attempt} after attempt {}",
                 old.attempt
@@ -86,6 +86,7 @@ mod tests {
             ([(0, 1, 0), (0, 2, 9)], true, false, true),
             ([(0, 1, 0), (0, 1, 9)], false, true, false),
             ([(0, 2, 0), (0, 1, 9)], false, false, false),
+            ([(0, MAX_ATTEMPTS - 1, 0), (0, MAX_ATTEMPTS - 1, 9)], false, false, false),
             ([(0, MAX_ATTEMPTS, 0), (0, MAX_ATTEMPTS, 9)], false, false, true),
             ([(0, 1, 0), (0, 2, 3)], false, false, false),
             ([(0, 1, 0), (0, 2, 3)], false, true, true),

@@ -81,6 +81,24 @@ fn retries_job_alone_if_last_try_ran_alongside_others() {
 }
 
 #[test]
+fn refunds_expired_undelivered_try_once() {
+    // The second try is the last one, or the one before it.
+    for max_tries in [2, 3] {
+        let (mut queue, start) = (queue(false), Instant::now());
+        let (now, after_expiry) = (time_at(start, 0), time_at(start, 10_000));
+        queue.set_settings(QueueSettings { max_tries, ..settings(false) });
+        feed_events(&mut queue, 0, 0, &[""; 2]);
+        for (at, is_exempt) in [(now, false), (after_expiry, true)] {
+            for job in lease_events(&mut queue, 2, now) {
+                queue.settle(job.position, job.lease_id, retry_outcome(Some(0), is_exempt), at).unwrap();
+            }
+        }
+        let tries: Vec<u16> = queue.jobs.iter().map(|(_, job)| job.tries).collect();
+        assert_eq!(tries, [1, 1], "{max_tries} tries");
+    }
+}
+
+#[test]
 fn idle_time_counts_from_last_worker_request() {
     let (mut queue, start) = (queue(false), Instant::now());
     let idle_ms_at = |queue: &Queue, time| queue.idle_time(time_at(start, time)).as_millis();

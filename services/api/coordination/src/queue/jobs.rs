@@ -58,8 +58,9 @@ pub enum JobState {
     WaitingForWorker,
     /// A worker holds the job's lease.
     Leased { worker: StringId, expires_at: MillisecondTick },
-    /// The lease has expired. The worker may still settle the job until it is leased again.
-    LeaseExpired { worker: StringId },
+    /// The lease has expired. The worker may still settle the job until it is leased again. `is_try_refunded` is set
+    /// if the expiry already removed this lease from the job's tries.
+    LeaseExpired { worker: StringId, is_try_refunded: bool },
     /// The job is waiting for its retry delay to pass.
     Delayed { retry_at: MillisecondTick },
     /// The job has failed permanently and is waiting to be dead-lettered.
@@ -107,7 +108,7 @@ impl Job {
 
     fn string_ids(&self) -> [StringId; 2] {
         let worker = match self.state {
-            JobState::Leased { worker, .. } | JobState::LeaseExpired { worker } => worker,
+            JobState::Leased { worker, .. } | JobState::LeaseExpired { worker, .. } => worker,
             JobState::WaitingForWorker | JobState::Delayed { .. } | JobState::Failed => StringId::default(),
         };
         [worker, self.last_failure_reason]

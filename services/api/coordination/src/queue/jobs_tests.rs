@@ -123,7 +123,7 @@ proptest! {
             let name = format!("w{variant}");
             let build_job_state = |strings: &mut StringPool| match step {
                 0 | 1 => JobState::Leased { worker: strings.intern(&name), expires_at: until },
-                2 => JobState::LeaseExpired { worker: strings.intern(&name) },
+                2 => JobState::LeaseExpired { worker: strings.intern(&name), is_try_refunded: false },
                 3 => JobState::Delayed { retry_at: until },
                 4 => JobState::Failed,
                 _ => JobState::WaitingForWorker,

@@ -22,7 +22,7 @@ impl Queue {
         self.tick(now);
         self.last_active_at = Some(now.instant);
         let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
-        let (JobState::Leased { worker, .. } | JobState::LeaseExpired { worker }) = job.state else {
+        let (JobState::Leased { worker, .. } | JobState::LeaseExpired { worker, .. }) = job.state else {
             return Err(LeaseLost);
         };
         let tries = u32::from(job.tries);
@@ -42,7 +42,9 @@ impl Queue {
                 };
                 let is_last_try = !is_exempt_from_try_limit && tries >= self.settings.max_tries;
                 self.jobs.update(&position, |job, strings| {
-                    job.tries = job.tries.saturating_sub(u16::from(is_exempt_from_try_limit));
+                    let is_refunded =
+                        matches!(job.state, JobState::LeaseExpired { is_try_refunded: true, .. });
+                    job.tries = job.tries.saturating_sub(u16::from(is_exempt_from_try_limit && !is_refunded));
                     if !reason.is_empty() {
                         job.last_failure_reason = strings.intern(truncate_failure_reason(&reason));
                     }
@@ -80,7 +82,7 @@ impl Queue {
         for _ in 0..MAX_JOB_EXPIRIES_PER_TICK {
             let Some(position) = self.jobs.next_due_job() else { break };
             has_expired = true;
-            let had_shared_worker = self.jobs.worker_held_other_jobs(&position);
+            let may_repeat_last_try = max_tries > 1 && self.jobs.worker_held_other_jobs(&position);
             let was_last_try = self.jobs.update_without_marking_dirty(&position, |job, strings| {
                 let JobState::Leased { worker, .. } = job.state else {
                     job.state = JobState::WaitingForWorker;
@@ -88,13 +90,15 @@ impl Queue {
                 };
                 let reason =
                     format!("the lease of worker {} expired", worker_name_from_key(strings.get(worker)));
+                let is_last_try = u32::from(job.tries) >= max_tries;
+                let is_try_refunded = is_last_try && may_repeat_last_try;
                 (job.state, job.last_failure_reason) =
-                    (JobState::LeaseExpired { worker }, strings.intern(&reason));
-                u32::from(job.tries) >= max_tries
+                    (JobState::LeaseExpired { worker, is_try_refunded }, strings.intern(&reason));
+                is_last_try
             });
             if was_last_try != Some(true) {
                 self.make_leasable(position);
-            } else if had_shared_worker && max_tries > 1 {
+            } else if may_repeat_last_try {
                 // Another job may have crashed the worker, so repeat this job's last try on a worker with no other
                 // jobs.
                 self.jobs.update(&position, |job, _| job.tries -= 1);

@@ -142,7 +142,7 @@ impl Queue {
         let (state, until, worker) = match job.state {
             JobState::WaitingForWorker => (State::Waiting, None, StringId::default()),
             JobState::Leased { worker, expires_at } => (State::Leased, Some(expires_at), worker),
-            JobState::LeaseExpired { worker } => (State::Leased, None, worker),
+            JobState::LeaseExpired { worker, .. } => (State::Leased, None, worker),
             JobState::Delayed { retry_at } => (State::Delayed, Some(retry_at), StringId::default()),
             JobState::Failed => (State::Dying, None, StringId::default()),
         };

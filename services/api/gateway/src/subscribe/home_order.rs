@@ -3,7 +3,7 @@
 
 use meridian_reads::lane_read::LaneBatch;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::home::{Span, StreamHome};
+use meridian_types::home::{SegmentKind, Span, StreamHome};
 use meridian_types::{Cursor, Lane, Offset, Partition};
 
 use crate::late_events::is_transactional_data;
@@ -26,11 +26,15 @@ pub(crate) fn next_readable_lane_range(
     (span.segment_index == 0 || ordered_partitions.into_iter().all(has_reached_span)).then_some(span)
 }
 
-/// Whether `cursor` has read events from an origin that `home` does not list. This means that this node has not yet
-/// applied the home's move to that origin.
+/// Whether `cursor` has read events from an origin that `home` does not list, or past the cut of a planned move. This
+/// node has then not yet applied the move that places those events in the stream's order.
 pub(crate) fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor) -> bool {
-    let origins = home.origins();
-    cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
+    cursor.lanes().any(|(lane, next)| {
+        let last_segment = home.segments.iter().rfind(|segment| segment.origin == lane.origin);
+        lane.origin != home.origin
+            && next > home.ordered_end(lane.partition, lane.origin)
+            && last_segment.is_none_or(|segment| segment.kind == SegmentKind::Planned)
+    })
 }
 
 /// Removes the batches at or after offset `limit` from a read that started at `from`. Returns the end offset to report.
@@ -133,6 +137,19 @@ mod tests {
             is_cursor_from_newer_home(&StreamHome::new(US, false), &cursor)
                 && !is_cursor_from_newer_home(&moved_home(), &cursor)
         );
+    }
+
+    #[test]
+    fn reader_waits_for_a_move_back_to_an_earlier_home() {
+        let (cut, past_cut) = (us_cursor([10, 10]), us_cursor([11, 10]));
+        let mut home = StreamHome::new(US, false);
+        for (origin, is_node_behind) in [(EU, true), (US, false)] {
+            home.begin_move(Move { to: origin.region, is_forced: false });
+            home.finish_move(origin, &cut, Timestamp(1));
+            assert_eq!(is_cursor_from_newer_home(&home, &past_cut), is_node_behind);
+            assert!(!is_cursor_from_newer_home(&home, &cut));
+        }
+        assert!(!is_cursor_from_newer_home(&moved_home(), &past_cut), "late events can follow a forced cut");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Tests the invariant checkers. Enables each deliberate bug in `meridian_types::mutant` in turn, and runs seeds until
+//! Tests the invariant checkers. Enables each [`Mutant`] (a deliberate bug) in turn, and runs seeds until
 //! the checker of the violated invariant reports the bug.
 
 use meridian_types::mutant::Mutant;
@@ -50,10 +50,6 @@ pub fn invariant_violated_by_mutant(mutant: Mutant) -> Invariant {
         | Mutant::ReleasedTooEarly
         | Mutant::OverlapAckedEarly
         | Mutant::TruncationForgotten => Invariant::RecoveryMatchesDisk,
-        Mutant::LeasedBeforeKept | Mutant::CommitNotFenced => Invariant::OneOwnerAtATime,
-        Mutant::CommitsWhatWasRead => Invariant::CommittedEventsWereHandled,
-        Mutant::QueueReadsOn => Invariant::NoEventLost,
-        Mutant::LettersNotNoted | Mutant::RowsTornApart => Invariant::CompletedOrDeadLetteredOnce,
         Mutant::ResidencyIgnored => Invariant::DataResidency,
         Mutant::DrainNotAwaited => Invariant::DrainLosesNothing,
         Mutant::LimitNotCharged => Invariant::LinkPauseAndLimitHold,

@@ -11,7 +11,6 @@ use meridian_types::mutant::{self, Mutant};
 use crate::check::{Invariant, Violation};
 use crate::cluster::SimCluster;
 use crate::coverage::Coverage;
-use crate::{delivery, homes, ordered};
 
 /// Minimum number of client operations in a simulation run.
 pub const MIN_OPERATIONS_PER_RUN: u64 = 100;
@@ -72,20 +71,7 @@ pub fn run_history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> RunOu
     install_panic_hook();
     PANIC_MESSAGE.set(Some(String::new()));
     let mut cluster = SimCluster::new(seed, keep_trace);
-    let run_simulations = || {
-        cluster.checkers.violation =
-            delivery::run_delivery_simulation(seed, &mut cluster.trace, &mut cluster.coverage);
-        // Skip the home and ordered streams if a mutant is enabled, because they run none of the code that has mutants.
-        if !cluster.has_violation() && mutant.is_none() {
-            cluster.checkers.violation =
-                homes::run_home_simulation(seed, None, &mut cluster.trace, &mut cluster.coverage)
-                    .or_else(|| ordered::run_history(seed, None, &mut cluster.trace, &mut cluster.coverage));
-        }
-        if !cluster.has_violation() {
-            cluster.run();
-        }
-    };
-    let result = with_mutant(mutant, || panic::catch_unwind(AssertUnwindSafe(run_simulations)));
+    let result = with_mutant(mutant, || panic::catch_unwind(AssertUnwindSafe(|| cluster.run())));
     let panic_message = PANIC_MESSAGE.take().unwrap_or_default();
     if result.is_err() {
         let failure = Err(panic_message.replace('\n', " "));

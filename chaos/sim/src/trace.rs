@@ -11,7 +11,6 @@ pub struct Trace {
     hasher: Xxh3,
     line_buffer: String,
     stored_lines: Option<Vec<String>>,
-    line_count: u64,
 }
 
 impl Trace {
@@ -21,7 +20,6 @@ impl Trace {
             hasher: Xxh3::new(),
             line_buffer: String::new(),
             stored_lines: store_lines.then(Vec::new),
-            line_count: 0,
         }
     }
 
@@ -32,7 +30,6 @@ impl Trace {
         let _ = self.line_buffer.write_fmt(message);
         self.hasher.update(self.line_buffer.as_bytes());
         self.hasher.update(b"\n");
-        self.line_count += 1;
         if let Some(lines) = &mut self.stored_lines {
             lines.push(self.line_buffer.clone());
         }
@@ -41,10 +38,6 @@ impl Trace {
     /// Returns the hash of all lines so far.
     pub fn hash(&self) -> u128 {
         self.hasher.digest128()
-    }
-
-    pub fn line_count(&self) -> u64 {
-        self.line_count
     }
 
     /// Returns the stored lines, or nothing if storing was disabled.

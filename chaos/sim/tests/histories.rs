@@ -4,11 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use meridian_sim::check::Invariant;
 use meridian_sim::coverage::Coverage;
-use meridian_sim::homes::{self, HomeMutant};
-use meridian_sim::ordered::{self, OrderMutant};
-use meridian_sim::trace::Trace;
 use meridian_sim::{mutants, run, seed_has_planned_stops, topology};
 use meridian_types::mutant::Mutant;
 
@@ -80,82 +76,6 @@ fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
     check_histories([4_900_001_619].into_iter(), &[]);
 }
 
-#[test]
-fn invariants_hold_while_a_home_moves() {
-    let mut coverage = Coverage::default();
-    for seed in seeds_to_run(100) {
-        let violation = homes::run_home_simulation(seed, None, &mut Trace::new(false), &mut coverage);
-        assert_eq!(violation, None, "MERIDIAN_SEED={seed}");
-    }
-    for label in [
-        "homes: a planned move finishes",
-        "homes: a forced move finishes",
-        "homes: late events are appended",
-        "homes: a move is cancelled",
-        "homes: a move is replaced",
-        "homes: the stream is updated during a move",
-        "homes: a proposal has no majority",
-        "homes: a replaced home appends an event",
-        "homes: a reader is told that it is past a cut",
-        "homes: a reader waits for a lagging node",
-    ] {
-        assert!(coverage.count(label) > 0 || std::env::var("MERIDIAN_SEED").is_ok(), "never met: {label}");
-    }
-}
-
-#[test]
-fn checkers_catch_mutants_of_home_moves() {
-    for (mutant, invariant) in [
-        (HomeMutant::CommitWithoutMajority, Invariant::ReadersAgreeOnOrder),
-        (HomeMutant::NoWriteFence, Invariant::PlannedMoveIsComplete),
-        (HomeMutant::ReaderNotToldOfCut, Invariant::ReadersAgreeOnOrder),
-        (HomeMutant::LaggingNodeDelivers, Invariant::ReadersAgreeOnOrder),
-        (HomeMutant::LateEventsNotAppended, Invariant::EveryEventOrdered),
-    ] {
-        let is_caught = |seed| {
-            homes::run_home_simulation(seed, Some(mutant), &mut Trace::new(false), &mut Coverage::default())
-                .is_some_and(|violation| violation.invariant == invariant)
-        };
-        assert!((0..2000).any(is_caught), "{mutant:?} is not caught by the checker of {invariant}");
-    }
-}
-
-#[test]
-fn invariants_hold_for_an_ordered_stream() {
-    let mut coverage = Coverage::default();
-    for seed in seeds_to_run(200) {
-        let violation = ordered::run_history(seed, None, &mut Trace::new(false), &mut coverage);
-        assert_eq!(violation, None, "MERIDIAN_SEED={seed}");
-    }
-    for label in [
-        "ordered: a planned move finishes",
-        "ordered: a forced move finishes",
-        "ordered: a move discards cuts",
-        "ordered: a move is cancelled",
-        "ordered: a move is replaced",
-        "ordered: a voter is removed",
-        "ordered: a voter is added",
-        "ordered: an outdated record is rejected",
-        "ordered: the home is down during the outage",
-    ] {
-        assert!(coverage.count(label) > 0 || std::env::var("MERIDIAN_SEED").is_ok(), "never met: {label}");
-    }
-}
-
-#[test]
-fn checkers_catch_mutants_of_the_order_protocol() {
-    for (mutant, invariant) in [
-        (OrderMutant::DecideWithoutMajority, Invariant::DecidedCutsOnMajority),
-        (OrderMutant::MoveWithoutFencing, Invariant::ReadersAgreeOnOrder),
-    ] {
-        let is_caught = |seed| {
-            ordered::run_history(seed, Some(mutant), &mut Trace::new(false), &mut Coverage::default())
-                .is_some_and(|violation| violation.invariant == invariant)
-        };
-        assert!((0..2000).any(is_caught), "{mutant:?} is not caught by the checker of {invariant}");
-    }
-}
-
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
 fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) -> Coverage {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();
@@ -223,17 +143,6 @@ const EXPECTED_TOPOLOGY_COVERAGE: &[&str] = &[
 
 /// Coverage labels that a full run must reach.
 const EXPECTED_COVERAGE: &[&str] = &[
-    "delivery: a coordinator ends between two frames",
-    "delivery: the clock jumps",
-    "delivery: the stream gets a partition",
-    "group: a commit is refused",
-    "group: a member is fenced",
-    "group: a partition is handed over",
-    "group: changed without a member's word",
-    "queue: a dead letter is retried",
-    "queue: a lease is lost",
-    "queue: a worker dies",
-    "queue: dead letters are published again",
     "disk: file passed at a start",
     "dropping: a log skips to a checkpoint",
     "dropping: event",

@@ -711,7 +711,6 @@ pub const LAYER_RULES: &[LayerRule] = &[
 const CRATES_ALLOWED_IN_CHAOS_TESTS: &[&str] = &[
     "meridian-oidc",
     "meridian-driver",
-    "meridian-order",
     "meridian-quota",
     "meridian-rating",
     "meridian-ledger",

@@ -9,8 +9,6 @@ pub(crate) mod doubt;
 pub(crate) mod drained;
 pub(crate) mod durable_ack;
 pub(crate) mod durable_marks;
-pub(crate) mod handled;
-pub(crate) mod holders;
 pub(crate) mod incarnations;
 pub(crate) mod link_limits;
 pub(crate) mod liveness;
@@ -24,7 +22,6 @@ pub(crate) mod residency;
 pub(crate) mod retention;
 pub(crate) mod rows;
 pub(crate) mod same_bytes;
-pub(crate) mod settled;
 pub(crate) mod stored;
 
 use std::fmt;
@@ -47,15 +44,6 @@ pub enum Invariant {
     ConsumedOnceInOrder,
     /// Invariant 7: the HLC increases within a shard.
     MonotonicHlc,
-    /// Invariant 9: an event, key or partition belongs to one worker or member at a time.
-    OneOwnerAtATime,
-    /// Invariant 9: a group or queue skips no event.
-    NoEventLost,
-    /// Invariant 9: a consumer group's cursor never passes an unhandled event, and never falls behind an acknowledged
-    /// offset commit.
-    CommittedEventsWereHandled,
-    /// Invariant 9: a completed event is not redelivered, and a failed event is dead-lettered once.
-    CompletedOrDeadLetteredOnce,
     /// A linearizable read sees every publish that was acknowledged before the read started.
     LinearizableReads,
     /// A recovered log matches the last state written to disk.
@@ -75,16 +63,6 @@ pub enum Invariant {
     SurvivorDataRetained,
     /// Invariant 11: no frame or position of a restricted stream reaches a region that may not store the stream.
     DataResidency,
-    /// Invariant 12: all readers of a home or ordered stream see the same order, unless they are told that they passed
-    /// a cut.
-    ReadersAgreeOnOrder,
-    /// Invariant 12: every acknowledged event of a home or ordered stream enters its order exactly once.
-    EveryEventOrdered,
-    /// Invariant 12: a planned move of a stream's home produces no late events, unless the old home's leader has
-    /// changed.
-    PlannedMoveIsComplete,
-    /// Invariant 13: a majority of the voters stores every decided cut of an ordered stream, and its events.
-    DecidedCutsOnMajority,
     /// A region that leaves the cluster or a stream as planned has handed over all its events.
     DrainLosesNothing,
     /// A paused link appends nothing, and a limited link stays within its limit.
@@ -107,10 +85,6 @@ impl fmt::Display for Invariant {
             Self::NoGapOrDuplicate => "no gaps or duplicates",
             Self::ConsumedOnceInOrder => "events are consumed once and in order",
             Self::MonotonicHlc => "monotonic HLC",
-            Self::OneOwnerAtATime => "single owner at a time",
-            Self::NoEventLost => "groups and queues skip no events",
-            Self::CommittedEventsWereHandled => "committed offsets cover only handled events",
-            Self::CompletedOrDeadLetteredOnce => "events are completed or dead-lettered once",
             Self::LinearizableReads => "linearizable reads",
             Self::RecoveryMatchesDisk => "recovered log matches the disk",
             Self::LogPositionsInOrder => "log positions are in order",
@@ -120,10 +94,6 @@ impl fmt::Display for Invariant {
             Self::StateRowsMatchLog => "state rows match the log",
             Self::SurvivorDataRetained => "restores preserve surviving data",
             Self::DataResidency => "data residency",
-            Self::ReadersAgreeOnOrder => "all readers see the same order",
-            Self::EveryEventOrdered => "every event is ordered exactly once",
-            Self::PlannedMoveIsComplete => "planned moves produce no late events",
-            Self::DecidedCutsOnMajority => "decided cuts are stored on a majority",
             Self::DrainLosesNothing => "planned region removals lose no events",
             Self::LinkPauseAndLimitHold => "link pauses and rate limits are enforced",
             Self::NoShardFaultWithoutDamage => "no shard faults without disk damage",

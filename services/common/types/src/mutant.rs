@@ -1,10 +1,12 @@
-//! Deliberate bugs (mutants), which prove that the simulation's checkers detect violations.
+//! Deliberate bugs (mutants), which prove that the checkers of both simulations detect violations.
 //!
-//! Most mutants are injected in `chaos/sim`, which ignores a state machine's effects or gives the state machine false
-//! input. A mutant inside a state machine is switched on only in that state machine's `rules.rs` or `invariants.rs`.
-//! Without debug assertions, [`is`] is always `false` and the mutant branches are compiled out.
+//! A [`Mutant`] is usually injected in `chaos/sim`, which ignores a state machine's effects or gives it false input.
+//! Inside a state machine, it is switched on only in `rules.rs` or `invariants.rs`. A [`NodeMutant`] is a branch in the
+//! server or a workload, which `chaos/nodes` enables. Without debug assertions, all mutants are compiled out.
 
-/// A bug that can be enabled in the simulation. Each violates one invariant.
+use std::sync::LazyLock;
+
+/// A bug that can be enabled in the simulation of the cores. Each violates one invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutant {
     /// A leader counts its own frames as flushed when it appends them.
@@ -74,18 +76,6 @@ pub enum Mutant {
     SliceSkipped,
     /// A reader is not notified of events that are no longer retained.
     GapNotTold,
-    /// A worker receives events before their lease is stored in the log.
-    LeasedBeforeKept,
-    /// An offset commit is accepted from a group member that no longer owns the partition.
-    CommitNotFenced,
-    /// A group member commits the offset that it has read, not the offset that it has processed.
-    CommitsWhatWasRead,
-    /// A work queue that is restored from its persisted state resumes at the previous coordinator's read position.
-    QueueReadsOn,
-    /// Dead letters are published before their batch is recorded in the shard log.
-    LettersNotNoted,
-    /// Pending state rows are written to the log in arbitrary order, one per frame, instead of together.
-    RowsTornApart,
     /// A source serves a restricted shard to a region that may not store it.
     ResidencyIgnored,
     /// A region leaves the cluster or a stream without waiting until the other regions have its events.
@@ -98,7 +88,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 36] = [
         Self::AckBeforeFlush,
         Self::PromiseNotSynced,
         Self::OldEpochCounts,
@@ -131,17 +121,52 @@ impl Mutant {
         Self::RowsForgotten,
         Self::SliceSkipped,
         Self::GapNotTold,
-        Self::LeasedBeforeKept,
-        Self::CommitNotFenced,
-        Self::CommitsWhatWasRead,
-        Self::QueueReadsOn,
-        Self::LettersNotNoted,
-        Self::RowsTornApart,
         Self::ResidencyIgnored,
         Self::DrainNotAwaited,
         Self::LimitNotCharged,
         Self::OverlapAckedEarly,
     ];
+}
+
+/// A bug that the simulation of whole nodes enables in all its processes, by naming it in [`Self::VARIABLE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeMutant {
+    /// The home accepts events while it is moving.
+    NoWriteFence,
+    /// A reader that is past a cut continues without an error.
+    ReaderNotToldOfCut,
+    /// A node serves a reader whose cursor includes events from a new home that the node does not know yet.
+    LaggingNodeDelivers,
+    /// The home does not append the events that arrive from earlier homes.
+    LateEventsNotAppended,
+    /// A cut of an ordered stream counts as decided as soon as the home has written it.
+    DecideWithoutMajority,
+    /// A move treats ordinary votes as promises, so their regions are not fenced and keep accepting cuts.
+    MoveWithoutFencing,
+    /// A worker receives events before their lease is stored in the log.
+    LeasedBeforeKept,
+    /// An offset commit is accepted from a group member that no longer owns the partition.
+    CommitNotFenced,
+    /// A group member commits the offset that it has read, not the offset that it has processed.
+    CommitsWhatWasRead,
+    /// A work queue that is restored from its persisted state resumes at the previous coordinator's read position.
+    QueueReadsOn,
+    /// Dead letters are published before their batch is recorded in the shard log.
+    LettersNotNoted,
+    /// Pending state rows are written to the log in arbitrary order, one per frame, instead of together.
+    RowsTornApart,
+}
+
+impl NodeMutant {
+    /// The environment variable. Builds without debug assertions ignore it.
+    pub const VARIABLE: &str = "MERIDIAN_SIMULATION_MUTANT";
+
+    /// Returns whether this process has the bug.
+    #[inline]
+    pub fn is_enabled(self) -> bool {
+        static NAME: LazyLock<Option<String>> = LazyLock::new(|| std::env::var(NodeMutant::VARIABLE).ok());
+        cfg!(debug_assertions) && NAME.as_ref().is_some_and(|name| *name == format!("{self:?}"))
+    }
 }
 
 #[cfg(debug_assertions)]

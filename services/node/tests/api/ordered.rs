@@ -234,3 +234,33 @@ async fn two_regions_without_a_witness_are_rejected() {
     let status = nodes[0].streams().get_stream(request).await.unwrap_err();
     assert_eq!(api_error(status).reason, Reason::StreamNotFound);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_region_stops_voting_while_it_is_down() {
+    simulate!();
+    let us = TestNode::start().await;
+    let mut eu = us.add_region("eu").await;
+    let request = v1::AddRegionRequest { name: "tiebreak".into(), witness: true, ..Default::default() };
+    let witness = us.add_region_with(request).await;
+    crate::witness::wait_for_voters(&us, &[&us, &eu, &witness]).await;
+    wait_until("the stream is created", async || create_stream(&us, "us").await.is_ok()).await;
+    let voters = async || {
+        let request = v1::GetStreamRequest { stream: Some(stream_ref(STREAM)) };
+        us.streams().get_stream(request).await.unwrap().into_inner().stream.unwrap().home.unwrap().voters
+    };
+    wait_until("both regions vote", async || voters().await.len() == 2).await;
+
+    eu.request_stop();
+    eu.wait_stopped().await;
+    us.publish_values(STREAM, 0, &["alone"]).await;
+    wait_until("only the home votes", async || voters().await == ["us"]).await;
+    let expected = [(0, "alone".to_owned()), (1, "together".to_owned())];
+    assert_eq!(read(&mut subscribe(&us, from_earliest()).await, 1).await[&0], expected[..1]);
+
+    eu.restart().await;
+    wait_until("both regions vote again", async || voters().await.len() == 2).await;
+    eu.publish_values(STREAM, 0, &["together"]).await;
+    for node in [&us, &eu] {
+        assert_eq!(read(&mut subscribe(node, from_earliest()).await, 2).await[&0], expected);
+    }
+}

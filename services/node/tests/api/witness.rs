@@ -9,7 +9,7 @@ async fn overview(node: &TestNode) -> Option<v1::GetWorldResponse> {
 }
 
 /// Waits until `node` has applied a membership in which exactly `voters` vote.
-async fn wait_for_voters(node: &TestNode, voters: &[&TestNode]) {
+pub async fn wait_for_voters(node: &TestNode, voters: &[&TestNode]) {
     let ids: Vec<_> = voters.iter().map(|voter| voter.config.node.id).collect();
     let expected = format!(" voters: {ids:?},");
     wait_until(&expected, async || {
@@ -73,6 +73,7 @@ async fn witness_keeps_catalog_available_without_first_region() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_founder_hands_catalog_to_added_region() {
+    simulate!();
     let us = TestNode::start().await;
     let eu = us.add_region("eu").await;
     wait_for_voters(&eu, &[&us]).await;

@@ -316,4 +316,43 @@ mod tests {
         cluster.home = before_move;
         assert!(cluster.step(US, &[(EU, 1)]) && !cluster.step(AP, &[(EU, 1)]));
     }
+
+    #[test]
+    fn three_of_five_voters_decide_a_cut() {
+        let (mut cluster, events) = (Cluster::new(), [(US, 1)]);
+        cluster.home.voters.extend([4, 5].map(|id| Origin::first(RegionId(id))));
+        assert!(cluster.step(EU, &events) && !cluster.step(US, &events));
+        assert!(cluster.step(AP, &events) && cluster.step(US, &events) && cluster.step(EU, &events));
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 0);
+        assert!(cluster.step(AP, &events));
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 1);
+    }
+
+    #[test]
+    fn promise_holds_until_its_move_is_cancelled() {
+        let mut cluster = Cluster::new();
+        assert!(cluster.step(US, &[(EU, 1)]));
+        cluster.home.begin_move(Move { to: EU.region, is_forced: true });
+        assert!(cluster.step(AP, &[]));
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 0);
+        cluster.home.cancel_move();
+        assert!(cluster.step(AP, &[]));
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 1);
+    }
+
+    #[test]
+    fn added_voter_must_store_the_ordered_events() {
+        let mut cluster = Cluster::new();
+        cluster.home.voters = [US].into();
+        assert!(cluster.step(US, &[(US, 2)]));
+        cluster.home.begin_move(Move { to: US.region, is_forced: false });
+        assert!(cluster.step(US, &[(US, 2)]));
+        let stored: Cut = [(US, P0, Offset(2))].into_iter().collect();
+        for (mirrored, can_finish) in [(1, false), (2, true)] {
+            assert!(cluster.step(EU, &[(US, mirrored)]));
+            let (voters, state) = (BTreeSet::from([US, EU]), (&cluster.last, &stored));
+            let ends = home_move_end_offsets(StreamId(1), &cluster.home, US, &voters, state, |_| false);
+            assert_eq!(ends.is_some(), can_finish);
+        }
+    }
 }

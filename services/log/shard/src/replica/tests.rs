@@ -685,3 +685,17 @@ fn hlc_increases_when_new_leader_clock_is_behind() {
     let Some(ReplicaEffect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
     assert!(frame.header.hlc > old_leader.frames[1].header.hlc);
 }
+
+#[test]
+fn order_record_is_appended_only_at_the_offset_that_it_states() {
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
+    fixture.flush_all();
+    for (request, offset, is_accepted) in [(1, 0, true), (2, 0, false), (3, 2, false), (4, 1, true)] {
+        let mut record = build_publish(request, 1, None);
+        record.partition = meridian_types::home::ORDER_PARTITION;
+        record.batch = meridian_batch::with_offset_and_epoch(record.batch, Offset(offset), LogEpoch(0));
+        let rejections = rejections_in(&fixture.step(ReplicaInput::Publish(record)));
+        assert_eq!(rejections.is_empty(), is_accepted, "request {request}");
+    }
+    assert_eq!(fixture.frames.len(), 3, "one epoch start, two records");
+}

@@ -16,11 +16,7 @@ pub struct Trace {
 impl Trace {
     /// Creates an empty trace, which stores its lines if `store_lines` is set.
     pub fn new(store_lines: bool) -> Self {
-        Self {
-            hasher: Xxh3::new(),
-            line_buffer: String::new(),
-            stored_lines: store_lines.then(Vec::new),
-        }
+        Self { hasher: Xxh3::new(), line_buffer: String::new(), stored_lines: store_lines.then(Vec::new) }
     }
 
     /// Adds a line stamped with the simulated time.

@@ -63,8 +63,8 @@ use crate::peer_dialer::PeerDialer;
 use crate::telemetry::{self, Telemetry};
 use crate::tls::NodeTls;
 
-/// Interval between attempts to start on a full disk.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between checks of the free space while the node joins its cluster.
+const FREE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State shared by all components of a node.
 struct Node {
@@ -156,32 +156,15 @@ fn run_node_blocking(
     data_dir: DataDir,
     stop_token: CancellationToken,
 ) -> Result<(), ServeError> {
-    loop {
-        let (config, tls, clock, stop) = (config.clone(), tls.clone(), clock.clone(), stop_token.clone());
-        let result = runtime::run_on_new_runtime(
-            config.runtime.workers,
-            &data_dir,
-            async move |data_dir: &DataDir| {
-                Box::pin(run_components(config, tls, clock, data_dir, stop)).await
-            },
-        );
-        match result {
-            Err(error) if error.is_disk_full() => {
-                tracing::error!(%error, "the disk is full; the node starts as soon as there is space")
-            }
-            result => return result,
-        }
-        std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
-        if stop_token.is_cancelled() {
-            return Ok(());
-        }
-    }
+    runtime::run_on_new_runtime(config.runtime.workers, data_dir, async move |data_dir: &DataDir| {
+        Box::pin(run_components(config, tls, clock, data_dir, stop_token)).await
+    })
 }
 
 /// Gives reserved space to the Raft logs if the disk fills before the volume, which manages the reserve, is open.
 async fn release_reserve_while_joining(disk: &dyn Disk) -> Infallible {
     loop {
-        tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
+        tokio::time::sleep(FREE_SPACE_CHECK_INTERVAL).await;
         if let Err(error) = release_reserve_for_startup(disk) {
             tracing::warn!(%error, "failed to check or release the reserved disk space");
         }

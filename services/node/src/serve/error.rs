@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use meridian_files::DiskFullCause;
 use meridian_metadata::RaftStartError;
 use meridian_region::BootstrapError;
 use meridian_shard::ShardOpenError;
@@ -67,20 +66,4 @@ pub enum ServeError {
     /// A listener stopped unexpectedly.
     #[error("a listener failed: {0}")]
     ListenerFailed(String),
-}
-
-impl ServeError {
-    /// Whether the node could not start because its disk is full.
-    pub(super) fn is_disk_full(&self) -> bool {
-        match self {
-            Self::Volume(VolumeError::NoSpace) => true,
-            Self::BootCounter(_)
-            | Self::Raft(_)
-            | Self::Volume(_)
-            | Self::OpenIndexStore(_)
-            | Self::Index(_)
-            | Self::OpenShards(_) => DiskFullCause::from_message(&self.to_string()).is_some(),
-            _ => false,
-        }
-    }
 }

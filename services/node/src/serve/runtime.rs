@@ -15,10 +15,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const VOLUME_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs `run_node` on a new runtime with `worker_thread_count` threads (0 means one per CPU), then drops all its tasks
-/// and waits for the volume to close. Blocks the calling thread.
+/// and releases the data directory. Blocks the calling thread.
 pub(super) fn run_on_new_runtime(
     worker_thread_count: usize,
-    data_dir: &DataDir,
+    data_dir: DataDir,
     run_node: impl AsyncFnOnce(&DataDir) -> Result<(), ServeError>,
 ) -> Result<(), ServeError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -27,7 +27,7 @@ pub(super) fn run_on_new_runtime(
     }
     let runtime = builder.enable_all().thread_name("meridian").build();
     let runtime = runtime.map_err(|source| ServeError::System { context: "cannot start threads", source })?;
-    let node_result = runtime.block_on(run_node(data_dir));
+    let node_result = runtime.block_on(run_node(&data_dir));
 
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);

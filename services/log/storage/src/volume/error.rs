@@ -34,7 +34,7 @@ pub enum VolumeError {
     )]
     FilesMissing,
     /// The disk has no space for the volume's first file.
-    #[error("not enough disk space for a volume file: free some space")]
+    #[error("not enough disk space for a volume file: free some space, then restart the node")]
     NoSpace,
     /// A disk operation failed.
     #[error("cannot {action} {file_name}: {source}")]

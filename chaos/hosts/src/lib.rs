@@ -9,6 +9,7 @@
 pub mod control;
 #[cfg(target_arch = "x86_64")]
 mod kernel;
+pub mod testing;
 
 use std::io;
 use std::path::PathBuf;
@@ -25,6 +26,11 @@ pub struct Simulation {
     pub directory: PathBuf,
     /// The run ends when this program exits.
     pub driver: Program,
+    /// The variables of all processes, as `NAME=value`. None are inherited.
+    pub environment: Vec<String>,
+    /// Timers, and packets that take longer than this, are delayed to a multiple of it. A coarse resolution makes events
+    /// coincide, and saves thread switches.
+    pub resolution: Duration,
     pub max_simulated_time: Duration,
     /// Receives a line for each system call, which shows where two runs diverge.
     pub trace_file: Option<PathBuf>,

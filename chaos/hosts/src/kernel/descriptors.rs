@@ -20,6 +20,8 @@ pub enum Object {
     Epoll(EpollId),
     /// An eventfd that only wakes an epoll instance, and is never read.
     Waker(u32),
+    /// A UDP socket, with which a test reserves a port for the rest of the run. It carries no data.
+    PortLock,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,6 +27,16 @@ const REAL_CALLS_BELOW_FD: &[(i64, u32)] = &[
     (SYS_ioctl, FIRST_SIMULATED_FD),
 ];
 
+/// These return at once, with this error or with 0.
+#[rustfmt::skip]
+const CONSTANT_CALLS: &[(i64, i32)] = &[
+    // libc and the allocator manage without these.
+    (SYS_clone3, ENOSYS), (SYS_rseq, ENOSYS), (SYS_sysinfo, ENOSYS),
+    // Only log messages use the thread id.
+    (SYS_gettid, 0),
+    (SYS_setpriority, 0), (SYS_sched_setscheduler, 0), (SYS_ioprio_set, 0), (SYS_setsockopt, 0), (SYS_sync_file_range, 0),
+];
+
 pub fn seccomp_filter() -> Vec<sock_filter> {
     let instruction = |code: u32, k, jf| sock_filter { code: code as u16, jt: 0, jf, k };
     let load = |offset: usize| instruction(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0);
@@ -46,11 +56,12 @@ pub fn seccomp_filter() -> Vec<sock_filter> {
         ]);
     }
     filter.extend(REAL_CALLS.iter().flat_map(|&call| [skip_unless(BPF_JEQ, call as u32, 1), allow]));
-    // Only log messages use the thread id, but RocksDB asks for it in each one. It is always 0.
-    filter.extend([
-        skip_unless(BPF_JEQ, SYS_gettid as u32, 1),
-        instruction(BPF_RET, SECCOMP_RET_ERRNO, 0),
-        stop,
-    ]);
+    for &(call, errno) in CONSTANT_CALLS {
+        filter.extend([
+            skip_unless(BPF_JEQ, call as u32, 1),
+            instruction(BPF_RET, SECCOMP_RET_ERRNO | errno as u32, 0),
+        ]);
+    }
+    filter.push(stop);
     filter
 }

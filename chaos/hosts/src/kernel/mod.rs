@@ -11,10 +11,10 @@ mod scheduler;
 mod tracee;
 mod vdso;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
-use std::path::PathBuf;
+use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use nix::libc;
@@ -39,7 +39,7 @@ const START: Duration = Duration::from_secs(3600);
 const SYSTEM_CALL_TIME: Duration = Duration::from_micros(1);
 
 struct Kernel {
-    directory: PathBuf,
+    simulation: Simulation,
     now: Duration,
     random: Random,
     /// The chance that another thread runs after a system call that does not block.
@@ -52,6 +52,7 @@ struct Kernel {
     scheduler: Scheduler,
     descriptors: Descriptors,
     network: Network,
+    locked_ports: BTreeSet<SocketAddrV4>,
     system_calls: u64,
     trace_hash: Xxh3Default,
     trace_file: Option<BufWriter<File>>,
@@ -69,15 +70,19 @@ pub fn run(simulation: &Simulation) -> Result<Summary, Error> {
     summary
 }
 
+fn round_up(time: Duration, resolution: Duration) -> Duration {
+    Duration::from_nanos(time.as_nanos().next_multiple_of(resolution.as_nanos().max(1)) as u64)
+}
+
 impl Kernel {
     fn new(simulation: &Simulation) -> Result<Self, Error> {
         let mut random = Random::seed_from_u64(simulation.seed);
         Ok(Self {
-            directory: simulation.directory.clone(),
+            simulation: simulation.clone(),
             now: START,
             preemption_chance: [0.0, 0.05, 0.5][random.random_range(0..3)],
             mean_sync_time: Duration::from_micros([200, 2_000, 10_000][random.random_range(0..3)]),
-            network: Network::new(Random::from_rng(&mut random)),
+            network: Network::new(Random::from_rng(&mut random), simulation.resolution),
             random,
             hosts: BTreeMap::new(),
             processes: Vec::new(),
@@ -85,6 +90,7 @@ impl Kernel {
             started_threads: 0,
             scheduler: Scheduler::default(),
             descriptors: Descriptors::default(),
+            locked_ports: BTreeSet::new(),
             system_calls: 0,
             trace_hash: Xxh3Default::new(),
             trace_file: simulation.trace_file.as_ref().map(File::create).transpose()?.map(BufWriter::new),

@@ -8,7 +8,7 @@ use nix::errno::Errno;
 use nix::libc::{EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT, EPOLLRDHUP};
 use rand::RngExt as _;
 
-use super::Random;
+use super::{Random, round_up};
 use crate::control::{Host, Impairment};
 
 const BASE_LATENCY: Duration = Duration::from_micros(200);
@@ -54,6 +54,7 @@ struct Socket {
 #[derive(Debug)]
 pub struct Network {
     random: Random,
+    resolution: Duration,
     sockets: Vec<Socket>,
     listeners: BTreeMap<SocketAddrV4, SocketId>,
     /// When to try to deliver the first segment of each socket.
@@ -65,9 +66,9 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn new(random: Random) -> Self {
+    pub fn new(random: Random, resolution: Duration) -> Self {
         let (sockets, listeners, deliveries, impairments, powered_off, changed) = Default::default();
-        Self { random, sockets, listeners, deliveries, impairments, powered_off, changed }
+        Self { random, resolution, sockets, listeners, deliveries, impairments, powered_off, changed }
     }
 
     pub fn socket(&mut self, host: Host) -> SocketId {
@@ -256,6 +257,7 @@ impl Network {
     fn transmit(&mut self, id: SocketId, segment: Segment, now: Duration) {
         let latency = BASE_LATENCY + self.added_latencies(id, now).flatten().sum();
         let arrival = now + latency * self.random.random_range(90..110) / 100;
+        let arrival = if latency > self.resolution { round_up(arrival, self.resolution) } else { arrival };
         let in_flight = &mut self.sockets[id.0].in_flight;
         if in_flight.is_empty() {
             self.deliveries.insert((arrival, id));

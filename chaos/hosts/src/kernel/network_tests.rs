@@ -14,7 +14,7 @@ fn run_until(network: &mut Network, seconds: u64) -> Duration {
 }
 
 fn connected() -> (Network, SocketId, SocketId, Duration) {
-    let mut network = Network::new(Random::seed_from_u64(1));
+    let mut network = Network::new(Random::seed_from_u64(1), Duration::ZERO);
     let (listener, client) = (network.socket(SERVER), network.socket(CLIENT));
     network.bind(listener, ADDRESS).unwrap();
     network.listen(listener);

@@ -42,7 +42,7 @@ pub struct Thread {
 impl Kernel {
     fn host(&mut self, host: Host) -> &mut HostState {
         self.hosts.entry(host).or_insert_with(|| HostState {
-            disk: Disk::new(self.directory.join(host.to_string())),
+            disk: Disk::new(self.simulation.directory.join(host.to_string())),
             paused_until: Duration::ZERO,
             boot_time: BOOT_TIME,
         })
@@ -77,7 +77,7 @@ impl Kernel {
     pub fn execute(&mut self, process: ProcessId) -> Result<(), Error> {
         self.release(process);
         let program = &self.processes[process.0].program;
-        let tracee = Tracee::spawn(program, &self.directory)
+        let tracee = Tracee::spawn(program, &self.simulation)
             .map_err(|source| Error::Spawn { program: program.path.clone(), source })?;
         self.add_thread(process, tracee, 0)?;
         if tracee.auxiliary_value(libc::AT_HWCAP2)? & HWCAP2_FSGSBASE == 0 {

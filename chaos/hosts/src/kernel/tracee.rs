@@ -6,13 +6,14 @@ use std::ffi::CString;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{io, ptr};
 
 use nix::libc::{self, c_int, c_uint};
 
 use super::filter::seccomp_filter;
+use crate::Simulation;
 use crate::control::Program;
 
 pub type Registers = libc::user_regs_struct;
@@ -36,20 +37,28 @@ fn check(result: impl Into<i64>) -> io::Result<()> {
     if result.into() < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
+/// Returns the strings, and a null-terminated array of their addresses.
+fn c_strings(first: &[u8], rest: &[String]) -> io::Result<(Vec<CString>, Vec<usize>)> {
+    let strings = [first].into_iter().chain(rest.iter().map(String::as_bytes));
+    let strings = strings.map(CString::new).collect::<Result<Vec<_>, _>>()?;
+    let pointers = strings.iter().map(|string| string.as_ptr() as usize).chain([0]).collect();
+    Ok((strings, pointers))
+}
+
 impl Tracee {
     /// Starts a process, and stops it before its first instruction.
-    pub fn spawn(program: &Program, directory: &Path) -> io::Result<Self> {
+    pub fn spawn(program: &Program, simulation: &Simulation) -> io::Result<Self> {
+        let directory = &simulation.directory;
         let append_to = |path| File::options().create(true).append(true).open(directory.join(path));
         let path = CString::new(program.path.as_os_str().as_bytes())?;
         let name = program.path.file_name().unwrap_or_default().as_bytes();
-        let args = [name].into_iter().chain(program.args.iter().map(String::as_bytes));
-        let args = args.map(CString::new).collect::<Result<Vec<_>, _>>()?;
-        let arg_pointers: Vec<usize> = args.iter().map(|arg| arg.as_ptr() as usize).chain([0]).collect();
+        let (_args, arg_pointers) = c_strings(name, &program.args)?;
+        // The first variable hides the RDRAND instruction from AWS-LC.
+        let (_variables, environment) =
+            c_strings(b"OPENSSL_ia32cap=~0x4000000000000000:~0", &simulation.environment)?;
         let mut filter = seccomp_filter();
         let execute = move || {
             let filter = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-            // Hides the RDRAND instruction from AWS-LC.
-            let environment = [c"OPENSSL_ia32cap=~0x4000000000000000:~0".as_ptr(), ptr::null()];
             let cpu = libc::rlimit { rlim_cur: MAX_CPU_SECONDS_PER_PROCESS, rlim_max: libc::RLIM_INFINITY };
             // SAFETY: All pointers outlive the calls, and both arrays end with a null pointer.
             unsafe {
@@ -151,11 +160,17 @@ impl Tracee {
     }
 
     pub fn read(self, address: u64, length: usize) -> io::Result<Vec<u8>> {
+        self.gather(&[[address, length as u64]])
+    }
+
+    /// Reads buffers, each given as an address and a length, which is the layout of `iovec`.
+    pub fn gather(self, buffers: &[[u64; 2]]) -> io::Result<Vec<u8>> {
+        let length = buffers.iter().map(|&[_, length]| length as usize).sum();
         let mut bytes = vec![0_u8; length];
         let local = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
-        let remote = libc::iovec { iov_base: address as *mut _, iov_len: length };
+        let (remote, count) = (buffers.as_ptr().cast(), buffers.len() as u64);
         // SAFETY: `local` describes `bytes`. The kernel checks `remote`.
-        check(unsafe { libc::process_vm_readv(self.0, &local, 1, &remote, 1, 0) } as i64)?;
+        check(unsafe { libc::process_vm_readv(self.0, &local, 1, remote, count, 0) } as i64)?;
         Ok(bytes)
     }
 

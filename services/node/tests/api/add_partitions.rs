@@ -262,6 +262,7 @@ async fn added_partition_is_readable_on_its_own() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_spreads_new_partitions_after_committing_backlog() {
+    simulate!();
     let node = TestNode::start().await;
     let (client, events) = create_backlog(&node, &[1, 2]).await;
     let join_group =
@@ -320,6 +321,7 @@ async fn consume_until_rebalanced(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_group_preserves_key_order_and_rebalances() {
+    simulate!();
     let node = TestNode::start().await;
     let (client, events_per_step) = create_backlog(&node, &[4]).await;
     let options = || GroupOptions::default().commit_every(Duration::from_millis(100));

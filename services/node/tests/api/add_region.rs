@@ -35,6 +35,7 @@ fn publish_to_two_regions(value: &str) -> v1::PublishRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_region_gets_the_history_and_its_events_reach_open_subscriptions() {
+    simulate!();
     let mut us = TestNode::start().await;
     us.create_stream("a", 1).await;
     us.publish_values("a", 0, &["1", "2"]).await;
@@ -53,6 +54,7 @@ async fn added_region_gets_the_history_and_its_events_reach_open_subscriptions()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_depends_on_a_region_until_it_has_joined() {
+    simulate!();
     let us = TestNode::start().await;
     us.create_stream("a", 1).await;
     let mut eu = us.format_node_in("eu");

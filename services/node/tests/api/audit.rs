@@ -450,6 +450,7 @@ async fn replication_factor(node: &TestNode, key: &str) -> u32 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
+    simulate!();
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.raft.test_switch = true;

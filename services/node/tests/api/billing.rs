@@ -303,6 +303,7 @@ async fn concurrent_seals_number_each_invoice_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn does_not_seal_unmirrored_usage() {
+    simulate!();
     let mut nodes = TestNode::start_regions_mid_month(&["us", "eu"]).await;
     let (us, eu) = nodes.split_at_mut(1);
     let (caller, eu) = (Caller(&us[0], None), &mut eu[0]);
@@ -609,6 +610,7 @@ async fn rejects_invalid_billing_requests_with_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invoice_and_usage_survive_adding_and_removing_a_region() {
+    simulate!();
     let us = TestNode::start_mid_month(|_| {}).await;
     let caller = Caller(&us, None);
     let month = caller.start_metering().await;

@@ -178,6 +178,7 @@ impl BootstrapNode {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
+    simulate!();
     let cluster = TestCluster::new(1);
     let (mut founder, mut added_node) = cluster.start_two_nodes().await;
     founder.stop().await;
@@ -221,6 +222,7 @@ async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_founder_can_forbid_bootstrap() {
+    simulate!();
     for forbidding_index in [0, 1] {
         let cluster = TestCluster::new(2);
         let mut nodes = [cluster.format_node(1, 1), cluster.format_node(2, 2)];
@@ -264,6 +266,7 @@ async fn replacement_reuses_dead_node_addresses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_founder_reports_missing_node() {
+    simulate!();
     let cluster = TestCluster::new(2);
     let mut nodes = [1, 2].map(|id| cluster.format_node(id, id));
     for node in &mut nodes {

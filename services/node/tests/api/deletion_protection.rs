@@ -51,6 +51,7 @@ async fn delete_stream(node: &TestNode, stream: &str) -> Result<(), ApiError> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protection_survives_update_reset_and_restart() {
+    simulate!();
     let mut node = TestNode::start().await;
     node.create_stream("a", 1).await;
     node.create_stream("other", 1).await;
@@ -107,6 +108,7 @@ async fn kafka_cannot_delete_partly_protected_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protected_group_blocks_stream_deletion_in_other_regions() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (eu, mut us) = (nodes.remove(1), nodes.remove(0));
     for (stream, scope) in [("a", v1::GroupScope::Global), ("b", v1::GroupScope::Region)] {

@@ -133,6 +133,7 @@ async fn stop(node: &mut TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_groups_are_stalled_after_a_restart() {
+    simulate!();
     let mut node = TestNode::start().await;
     let stream = node.create_stream("orders", 1).await.id;
     node.publish(publish_request("orders", vec![event_with_value("x"); 370])).await.unwrap();
@@ -253,6 +254,7 @@ async fn counts_the_members_of_kafka_groups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_transaction_leaves_no_lag() {
+    simulate!();
     let node = TestNode::start_with(add_kafka_listener).await;
     node.create_stream("jobs", 1).await;
     create_group(&node, "jobs", "audit", v1::GroupScope::Region).await;
@@ -302,6 +304,7 @@ async fn lag_on_an_ordered_stream_covers_all_regions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn global_group_is_listed_where_it_is_active_even_if_that_region_is_down() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     for stream in ["orders", "jobs"] {

@@ -319,6 +319,7 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn global_group_created_by_member_spans_regions() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 2).await;
@@ -356,6 +357,7 @@ async fn global_group_created_by_member_spans_regions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn same_name_groups_are_separate_unless_global() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 2).await;
@@ -421,6 +423,7 @@ async fn set_scope(node: &TestNode, scope: v1::GroupScope) -> Result<bool, ApiEr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoted_group_fails_over_without_skipping() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = us.create_stream("a", 2).await.id;
@@ -480,6 +483,7 @@ async fn promoted_group_fails_over_without_skipping() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_members_of_global_groups_fail_over_to_another_region() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let endpoints: Vec<String> =
         nodes.iter().map(|node| format!("http://{}", node.config.listen.client)).collect();
@@ -627,6 +631,7 @@ async fn same_instance_id_fences_previous_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_grant_allows_only_that_group() {
+    simulate!();
     let node = access::start_with_auth().await;
     let owner_client = access::owner_admin(&node);
     owner_client.create_stream("a", access::stream_settings(1)).await.unwrap();

@@ -137,6 +137,7 @@ fn origin_and_offset(position: &v1::Position) -> (Origin, u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_publish_waits_for_the_minimum_number_of_regions() {
+    simulate!();
     let regions = Regions::start(2).await;
     let publish_in_eu = async |value: &str, deadline_ms| {
         let events = vec![event_with_value(value)];
@@ -187,6 +188,7 @@ async fn retry_after_a_planned_move_or_a_failback_is_a_duplicate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_publisher_stores_each_event_once_during_planned_moves() {
+    simulate!();
     let regions = Regions::start(0).await;
     let publisher = client(&regions.us).publisher(STREAM, PublisherOptions::default()).await.unwrap();
     let (acknowledged, is_finished) = (Cell::new(0_usize), Cell::new(false));
@@ -216,6 +218,7 @@ async fn running_publisher_stores_each_event_once_during_planned_moves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forced_move_rejects_readers_past_the_cut_and_appends_late_events() {
+    simulate!();
     let regions = Regions::start(0).await;
     let (us, eu) = (&regions.us, &regions.eu);
     let mut eu_reader = subscribe(eu, from_earliest()).await;
@@ -306,6 +309,7 @@ async fn complete_jobs(node: &TestNode, count: usize) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_and_queue_continue_after_moves() {
+    simulate!();
     let regions = Regions::start(0).await;
     let (us, us_client) = (&regions.us, client(&regions.us));
     let join = async || us_client.group_consumer(STREAM, "billing", GroupOptions::default()).await.unwrap();

@@ -42,6 +42,7 @@ async fn stop_node(node: &mut TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acks_all_fails_while_min_regions_is_not_met() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     create_test_stream(&us, v1::StreamSettings { min_regions: 2, ..Default::default() }).await;
@@ -60,6 +61,7 @@ async fn acks_all_fails_while_min_regions_is_not_met() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throttled_producer_waits_and_keeps_order() {
+    simulate!();
     let node = TestNode::start_with(add_kafka_listener).await;
     node.create_stream("a", 1).await;
     let endpoint = format!("http://{}", node.config.listen.client);
@@ -154,6 +156,7 @@ async fn gap_is_fetched_remotely_or_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 1).await;
@@ -178,6 +181,7 @@ async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn allows_long_transaction_and_describes_producer() {
+    simulate!();
     const HOUR_MS: i32 = 3_600_000;
     let node = TestNode::start_with(|config| {
         add_kafka_listener(config);

@@ -97,6 +97,7 @@ async fn visible_members(client: &mut KafkaClient) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn same_group_id_is_isolated_unless_stream_is_shared() {
+    simulate!();
     let node = start_kafka_node().await;
     let mut search_client = connect_as_service(&node, "search", "default/logs").await;
     let mut invoices_client = connect_as_service(&node, "invoices", "default/orders@app").await;
@@ -238,6 +239,7 @@ async fn alias_is_not_assigned_together_with_its_listed_topic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn classic_members_survive_a_coordinator_restart() {
+    simulate!();
     let mut node = start_kafka_node().await;
     let mut members = Vec::new();
     for stream in ["orders", "logs"] {
@@ -265,6 +267,7 @@ async fn classic_members_survive_a_coordinator_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_left_is_not_restored() {
+    simulate!();
     let mut node = start_kafka_node().await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
     let join_response = join_group(&mut client, "orders").await;
@@ -283,6 +286,7 @@ async fn member_that_left_is_not_restored() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_protocol_member_survives_a_coordinator_restart() {
+    simulate!();
     let mut node = start_kafka_node().await;
     let member = StrBytes::from_static_str("member");
     let request =

@@ -1,5 +1,8 @@
 //! Integration tests of the client API, against real nodes that run in the test process.
 
+#[macro_use(simulate)]
+extern crate meridian_sim_hosts;
+
 mod access;
 mod add_partitions;
 mod add_region;

@@ -80,6 +80,7 @@ async fn assert_no_alarm(admin: &Admin) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingress_excludes_old_events_and_retries() {
+    simulate!();
     let node = TestNode::start_mid_month(|_| {}).await;
     let admin = admin_client(&node);
     node.create_stream("old", 2).await;
@@ -121,6 +122,7 @@ async fn ingress_excludes_old_events_and_retries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attributes_traffic_to_principals() {
+    simulate!();
     let node = TestNode::start_mid_month(|config| config.auth.required = true).await;
     let owner_client = owner_admin(&node);
     start_metering(&owner_client).await;
@@ -162,6 +164,7 @@ async fn attributes_traffic_to_principals() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bills_short_lived_stream_until_deletion() {
+    simulate!();
     let nodes = TestNode::start_regions_mid_month(&["us", "eu"]).await;
     let (us, eu) = (admin_client(&nodes[0]), admin_client(&nodes[1]));
     start_metering(&us).await;
@@ -190,6 +193,7 @@ async fn bills_short_lived_stream_until_deletion() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trim_keeps_ingress_and_stops_storage_usage() {
+    simulate!();
     let node = TestNode::start_mid_month(|config| {
         config.storage.retention_check_every = ConfigDuration::from_millis(100);
     })
@@ -333,6 +337,7 @@ async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn takes_final_reading_before_stopping() {
+    simulate!();
     let mut node = TestNode::start_mid_month(|_| {}).await;
     let admin = admin_client(&node);
     wait_until("metering begins", async || admin.start_metering(Duration::from_secs(3600)).await.is_ok())

@@ -68,6 +68,7 @@ fn peer_channel(node: &TestNode, files: TlsFiles) -> Channel {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mirroring_survives_connection_renewal() {
+    simulate!();
     let authority = new_authority();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         enable_peer_tls(&authority, config);
@@ -231,6 +232,7 @@ async fn greeting_must_match_certificate() {
 /// A removed node is rejected even though its certificate is still valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_calls_forwarded_by_removed_node() {
+    simulate!();
     let authority = new_authority();
     let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
     let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);

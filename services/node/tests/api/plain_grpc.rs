@@ -199,6 +199,7 @@ async fn sends_cursors_while_events_flow() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_subscription_sends_cursor_as_keepalive() {
+    simulate!();
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
     // One reader is caught up, and the other has no credit.

@@ -158,6 +158,7 @@ async fn concurrent_workers_handle_each_job_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_lease_expires_and_long_lease_survives_restart() {
+    simulate!();
     let mut node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["long", "done", "short"]).await;
@@ -193,6 +194,7 @@ async fn short_lease_expires_and_long_lease_survives_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queue_resumes_after_restart_without_requests() {
+    simulate!();
     let mut node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.create_stream("dead", 1).await;
@@ -334,6 +336,7 @@ async fn redrive_dead_letters(node: &TestNode, call_id: &'static str) -> (u32, u
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redrives_from_all_dead_letter_streams_until_deleted() {
+    simulate!();
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["a", "b"]).await;
@@ -401,6 +404,7 @@ async fn trimmed_dead_letters_are_not_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_worker_is_notified_of_stream_deletion() {
+    simulate!();
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     put_queue(&node, v1::QueueSettings::default()).await;

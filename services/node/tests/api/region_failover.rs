@@ -20,6 +20,7 @@ fn summary(response: &v1::FailOverRegionResponse) -> (u64, u64, bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_global_groups_and_queues_that_have_no_members() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let mut cursor = Cursor::start(StreamId(us.create_stream(STREAM, 1).await.id));

@@ -615,6 +615,7 @@ impl http_body::Body for TruncatedBody {
 /// message never arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_message_releases_its_budget() {
+    simulate!();
     let node = TestNode::start_with(|config| {
         config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::from_mib(16);
     })

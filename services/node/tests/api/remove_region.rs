@@ -77,6 +77,7 @@ fn client(node: &TestNode) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planned_removal_waits_for_the_mirror_and_moves_publishers_and_groups() {
+    simulate!();
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (us, eu) = (&nodes[0], &nodes[1]);
     let stream = eu.create_stream("a", 1).await.id;
@@ -186,6 +187,7 @@ async fn remaining_regions_share_the_longest_copy_of_a_lost_region() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planned_removal_lets_an_open_transaction_commit() {
+    simulate!();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         if config.node.region.as_str() == "eu" {
             add_kafka_listener(config);

@@ -136,6 +136,7 @@ async fn source_sends_nothing_to_a_node_of_an_excluded_region() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_letters_stay_in_the_regions_of_their_stream() {
+    simulate!();
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (us, eu) = (client(&nodes[0]), client(&nodes[1]));
     nodes[1].create_stream("everywhere", 1).await;
@@ -180,6 +181,7 @@ async fn dead_letters_stay_in_the_regions_of_their_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restricted_tenant_keeps_its_streams_and_groups() {
+    simulate!();
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let admin = client(&nodes[0]).admin();
     assert!(admin.create_restricted_tenant("shop", &names(&["mars"])).await.is_err());

@@ -337,6 +337,7 @@ async fn concurrent_registrations_are_checked_against_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_catalog_majority_reads_work_and_changes_fail_quickly() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     register(&nodes[1], "a", record("A", &[])).await.unwrap();
     nodes[1].request_stop();

@@ -91,6 +91,7 @@ async fn restart(node: &mut TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_moves_to_another_region_and_the_old_one_erases_it() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, mut us) = (nodes.remove(1), nodes.remove(0));
     us.create_stream("other", 1).await;
@@ -128,6 +129,7 @@ async fn stream_moves_to_another_region_and_the_old_one_erases_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_of_a_deleted_stream_are_retired() {
+    simulate!();
     let mut node = TestNode::start().await;
     let urgent = || v1::StreamSettings { priority: v1::StreamPriority::High.into(), ..settings(None) };
     assert_eq!(create(&node, urgent()).await.shards, Some(v1::ShardRange { first: 1024, count: 2 }));

@@ -32,6 +32,7 @@ fn create_group_request(stream: v1::StreamRef, group: &str) -> v1::CreateGroupRe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn combines_all_regions_and_reports_one_that_is_down() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     for stream in ["clicks", "idle", "orders"] {
         nodes[0].create_stream(stream, 2).await;

@@ -118,6 +118,7 @@ async fn creates_updates_deletes_and_recreates_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn previews_retention_and_trims() {
+    simulate!();
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 1).await;
     node.publish_values("a", 0, &["x", "y"]).await;

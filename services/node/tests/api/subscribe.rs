@@ -312,6 +312,7 @@ async fn mid_batch_start_returns_whole_batch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exceeds_credit_by_at_most_one_batch() {
+    simulate!();
     let node = TestNode::start().await;
     node.create_stream("a", 3).await;
     let value = "x".repeat(10_000);
@@ -434,6 +435,7 @@ async fn wait_for_disconnected_readers(node: &TestNode, readers: u64) {
 /// A stalled reader is disconnected, and gets the reason if it reads again. Its batches remain available to others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnects_stalled_reader() {
+    simulate!();
     let node = TestNode::start_with(|config| {
         config.limits.slow_reader =
             meridian_node::config::ConfigDuration::from_millis(SLOW_READER_TIMEOUT.as_millis() as u64);

@@ -37,6 +37,9 @@ const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// Parent of this test run's data directories. Deletion is left to a later run, because a node that is still stopping
 /// aborts the process if its data directory disappears.
 static RUN_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
+    if meridian_sim_hosts::testing::is_simulated() {
+        return std::env::temp_dir();
+    }
     let runs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("node-api");
     std::fs::create_dir_all(&runs).unwrap();
     let own = runs.join(std::process::id().to_string());

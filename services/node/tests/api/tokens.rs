@@ -197,6 +197,7 @@ async fn keys_rotate_without_a_restart_and_survive_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_ends_open_streams_but_not_a_reauthenticated_kafka_member() {
+    simulate!();
     let provider = Provider::new();
     let node = provider.start_cluster(&["us"]).await.remove(0);
     let (mut renewing, mut expiring) = (KafkaClient::connect(&node).await, KafkaClient::connect(&node).await);

@@ -76,7 +76,6 @@ impl Kernel {
             }
             SYS_fallocate if second as i32 == FALLOC_FL_KEEP_SIZE => SUCCESS,
             SYS_fallocate => Ok(Reply::PassThrough),
-            SYS_sync_file_range => SUCCESS,
             SYS_fsync | SYS_fdatasync => {
                 let sync = disk.start_sync(&call.file_path())?;
                 self.threads.get_mut(&call.thread).expect("the thread is running").pending_sync = Some(sync);

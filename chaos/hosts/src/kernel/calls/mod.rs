@@ -75,8 +75,7 @@ impl Call {
             return self.tracee.read(address, count as usize);
         }
         let buffers = self.tracee.read_words(address, count as u32 as usize * 2)?;
-        let parts = buffers.chunks(2).map(|buffer| self.tracee.read(buffer[0], buffer[1] as usize));
-        Ok(parts.collect::<io::Result<Vec<_>>>()?.concat())
+        self.tracee.gather(buffers.as_chunks().0)
     }
 
     /// Fills the program's buffer, and returns the number of bytes.
@@ -127,9 +126,6 @@ impl Kernel {
             SYS_execve if call.path_prefix(first)? == b"/proc/self/exe" => {
                 self.execute(call.process).map_err(CallError::Fatal)?;
             }
-            // libc and the allocator manage without these.
-            SYS_clone3 | SYS_rseq | SYS_sysinfo => return Err(Errno::ENOSYS.into()),
-            SYS_setpriority | SYS_sched_setscheduler | SYS_ioprio_set => {}
 
             SYS_getpid => return Ok(Reply::Return(call.process.0 as i64 + 2)),
             SYS_sched_getaffinity => return call.return_bytes(third, &0b11_u64.to_le_bytes()),

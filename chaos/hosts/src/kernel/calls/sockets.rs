@@ -8,10 +8,10 @@ use nix::errno::Errno;
 use nix::libc::*;
 
 use super::{Call, CallError, CallResult, Reply, SUCCESS};
-use crate::kernel::Kernel;
 use crate::kernel::descriptors::{EpollId, Interest, Object};
 use crate::kernel::network::SocketId;
 use crate::kernel::scheduler::WaitQueue;
+use crate::kernel::{Kernel, round_up};
 
 impl Call {
     fn read_address(&self) -> io::Result<SocketAddrV4> {
@@ -39,6 +39,7 @@ impl Kernel {
             SYS_epoll_create1 => self.descriptors.new_epoll(),
             SYS_eventfd2 => self.descriptors.new_waker(),
             SYS_socket if family as i32 != AF_INET => return Err(Errno::EAFNOSUPPORT.into()),
+            SYS_socket if kind as i32 & !SOCK_CLOEXEC == SOCK_DGRAM => Object::PortLock,
             _ if kind as i32 & !(SOCK_CLOEXEC | SOCK_NONBLOCK) != SOCK_STREAM => {
                 return Err(CallError::Unsupported);
             }
@@ -68,6 +69,13 @@ impl Kernel {
             (SYS_write, waker @ Object::Waker(_)) => {
                 self.notify(waker);
                 Ok(Reply::Return(8))
+            }
+            (SYS_bind, Object::PortLock) => {
+                if self.locked_ports.insert(call.read_address()?) {
+                    SUCCESS
+                } else {
+                    Err(Errno::EADDRINUSE.into())
+                }
             }
             (SYS_epoll_wait, _) => self.epoll_wait(call, call.args[3] as i32),
             (SYS_epoll_ctl, Object::Epoll(epoll)) => self.epoll_control(call, epoll),
@@ -102,8 +110,9 @@ impl Kernel {
             _ => EPOLLIN,
         });
         if ready.is_empty() && timeout_millis != 0 {
-            let deadline =
-                u64::try_from(timeout_millis).ok().map(|millis| self.now + Duration::from_millis(millis));
+            let deadline = u64::try_from(timeout_millis)
+                .ok()
+                .map(|millis| round_up(self.now + Duration::from_millis(millis), self.simulation.resolution));
             return Ok(Reply::Block(Some(WaitQueue::Epoll(epoll)), deadline));
         }
         let bytes = ready
@@ -146,7 +155,6 @@ impl Kernel {
                 )?;
             }
             SYS_getsockopt => return Err(Errno::ENOPROTOOPT.into()),
-            SYS_setsockopt => {}
             SYS_ioctl if second == FIONBIO => {}
             _ => return Err(CallError::Unsupported),
         }

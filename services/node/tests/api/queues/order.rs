@@ -9,6 +9,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preserves_key_order_across_partition_increase() {
+    simulate!();
     let node = TestNode::start().await;
     node.create_stream("jobs", 2).await;
     put_queue(&node, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
@@ -56,6 +57,7 @@ async fn preserves_key_order_across_partition_increase() {
 /// therefore arrive long before its older one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preserves_moved_key_order_during_mirror_catch_up() {
+    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = StreamId(us.create_stream("jobs", 1).await.id);

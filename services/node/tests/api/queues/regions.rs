@@ -29,6 +29,7 @@ async fn start_with_global_queue() -> (TestNode, TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_region_rejects_regional_queue_worker() {
+    simulate!();
     let (us, eu, _) = start_with_leased_job().await;
     let response =
         queue_client(&us).receive(v1::ReceiveRequest { wait_ms: 0, ..receive_request("a") }).await.unwrap();
@@ -58,6 +59,7 @@ async fn other_region_rejects_regional_queue_worker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoted_queue_fails_over() {
+    simulate!();
     let (mut us, eu, leased_job) = start_with_leased_job().await;
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
@@ -95,6 +97,7 @@ async fn promoted_queue_fails_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn former_active_region_stops_exporting_metrics() {
+    simulate!();
     let (us, eu) = start_with_global_queue().await;
     let lag_metric = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;
     wait_until("us exports the lag", async || us.read_metric(lag_metric).await == 1).await;
@@ -111,6 +114,7 @@ async fn former_active_region_stops_exporting_metrics() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_region_takes_over_only_once_it_is_active() {
+    simulate!();
     let (us, _eu) = start_with_global_queue().await;
 
     // The paused link from eu keeps ap joining, although ap gets the queue from us.

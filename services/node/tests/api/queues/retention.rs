@@ -50,6 +50,7 @@ async fn dead_letter_next_event(node: &TestNode, dead_letters: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trimmed_jobs_count_as_lost_with_and_without_workers() {
+    simulate!();
     let mut node = TestNode::start().await;
     let stream = node.create_stream("jobs", 1).await.id;
     node.publish_values("jobs", 0, &["before the queue", "dropped", "dropped too", "kept"]).await;

@@ -56,8 +56,9 @@ sim-nodes: build ## Simulates whole nodes for MINUTES (default 10), or until SEE
 sim-cores: setup ## Simulates the log, the mirrors and placement. SEEDS=count (default 10000).
 	cargo run --locked --profile sim -p meridian-sim -- run --seeds $(or $(SEEDS),10000) $(if $(FROM),--from $(FROM))
 
-sim-mutants: setup ## Injects one deliberate bug at a time into the simulation, and shows which checker detects it.
+sim-mutants: build ## Injects one deliberate bug at a time into each simulation, and shows which checker detects it.
 	cargo run --locked --profile sim -p meridian-sim -- mutants --seeds $(or $(SEEDS),3000)
+	MERIDIAN_BIN="$(CARGO_TARGET_DIR)/debug/meridian" cargo run --locked -p meridian-sim-nodes -- mutants
 
 chaos: build ## Runs every network, disk and clock fault on real processes. Resumes an unfinished run.
 	MERIDIAN_BIN="$(CARGO_TARGET_DIR)/debug/meridian" cargo run --locked -p meridian-chaos-live -- run --resume --state "$(or $(STATE),$(MERIDIAN_BUILD)/chaos.jsonl)"

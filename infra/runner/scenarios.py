@@ -33,7 +33,8 @@ SERVER = [
 COMMAND = ["services/cli/*", "services/tools/*/src/*"]
 FAILOVER_FILES = ["services/api/admin/src/homes/*", "services/api/sequencer/*", "services/api/groups/*"]
 KAFKA_FILES = ["services/api/kafka/*", "services/api/sessions/*", "services/api/coordination/*"]
-SIMULATED_FILES = [*DATA_PATH, "services/api/coordination/src/*", "chaos/sim/*"]
+NODE_SIMULATION_FILES = ["chaos/hosts/*", "chaos/nodes/*", *SERVER]
+SIMULATED_FILES = [*DATA_PATH, "chaos/sim/*"]
 CLIENT_SOURCES = ["services/sdk/rust/src/*", "services/sdk/go/*", *(f"services/sdk/{c}/*" for c in PACKAGED_CLIENTS)]
 CONFORMANCE_FILES = [*CLIENT_SOURCES, "services/sdk/conformance/*", "services/sdk/scenarios/*"]
 KUBERNETES_FILES = [
@@ -175,7 +176,7 @@ def released(in_rotation: bool) -> Iterator[Step]:
 GATE = [
     chaos("smoke"),
     simulation("smoke"),
-    rust_tests("sim:nodes", nextest(NODE_SIMULATION_TESTS), covers=["chaos/hosts/*", "chaos/nodes/*", *SERVER]),
+    rust_tests("sim:nodes", nextest(NODE_SIMULATION_TESTS), covers=NODE_SIMULATION_FILES),
     model("home-1"),
     *map(client, ["go", *PACKAGED_CLIENTS]),
 ]
@@ -208,7 +209,7 @@ ON_DEMAND = [
     model("ordered-3"),
     kafka_clients("connect"),
     simulation("mutants"),
-    Step("sim:random", "make sim sim-mutants", SIMULATED_FILES),
+    Step("sim:random", "make sim sim-mutants", [*SIMULATED_FILES, *NODE_SIMULATION_FILES]),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),
     end_to_end("faults", 'make chaos STATE="$PROGRESS_FOLDER/faults.jsonl"', *DATA_PATH, "chaos/live/*"),
     end_to_end("browser:full", browser(""), "services/console/*", TYPESCRIPT_LAUNCHER, "services/api/admin/src/*"),

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use meridian_sdk::{Client, ClientOptions};
+use rand::seq::SliceRandom as _;
+use serde_json::Value;
 
 use crate::cluster::{Cluster, TENANTS};
 use crate::node::{KAFKA_PORT, Node};
@@ -88,17 +90,28 @@ impl Context {
         self.circumstances.borrow_mut().insert(circumstance);
     }
 
+    /// The region that each forced move of `stream` replaced, and when, by the new home's clock.
+    pub async fn forced_moves(&self, stream: &str) -> Vec<(String, SystemTime)> {
+        let description = self.command(self.regions()[0], &format!("stream get {stream} --json")).await;
+        let description: Value = serde_json::from_str(&description.unwrap_or_default()).unwrap_or_default();
+        let segments = description["home"]["segments"].as_array().into_iter().flatten();
+        let parse = |segment: &Value| {
+            let ended_at = SystemTime::UNIX_EPOCH + Duration::from_millis(segment["ended_at_ms"].as_u64()?);
+            Some((segment["region"].as_str()?.to_owned(), ended_at))
+        };
+        segments.filter(|segment| segment["kind"] == "forced").filter_map(parse).collect()
+    }
+
     /// Call this once, when the workload has ended.
     pub async fn circumstances(&self) -> BTreeSet<Circumstance> {
-        let mut descriptions = String::new();
         for stream in self.initial_partitions.take().into_keys() {
-            descriptions += &self
-                .command(self.regions()[0], &format!("stream get {stream} --json"))
-                .await
-                .unwrap_or_default();
-        }
-        if descriptions.contains(r#""kind":"forced""#) {
-            self.observe(Circumstance::ForcedMove);
+            let is_own = |group: &Value| group["tenant"] == self.tenant && group["stream"] == stream;
+            if self.cluster.groups_moved_as_planned.borrow().iter().any(is_own) {
+                self.observe(Circumstance::ConsumersMovedAsPlanned);
+            }
+            if !self.forced_moves(&stream).await.is_empty() {
+                self.observe(Circumstance::ForcedMove);
+            }
         }
         self.circumstances.take()
     }
@@ -111,7 +124,9 @@ impl Context {
     pub fn client(&self, region: &str) -> Client {
         let options =
             ClientOptions { tenant: self.tenant.parse().expect("a valid name"), ..ClientOptions::default() };
-        let client = Client::connect(self.cluster.nodes_in(region).map(Node::endpoint).collect(), options);
+        let mut endpoints: Vec<_> = self.cluster.nodes_in(region).map(Node::endpoint).collect();
+        endpoints.shuffle(&mut rand::rng());
+        let client = Client::connect(endpoints, options);
         let client = client.expect("the endpoints are valid");
         match self.api_key() {
             Some(key) => client.with_api_key(&key.parse().expect("the command wrote a valid key")),

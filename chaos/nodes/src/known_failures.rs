@@ -2,6 +2,7 @@
 //!
 //! Keep each trigger as narrow as the fault, and delete an entry together with its fault.
 
+use crate::plan::Action::*;
 use crate::plan::Plan;
 use crate::plan::StreamKind::*;
 use crate::plan::Workload::*;
@@ -9,15 +10,36 @@ use crate::report::Circumstance::*;
 use crate::report::Failure;
 use crate::violation::Invariant::{self, *};
 
-pub struct KnownFailure {
-    pub name: &'static str,
+struct KnownFailure {
+    name: &'static str,
     invariants: &'static [Invariant],
     trigger: fn(&Plan, &Failure) -> bool,
 }
 
 const FAILOVER: &[KnownFailure] = &[
     KnownFailure {
-        name: "a forced move of a home stream loses or splits transactions",
+        name: "a forced move drops commits that follow an open transaction",
+        invariants: &[ConfirmedCommitsSurvive],
+        trigger: |_, failure| {
+            failure.workload == Some((Bank, Home)) && failure.follows(CommitBehindOpenTransaction)
+        },
+    },
+    KnownFailure {
+        name: "a commit succeeds in one region, although its stream requires two",
+        invariants: &[ConfirmedCommitsSurvive],
+        trigger: |plan, failure| {
+            failure.workload == Some((Bank, Home))
+                && failure.follows(CommitBeforeMove)
+                && plan.min_regions > 1
+        },
+    },
+    KnownFailure {
+        name: "a replaced home confirms commits",
+        invariants: &[ConfirmedCommitsSurvive],
+        trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(CommitAfterMove),
+    },
+    KnownFailure {
+        name: "a forced move cuts each stream and group separately, and does not report excluded commits",
         invariants: &[TransactionsAreWhole, ConfirmedCommitsSurvive, InputIsProcessedOnce],
         trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
     },
@@ -37,8 +59,30 @@ const FAILOVER: &[KnownFailure] = &[
         trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
     },
     KnownFailure {
+        name: "latest-by-key readers order the events of successive homes by their clocks",
+        invariants: &[TablesAreCurrent],
+        trigger: |plan, failure| {
+            failure.workload == Some((Events, Home))
+                && plan.has(ClockJump)
+                && (plan.has(PlannedFailover) || failure.follows(ForcedMove))
+        },
+    },
+    KnownFailure {
+        name: "a planned failover repeats finished jobs",
+        invariants: &[FinishedWorkStaysFinished],
+        trigger: |_, failure| {
+            matches!(failure.workload, Some((Queue, _))) && failure.follows(ConsumersMovedAsPlanned)
+        },
+    },
+    KnownFailure {
         name: "a global group or queue changes region without its latest state",
-        invariants: &[FinishedWorkStaysFinished, FailedJobsBecomeDeadLetters],
+        invariants: &[
+            FinishedWorkStaysFinished,
+            OneOwnerAtATime,
+            KeysStayInOrder,
+            InputIsProcessedOnce,
+            FailedJobsBecomeDeadLetters,
+        ],
         trigger: |_, failure| {
             failure.follows(ConsumersChangedRegion) && !failure.violation.detail.contains("no dead letter")
         },
@@ -54,8 +98,10 @@ const DISKS_AND_BACKUPS: &[KnownFailure] = &[KnownFailure {
     },
 }];
 
-pub fn find(plan: &Plan, failure: &Failure) -> Option<&'static KnownFailure> {
-    FAILOVER.iter().chain(DISKS_AND_BACKUPS).find(|known| {
+/// One failure can have several causes.
+pub fn matching(plan: &Plan, failure: &Failure) -> Vec<&'static str> {
+    let matches = FAILOVER.iter().chain(DISKS_AND_BACKUPS).filter(|known| {
         known.invariants.contains(&failure.violation.invariant) && (known.trigger)(plan, failure)
-    })
+    });
+    matches.map(|known| known.name).collect()
 }

@@ -5,6 +5,7 @@ mod context;
 mod driver;
 mod kafka;
 mod known_failures;
+mod mutants;
 mod node;
 mod plan;
 mod report;
@@ -40,6 +41,8 @@ enum Command {
         #[arg(value_name = "SEED|FILE")]
         plan: String,
     },
+    /// Enables each deliberate bug in turn, and runs seeds until a checker reports it. Needs a development build of the server.
+    Mutants(mutants::Hunt),
     /// Runs inside the simulation.
     #[command(hide = true)]
     Drive { log_level: String },
@@ -86,6 +89,7 @@ fn shrink(plan: Plan) -> Result<Run, Error> {
 fn execute(command: Command) -> Result<bool, Error> {
     let run = match command {
         Command::Run(search) => return search.run(),
+        Command::Mutants(hunt) => return hunt.run(),
         Command::Replay { plan, options } => Run::simulate(load_plan(&plan)?, &options)?,
         Command::Shrink { plan } => shrink(load_plan(&plan)?)?,
         Command::Drive { log_level } => {

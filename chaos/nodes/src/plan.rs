@@ -21,12 +21,16 @@ pub struct Plan {
     pub witness: bool,
     pub shards_per_region: u32,
     pub round_trip_ms: u64,
+    /// Timers and packets between regions are delayed to a multiple of this.
+    pub resolution_ms: u64,
     /// With authentication, the workloads alternate between two tenants.
     pub authentication: bool,
     pub min_regions: usize,
     pub automatic_failover: bool,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
+    /// The name of a deliberate bug. A seed never sets it.
+    pub mutant: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,8 +85,8 @@ pub enum Action {
     /// Kills the nodes, and flips a bit in the volume of one of them.
     Corrupt,
     AddPartitions,
-    /// A planned failover, which the server forces if the old home is unreachable.
-    Failover,
+    /// The server forces it if the old home is unreachable.
+    PlannedFailover,
     ForcedFailover,
     PauseLink,
     LimitLink,
@@ -93,11 +97,11 @@ impl Action {
     pub const ALL: [Self; 17] = [
         Self::Kill, Self::PowerLoss, Self::Terminate, Self::Pause, Self::Isolate, Self::OneWayPartition,
         Self::LoseResponses, Self::SlowLinks, Self::ResetConnections, Self::ClockJump, Self::FullDisk, Self::Corrupt,
-        Self::AddPartitions, Self::Failover, Self::ForcedFailover, Self::PauseLink, Self::LimitLink,
+        Self::AddPartitions, Self::PlannedFailover, Self::ForcedFailover, Self::PauseLink, Self::LimitLink,
     ];
 
     pub fn is_failover(self) -> bool {
-        matches!(self, Self::Failover | Self::ForcedFailover)
+        matches!(self, Self::PlannedFailover | Self::ForcedFailover)
     }
 
     fn stops_mirroring(self) -> bool {
@@ -120,18 +124,28 @@ impl Plan {
         // A run's cost grows with its nodes, so most runs have three.
         let (regions, nodes_per_region) = match random.random_range(0..20) {
             0..9 => (3, 1),
-            9..14 => (1, 3),
-            14..18 => (2, 1),
-            18 => (1, random.random_range(4..=6)),
+            9..13 => (1, 3),
+            13..17 => (2, 1),
+            17..19 => (1, random.random_range(4..=6)),
             _ => pick(random, &[(5, 1), (2, 3), (3, 3)]),
         };
-        let witness = regions == 2 && random.random_bool(0.5);
+        let witness = regions == 2 && random.random_bool(0.7);
         let survives_a_region = regions >= 3 || witness;
-        let kinds = [StreamKind::Regional, StreamKind::Home, StreamKind::Home, StreamKind::Ordered];
-        let kinds = &kinds[..if survives_a_region { 4 } else { 3 }];
+        let kinds =
+            [StreamKind::Regional, StreamKind::Home, StreamKind::Home, StreamKind::Home, StreamKind::Ordered];
+        let kinds = &kinds[..if survives_a_region {
+            5
+        } else if regions > 1 {
+            4
+        } else {
+            2
+        }];
         let workloads = {
             use Workload::*;
-            [Events, Events, Group, Group, Queue, Queue, Bank, Bank, Bank, Retention, Backup]
+            [
+                Events, Events, Events, Group, Group, Queue, Queue, Queue, Queue, Bank, Bank, Bank, Bank,
+                Retention, Backup,
+            ]
         };
         let mut plan = Self {
             seed,
@@ -143,64 +157,93 @@ impl Plan {
             authentication: random.random_bool(0.25),
             min_regions: pick(random, &[1, 2]).min(regions),
             automatic_failover: survives_a_region && random.random_bool(0.5),
-            workloads: (0..random.random_range(1..=3))
+            workloads: (0..pick(random, &[1, 2, 3, 3]))
                 .map(|_| (pick(random, &workloads), pick(random, kinds)))
                 .collect(),
             steps: Vec::new(),
+            resolution_ms: 0,
+            mutant: None,
         };
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
             plan.workloads.push((Workload::Regions, StreamKind::Regional));
         }
         plan.add_steps(random);
+        plan.resolution_ms = pick(random, &[1, 10, 25, 25]);
         plan
     }
 
     fn add_steps(&mut self, random: &mut Xoshiro256PlusPlus) {
+        use Action::*;
         let possible = Action::ALL.into_iter().filter(|&action| {
             (self.regions > 1 || !action.needs_two_regions())
-                && (self.nodes_per_region >= 3 || action != Action::Corrupt)
+                && (self.nodes_per_region >= 3 || action != Corrupt)
         });
         let possible: Vec<_> = possible.collect();
-        let mut actions: Vec<_> = (0..random.random_range(1..=4)).map(|_| pick(random, &possible)).collect();
-        // Outages between regions and damage within one are the hardest cases, and get more runs.
-        if random.random_bool(0.6) {
-            let outages = [Action::Kill, Action::Isolate, Action::PauseLink];
-            actions.extend([if self.regions > 1 { pick(random, &outages) } else { Action::Corrupt }; 2]);
-        }
-        let operator_fails_over = self.regions > 1 && random.random_bool(0.6);
+        // Outages between regions, and crashes and damage within one, are the hardest cases, and get more runs.
+        let hard = if self.regions > 1 {
+            [Kill, Isolate, PauseLink, PauseLink]
+        } else {
+            [Corrupt, Corrupt, PowerLoss, Isolate]
+        };
+        let mut actions = vec![pick(random, &hard); pick(random, &[0, 2, 2, 2])];
+        actions.extend(
+            (0..random.random_range(usize::from(actions.is_empty())..=3)).map(|_| pick(random, &possible)),
+        );
+        // Nothing is promised if several replicas are damaged.
+        let mut may_corrupt = true;
+        let failover = (self.regions > 1 && random.random_bool(0.9))
+            .then(|| pick(random, &[PlannedFailover, ForcedFailover]));
         let (mut at_ms, mut home) = (random.random_range(1000..4000), 0);
         while at_ms < FAULT_PERIOD_MS {
             let mut action = pick(random, &actions);
-            // Nothing is promised if several replicas are damaged.
-            if action == Action::Corrupt && self.has(Action::Corrupt) {
-                action = Action::Kill;
+            if action == Corrupt && !std::mem::take(&mut may_corrupt) {
+                action = Kill;
             }
-            let strikes_home = action.is_failover() || random.random_bool(0.5);
+            let strikes_home = action.is_failover() || random.random_bool(0.6);
             let region = if strikes_home { home } else { random.random_range(0..self.regions) };
             let other_region = (region + random.random_range(1..self.regions.max(2))) % self.regions;
             let strikes_one_node =
                 self.nodes_per_region > 1 && !action.needs_two_regions() && random.random_bool(0.4);
-            let longest_ms = pick(random, &[1_000, 6_000, 18_000]);
-            let mut step = Step {
+            let failover = failover.filter(|_| region == home && action.stops_mirroring());
+            // A forced failover takes several seconds, and most outages should outlast it.
+            let longest_ms = pick(random, &[if failover.is_some() { 20_000 } else { 1_000 }, 6_000, 18_000]);
+            let step = Step {
                 at_ms,
-                after_confirmation: !action.needs_two_regions() && random.random_bool(0.5),
-                for_ms: random.random_range(longest_ms / 3..longest_ms),
+                after_confirmation: !action.needs_two_regions() && random.random_bool(0.6),
+                for_ms: random.random_range(longest_ms / 2..longest_ms),
                 action,
                 region: REGION_NAMES[region].into(),
                 node: strikes_one_node.then(|| random.random_range(1..=self.nodes_per_region)),
                 other_region: REGION_NAMES[other_region].into(),
             };
-            if operator_fails_over && region == home && action.stops_mirroring() && random.random_bool(0.7) {
-                self.steps.push(step.clone());
-                at_ms += random.random_range(0..step.for_ms / 2);
-                let action = pick(random, &[Action::Failover, Action::ForcedFailover]);
-                step = Step { at_ms, action, node: None, after_confirmation: false, ..step };
+            self.steps.push(step.clone());
+            if random.random_bool(0.1) {
+                self.steps.push(Step { action: AddPartitions, ..step.clone() });
             }
-            if step.action.is_failover() {
+            if action == PauseLink {
+                self.pause_detours(&step, random);
+            }
+            if let Some(action) = failover {
+                at_ms += random.random_range(0..step.for_ms / 3);
+                self.steps.push(Step { at_ms, action, node: None, after_confirmation: false, ..step });
+                at_ms += pick(random, &[0, step.for_ms / 2]);
+            }
+            if action.is_failover() || failover.is_some() {
                 home = other_region;
             }
-            self.steps.push(step);
             at_ms += pick(random, &[2, 30, 60, 90]) * random.random_range(0..100);
+        }
+    }
+
+    /// May also pause the other links from the step's source, or those to its destination.
+    fn pause_detours(&mut self, step: &Step, random: &mut Xoshiro256PlusPlus) {
+        let Some(is_outbound) = pick(random, &[None, Some(true), Some(false)]) else { return };
+        for &third in
+            self.region_names().iter().filter(|&&name| name != step.region && name != step.other_region)
+        {
+            let mut pause = step.clone();
+            *(if is_outbound { &mut pause.other_region } else { &mut pause.region }) = third.into();
+            self.steps.push(pause);
         }
     }
 
@@ -222,6 +265,9 @@ impl Plan {
     pub fn validate(&self) -> Result<(), String> {
         if !(1..=5).contains(&self.regions) || !(1..=6).contains(&self.nodes_per_region) {
             return Err("expected 1 to 5 regions of 1 to 6 nodes".into());
+        }
+        if self.resolution_ms > 50 {
+            return Err("resolution_ms exceeds 50, which would disturb the nodes' heartbeats".into());
         }
         let changes: Vec<_> =
             self.workloads.iter().filter(|(workload, _)| *workload == Workload::Regions).collect();
@@ -268,8 +314,11 @@ impl Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, regions, nodes_per_region, min_regions, .. } = self;
-        write!(f, "seed {seed}: {regions} x {nodes_per_region} nodes, min-regions {min_regions}")?;
+        let Self { seed, regions, nodes_per_region, min_regions, round_trip_ms, .. } = self;
+        write!(
+            f,
+            "seed {seed}: {regions} x {nodes_per_region} nodes, {round_trip_ms} ms apart, min-regions {min_regions}"
+        )?;
         let options = [
             (self.witness, "witness"),
             (self.automatic_failover, "automatic failover"),
@@ -313,8 +362,9 @@ mod tests {
 
     #[test]
     fn shrinking_keeps_only_what_the_failure_needs() {
-        let fails =
-            |plan: &Plan| plan.has(Action::Kill) && plan.has(Action::Failover) && !plan.workloads.is_empty();
+        let fails = |plan: &Plan| {
+            plan.has(Action::Kill) && plan.has(Action::PlannedFailover) && !plan.workloads.is_empty()
+        };
         let large = (0..)
             .map(Plan::from_seed)
             .find(|plan| fails(plan) && plan.steps.len() > 5 && plan.workloads.len() > 1);

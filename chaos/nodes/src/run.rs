@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use meridian_sdk::types::mutant::NodeMutant;
 use meridian_sim_hosts::control::{Exit, Program};
 use meridian_sim_hosts::{Simulation, Summary};
 
@@ -28,6 +29,8 @@ pub enum Error {
     Plan { path: PathBuf, reason: String },
     #[error("no plan has all of {0:?}; pass --with a text from a plan's first line, or the name of a step")]
     NoSuchPlan(Vec<String>),
+    #[error("there is no mutant named {0}; choose one from chaos/nodes/src/mutants.rs")]
+    NoSuchMutant(String),
     #[error("cannot find the server {path}: {source}; run `make build`, or correct MERIDIAN_BIN")]
     Server { path: PathBuf, source: io::Error },
     #[error("cannot create {path}: {source}; name a new directory within an existing one")]
@@ -95,6 +98,8 @@ impl Run {
                 stdout: CLIENT_LOG.into(),
                 stderr: CLIENT_LOG.into(),
             },
+            environment: plan.mutant.iter().map(|name| format!("{}={name}", NodeMutant::VARIABLE)).collect(),
+            resolution: Duration::from_millis(plan.resolution_ms),
             max_simulated_time: Duration::from_secs(600),
             trace_file: options.trace.clone(),
         };
@@ -110,7 +115,7 @@ impl Run {
 
     /// The first failure that is not on the list of known failures.
     pub fn new_failure(&self) -> Option<&Failure> {
-        self.report.failures.iter().find(|failure| known_failures::find(&self.plan, failure).is_none())
+        self.report.failures.iter().find(|failure| known_failures::matching(&self.plan, failure).is_empty())
     }
 }
 
@@ -119,9 +124,9 @@ impl fmt::Display for Run {
         writeln!(f, "{}", self.plan)?;
         self.report.timeline.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         for failure in &self.report.failures {
-            match known_failures::find(&self.plan, failure) {
-                Some(known) => write!(f, "KNOWN ({}): ", known.name)?,
-                None => write!(f, "FAILED: ")?,
+            match known_failures::matching(&self.plan, failure).as_slice() {
+                [] => write!(f, "FAILED: ")?,
+                names => write!(f, "KNOWN ({}): ", names.join("; "))?,
             }
             writeln!(f, "{failure}")?;
         }

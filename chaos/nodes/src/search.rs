@@ -50,9 +50,10 @@ impl Totals {
         if run.new_failure().is_some() {
             self.failed_seeds.insert(run.plan.seed);
         }
-        for known in run.report.failures.iter().filter_map(|failure| known_failures::find(&run.plan, failure))
+        for known in
+            run.report.failures.iter().flat_map(|failure| known_failures::matching(&run.plan, failure))
         {
-            self.seeds_by_known_failure.entry(known.name).or_default().insert(run.plan.seed);
+            self.seeds_by_known_failure.entry(known).or_default().insert(run.plan.seed);
         }
         self.simulated_time += run.summary.simulated_time;
         for (what, count) in run.report.coverage {

@@ -33,15 +33,17 @@ pub async fn run(cluster: &Cluster, step: &Step) {
                 .await;
             }
         }
-        Action::Failover | Action::ForcedFailover => {
+        Action::PlannedFailover | Action::ForcedFailover => {
             let force = if step.action == Action::ForcedFailover { "--force" } else { "" };
             cluster.possible_forced_failovers.update(|count| count + 1);
             let output =
                 operate(cluster, step, &format!("region failover {region} --to {other_region} {force}"))
                     .await;
-            if serde_json::from_str::<serde_json::Value>(&output.stdout)
-                .is_ok_and(|result| result["forced"] == false)
-            {
+            let result: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+            if result["forced"] == false {
+                let groups = result["groups"].as_array().into_iter().flatten();
+                let moved = groups.filter(|group| group["error"].is_null() && group["pending"] == false);
+                cluster.groups_moved_as_planned.borrow_mut().extend(moved.cloned());
                 cluster.possible_forced_failovers.update(|count| count - 1);
             }
         }

@@ -17,6 +17,8 @@ pub enum Invariant {
     TablesAreCurrent,
     /// Work whose completion was confirmed is delivered again only after a forced failover.
     FinishedWorkStaysFinished,
+    /// A partition or a job has one owner at a time, and a former owner cannot commit it.
+    OneOwnerAtATime,
     /// A job that exhausts its attempts becomes one dead letter.
     FailedJobsBecomeDeadLetters,
     /// Readers receive all events of a transaction, or none.

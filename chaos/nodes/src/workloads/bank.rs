@@ -8,7 +8,7 @@ mod history;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use kafka_protocol::ResponseError;
@@ -18,6 +18,7 @@ use self::history::{History, Ledger, Outcome, Transfer};
 use crate::context::Context;
 use crate::kafka::{Client, Error, Member, Producer, RETRY_BACKOFF, TopicPartition};
 use crate::plan::StreamKind;
+use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 
 /// More than the processor can handle during the faults.
@@ -65,7 +66,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         })?;
     context.ready().await;
 
-    let tellers = ["teller-1", "teller-2"].into_iter().take(rand::random_range(1..=2));
+    let tellers = ["teller-1", "teller-2"].into_iter().take(rand::random_range(0..=2));
     let tellers = join_all(tellers.map(|name| bank.run_teller(name)));
     let processor = Box::pin(bank.run_processor(context.regions()[0], input_end));
     let auditor = Box::pin(bank.run_auditor());
@@ -77,7 +78,16 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         .within_bound("the restarted processor", Box::pin(bank.run_processor(region, input_end)))
         .await?;
     let ledgers = context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region))).await?;
-    Ok(bank.history.into_inner().check(&ledgers))
+    let history = bank.history.take();
+    let violations = history.check(&ledgers);
+    if !violations.is_empty() {
+        let moves = context.forced_moves(&bank.debits).await;
+        for (id, circumstance) in history.explain_losses(&ledgers[0], &moves) {
+            context.log(format!("transfer {id} is lost: {circumstance:?}"));
+            context.observe(circumstance);
+        }
+    }
+    Ok(violations)
 }
 
 impl<'a> Bank<'a> {
@@ -176,6 +186,9 @@ impl<'a> Bank<'a> {
             }
             let client = Client::new(self.context, producer.region());
             let mut member = Member::join(client, &self.context.name(PROCESSOR), self.input.clone()).await?;
+            if producer.region() != self.context.regions()[0] {
+                self.context.observe(Circumstance::ConsumersChangedRegion);
+            }
             while member.position < input_end {
                 let max_requests =
                     if self.context.is_healed() { REQUEST_COUNT } else { rand::random_range(1..=3) };
@@ -213,12 +226,15 @@ impl<'a> Bank<'a> {
         self.context.log(format!("transfer {id} starts in {region}: {entries:?}, for {requests:?}"));
         self.history.borrow_mut().transfers.push(Transfer {
             region,
+            producer: producer.transactional_id.to_string(),
             entries,
             requests,
             outcome: Outcome::Abandoned,
+            confirmed_at: None,
+            was_behind_open: false,
         });
         let record = |outcome: Outcome, step: &str| {
-            self.history.borrow_mut().transfers[id].outcome = outcome;
+            self.history.borrow_mut().set_outcome(id, outcome, SystemTime::now());
             self.context.log(format!("transfer {id}: {step}"));
             self.context.count(&format!("bank: {step}"));
             outcome

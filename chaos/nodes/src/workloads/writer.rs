@@ -178,7 +178,10 @@ impl<'a> Writer<'a> {
                 let position = Position { lane: ack.lane, offset: ack.offset };
                 self.sent.borrow_mut()[number].acknowledged_at = Some(position);
                 self.sent.borrow_mut()[number].durable_in = ack.regions.to_vec();
-                self.context.on_confirmation();
+                // The queue workload aims steps at its leases and results instead.
+                if self.workload != "queue" {
+                    self.context.on_confirmation();
+                }
                 let what = if ack.duplicate { "retry deduplicated" } else { "publish acknowledged" };
                 self.trace(what, format_args!("{detail} at {position}"));
             }

@@ -1,8 +1,10 @@
 //! What the bank's clients saw, and the rules that it must satisfy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use crate::kafka::TopicPartition;
+use crate::report::Circumstance;
 use crate::violation::Invariant::{self, *};
 use crate::violation::Violation;
 
@@ -21,11 +23,15 @@ pub enum Outcome {
 
 pub struct Transfer {
     pub region: &'static str,
+    pub producer: String,
     /// The debit and the credit.
     pub entries: [Entry; 2],
     /// The input whose offset the transaction commits.
     pub requests: Vec<String>,
     pub outcome: Outcome,
+    pub confirmed_at: Option<SystemTime>,
+    /// Whether an earlier transaction was still open in one of its partitions when it was confirmed.
+    pub was_behind_open: bool,
 }
 
 /// The committed entries of one region and their offsets, after all transactions have ended.
@@ -43,6 +49,43 @@ pub struct History {
 }
 
 impl History {
+    pub fn set_outcome(&mut self, id: usize, outcome: Outcome, now: SystemTime) {
+        let own = &self.transfers[id];
+        let in_region = self.transfers.iter().enumerate().filter(|(_, other)| other.region == own.region);
+        let latest: BTreeMap<_, _> = in_region.map(|(id, other)| (&other.producer, (id, other))).collect();
+        let was_behind_open = latest.into_values().any(|(other_id, other)| {
+            other_id < id
+                && other.outcome == Outcome::Abandoned
+                && other.entries.iter().zip(&own.entries).any(|(a, b)| a.0 == b.0)
+        });
+        let own = &mut self.transfers[id];
+        (own.outcome, own.was_behind_open) = (outcome, was_behind_open);
+        own.confirmed_at = (outcome == Outcome::Committed).then_some(now);
+    }
+
+    /// Relates each lost commit to the forced move of its region that is closest in time.
+    pub fn explain_losses(
+        &self,
+        ledger: &Ledger,
+        moves: &[(String, SystemTime)],
+    ) -> Vec<(usize, Circumstance)> {
+        let explain = |transfer: &Transfer| {
+            let confirmed_at = transfer.confirmed_at?;
+            let own_moves = moves.iter().filter(|(region, _)| region == transfer.region).map(|&(_, at)| at);
+            let moved_at =
+                own_moves.min_by_key(|&at| at.max(confirmed_at).duration_since(at.min(confirmed_at)).ok())?;
+            Some(match (confirmed_at > moved_at, transfer.was_behind_open) {
+                (true, _) => Circumstance::CommitAfterMove,
+                (false, true) => Circumstance::CommitBehindOpenTransaction,
+                (false, false) => Circumstance::CommitBeforeMove,
+            })
+        };
+        let is_stored = |entry| ledger.entries.iter().any(|(_, stored)| stored == entry);
+        let lost =
+            self.transfers.iter().enumerate().filter(|(_, transfer)| !transfer.entries.iter().all(is_stored));
+        lost.filter_map(|(id, transfer)| Some((id, explain(transfer)?))).collect()
+    }
+
     /// Returns the first violation of each invariant.
     pub fn check(&self, ledgers: &[Ledger]) -> Vec<Violation> {
         let mut violations = BTreeMap::new();
@@ -137,6 +180,9 @@ mod tests {
             entries: ["d", "c"].map(|side| entry(&format!("{side}{id}"))),
             requests: if outcome == Unknown { requests.clone() } else { Vec::new() },
             outcome,
+            producer: id.to_string(),
+            confirmed_at: None,
+            was_behind_open: false,
         });
         let history = History {
             transfers: transfers.collect(),

@@ -48,7 +48,7 @@ impl<'a> Deployment<'a> {
     /// Creates a stream, and runs `meridian KIND create` with `options`. `kind` is "group" or "queue".
     pub async fn create(context: &'a Context, kind: &'static str, options: &str) -> Result<Self, Violation> {
         let writer = Writer::create(context, kind).await?;
-        let (name, is_global) = (context.name("consumers"), rand::random_bool(0.6));
+        let (name, is_global) = (context.name("consumers"), rand::random_bool(0.8));
         let (scope, first_region) =
             if is_global { ("global", context.regions()[0]) } else { ("region", context.random_region()) };
         let args = format!("{kind} create {} {name} --scope {scope} {options}", writer.stream);

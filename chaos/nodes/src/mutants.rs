@@ -1,0 +1,76 @@
+//! Tests the workloads and their checkers: each deliberate bug must make a seed fail that passes without it.
+
+use std::num::NonZero;
+
+use meridian_sdk::types::mutant::NodeMutant::{self, *};
+
+use crate::plan::Workload::{self, *};
+use crate::plan::{Action, Plan};
+use crate::run::{Error, Options, Run};
+
+/// Each mutant, the workload that detects it, and what a plan needs to reach it (see `run --with`).
+#[rustfmt::skip]
+const MUTANTS: &[(NodeMutant, Workload, &[&str])] = &[
+    (NoWriteFence, Events, &["Events on Home", "200 ms apart", "PlannedFailover us"]),
+    (ReaderNotToldOfCut, Events, &["Events on Home", "3 x 1", "Isolate us", "Failover us"]),
+    (LaggingNodeDelivers, Events, &["Events on Home", "3 x 1", "Isolate us", "Failover us"]),
+    (LateEventsNotAppended, Events, &["Events on Home", "3 x 1", "min-regions 1", "Isolate us", "Failover us"]),
+    (DecideWithoutMajority, Events, &["Events on Ordered", "3 x 1", "Link us to eu", "Link us to ap", "ForcedFailover us"]),
+    (MoveWithoutFencing, Events, &["Events on Ordered", "3 x 1", "Link us to eu", "Link ap to eu", "ForcedFailover us to eu"]),
+    (LeasedBeforeKept, Queue, &["1 x 3", "PowerLoss"]),
+    (CommitNotFenced, Group, &["1 x 3"]),
+    (CommitsWhatWasRead, Group, &["1 x 3"]),
+    (QueueReadsOn, Queue, &["1 x 3", "PowerLoss"]),
+    (LettersNotNoted, Queue, &["1 x 3", "PowerLoss"]),
+    (RowsTornApart, Queue, &["1 x 3", "PowerLoss"]),
+];
+
+#[derive(Debug, clap::Args)]
+pub struct Hunt {
+    /// Default: all mutants.
+    names: Vec<String>,
+    /// The first seed.
+    #[arg(long, default_value = "0")]
+    from: u64,
+    /// The number of seeds after which a mutant counts as missed.
+    #[arg(long, default_value = "60")]
+    seeds: NonZero<usize>,
+}
+
+impl Hunt {
+    /// Returns whether all mutants were caught.
+    pub fn run(&self) -> Result<bool, Error> {
+        let find = |name: &String| {
+            let entry = MUTANTS.iter().find(|(mutant, ..)| format!("{mutant:?}") == *name);
+            entry.copied().ok_or_else(|| Error::NoSuchMutant(name.clone()))
+        };
+        let chosen = self.names.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+        let mut all_caught = true;
+        for &(mutant, workload, texts) in if chosen.is_empty() { MUTANTS } else { &chosen } {
+            all_caught &= self.catch(mutant, workload, texts)?;
+        }
+        Ok(all_caught)
+    }
+
+    fn catch(&self, mutant: NodeMutant, workload: Workload, texts: &[&str]) -> Result<bool, Error> {
+        let plans = (self.from..=u64::MAX).map(Plan::from_seed).filter(|plan| {
+            matches!(plan.workloads[..], [(only, _)] if only == workload)
+// Damage can cause the same failures as a mutant.
+&& !plan.has(Action::Corrupt)
+                && texts.iter().all(|text| plan.mentions(text))
+        });
+        for (count, plan) in (1..=self.seeds.get()).zip(plans) {
+            let mutated = Plan { mutant: Some(format!("{mutant:?}")), ..plan.clone() };
+            let mutated = Run::simulate(mutated, &Options::default())?;
+            let Some(failure) = mutated.new_failure() else { continue };
+            let original = Run::simulate(plan, &Options::default())?;
+            if original.new_failure().is_none() {
+                println!("{mutant:?}: caught in run {count}, by seed {}: {failure}", original.plan.seed);
+                return Ok(true);
+            }
+            println!("This seed also fails without the mutant:\n{original}");
+        }
+        println!("{mutant:?}: MISSED in {} seeds", self.seeds);
+        Ok(false)
+    }
+}

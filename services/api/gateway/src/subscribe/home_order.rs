@@ -28,12 +28,14 @@ pub(crate) fn next_readable_lane_range(
 
 /// Whether `cursor` has read events from an origin that `home` does not list, or past the cut of a planned move. This
 /// node has then not yet applied the move that places those events in the stream's order.
-pub(crate) fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor) -> bool {
+///
+/// A planned cut counts only if `home` may be stale, because the old home can write transaction markers past it.
+pub(crate) fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor, may_be_stale: bool) -> bool {
     cursor.lanes().any(|(lane, next)| {
         let last_segment = home.segments.iter().rfind(|segment| segment.origin == lane.origin);
         lane.origin != home.origin
             && next > home.ordered_end(lane.partition, lane.origin)
-            && last_segment.is_none_or(|segment| segment.kind == SegmentKind::Planned)
+            && last_segment.is_none_or(|segment| may_be_stale && segment.kind == SegmentKind::Planned)
     })
 }
 
@@ -134,8 +136,8 @@ mod tests {
         let mut cursor = us_cursor([10, 10]);
         cursor.set(EU, Partition(0), Offset(1));
         assert!(
-            is_cursor_from_newer_home(&StreamHome::new(US, false), &cursor)
-                && !is_cursor_from_newer_home(&moved_home(), &cursor)
+            is_cursor_from_newer_home(&StreamHome::new(US, false), &cursor, false)
+                && !is_cursor_from_newer_home(&moved_home(), &cursor, true)
         );
     }
 
@@ -146,10 +148,14 @@ mod tests {
         for (origin, is_node_behind) in [(EU, true), (US, false)] {
             home.begin_move(Move { to: origin.region, is_forced: false });
             home.finish_move(origin, &cut, Timestamp(1));
-            assert_eq!(is_cursor_from_newer_home(&home, &past_cut), is_node_behind);
-            assert!(!is_cursor_from_newer_home(&home, &cut));
+            assert_eq!(is_cursor_from_newer_home(&home, &past_cut, true), is_node_behind);
+            assert!(!is_cursor_from_newer_home(&home, &past_cut, false));
+            assert!(!is_cursor_from_newer_home(&home, &cut, true));
         }
-        assert!(!is_cursor_from_newer_home(&moved_home(), &past_cut), "late events can follow a forced cut");
+        assert!(
+            !is_cursor_from_newer_home(&moved_home(), &past_cut, true),
+            "late events can follow a forced cut"
+        );
     }
 
     #[test]

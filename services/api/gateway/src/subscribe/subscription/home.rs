@@ -67,13 +67,14 @@ impl Subscription {
     /// # Errors
     /// Same as [`Subscription::refresh_home`].
     pub(super) async fn check_start_in_home_order(&mut self) -> Result<(), ApiError> {
-        let Some(state) = self.home_state.as_ref().filter(|state| state.delivers_in_order) else {
+        let Some(state) = self.home_state.as_mut().filter(|state| state.delivers_in_order) else {
             return Ok(());
         };
         if first_event_read_past_cut(&state.home, self.plan.cursor()).is_some() {
             // Update the catalog first, because the cursor may come from a node that has applied more home moves than
-            // this one.
-            let _ = self.gateway.catalog().read_barrier_failing_on_outage().await;
+            // this one. If the update fails, assume that it does until the cursor is checked.
+            state.reader_knows_newer_home =
+                self.gateway.catalog().read_barrier_failing_on_outage().await.is_err();
             self.refresh_home()?;
         }
         self.check_cursor_not_past_cut()
@@ -88,7 +89,8 @@ impl Subscription {
         else {
             return Ok(());
         };
-        *reader_knows_newer_home = is_cursor_from_newer_home(home, self.plan.cursor());
+        *reader_knows_newer_home =
+            is_cursor_from_newer_home(home, self.plan.cursor(), *reader_knows_newer_home);
         if *reader_knows_newer_home || NodeMutant::ReaderNotToldOfCut.is_enabled() {
             return Ok(());
         }

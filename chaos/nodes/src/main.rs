@@ -8,6 +8,7 @@ mod known_failures;
 mod mutants;
 mod node;
 mod plan;
+mod recoveries;
 mod report;
 mod run;
 mod search;

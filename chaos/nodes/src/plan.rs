@@ -7,6 +7,8 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
+use crate::node::WITNESS_REGION;
+
 pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 /// Steps start within this time, and workloads run for at least as long.
 pub const FAULT_PERIOD_MS: u64 = 15_000;
@@ -169,6 +171,11 @@ impl Plan {
         }
         plan.add_steps(random);
         plan.resolution_ms = pick(random, &[1, 10, 25, 25]);
+        if witness && random.random_bool(0.5) {
+            let action = pick(random, &[Action::PowerLoss, Action::Terminate, Action::Isolate]);
+            let (at_ms, region) = (random.random_range(0..FAULT_PERIOD_MS), WITNESS_REGION.into());
+            plan.steps.push(Step { at_ms, action, region, node: None, ..plan.steps[0].clone() });
+        }
         plan
     }
 
@@ -277,9 +284,10 @@ impl Plan {
             );
         }
         let exists = |step: &&Step| {
-            [&step.region, &step.other_region]
-                .iter()
-                .all(|region| self.region_names().contains(&region.as_str()))
+            let has_region = |name: &str| self.region_names().contains(&name);
+            let is_witness = self.witness && step.region == WITNESS_REGION && step.action != Action::Corrupt;
+            (has_region(&step.region) || is_witness)
+                && has_region(&step.other_region)
                 && step.node.is_none_or(|node| (1..=self.nodes_per_region).contains(&node))
         };
         match self.steps.iter().find(|step| !exists(step)) {

@@ -10,9 +10,9 @@ use meridian_sim_hosts::control::{Exit, Program};
 use meridian_sim_hosts::{Simulation, Summary};
 
 use crate::cluster::{CLIENT_HOST, SERVER_LINK};
-use crate::known_failures;
 use crate::plan::Plan;
 use crate::report::{Failure, Report};
+use crate::{known_failures, recoveries};
 
 pub const PLAN_FILE: &str = "plan.json";
 pub const REPORT_FILE: &str = "report.json";
@@ -110,7 +110,9 @@ impl Run {
             return Err(Error::Driver { seed, exit: summary.driver_exit });
         }
         let report = serde_json::from_slice(&fs::read(simulation.directory.join(REPORT_FILE))?);
-        Ok(Self { plan, report: report.map_err(io::Error::from)?, summary })
+        let mut report: Report = report.map_err(io::Error::from)?;
+        report.coverage.extend(recoveries::count(&plan, &simulation.directory)?);
+        Ok(Self { plan, report, summary })
     }
 
     /// The first failure that is not on the list of known failures.

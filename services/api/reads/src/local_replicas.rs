@@ -34,9 +34,8 @@ impl ReadRouter {
                 }
                 let trim_offset = catalog.trimmed_before_offset(lane).min(state.end_offset);
                 let start_offset = if trim_offset > state.start_offset {
-                    // A trim deletes only whole batches. A damaged batch must not fail the lookup of all lanes.
-                    let header = reader.header_at_offset(lane, trim_offset).ok().flatten();
-                    header.map_or(trim_offset, |header| header.base_offset)
+                    // A trim deletes only whole batches.
+                    reader.batch_start_offset(lane, trim_offset)?
                 } else {
                     state.start_offset
                 };

@@ -327,6 +327,14 @@ impl LogReader {
         }
     }
 
+    /// Returns the first offset of the batch that contains `offset`, or `offset` if there is none. Reads only the index.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn batch_start_offset(&self, lane: Lane, offset: Offset) -> Result<Offset, ReadError> {
+        Ok(self.index.read_lane(lane, offset, 1)?.pop().map_or(offset, |frame| frame.base_offset.min(offset)))
+    }
+
     /// Returns whether a checkpoint has replaced the frame on this node, so that the frame's chain hash is no longer
     /// known. The last frame that a checkpoint replaces does not count, because the checkpoint keeps its hash.
     ///

@@ -11,9 +11,9 @@ pub mod control;
 mod kernel;
 pub mod testing;
 
-use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use control::{Exit, Program};
 #[cfg(target_arch = "x86_64")]
@@ -61,8 +61,24 @@ pub enum Error {
     UnsupportedCall { program: PathBuf, number: i64, args: [u64; 6] },
     #[error("the driver did not exit within {0:?} of simulated time; its output shows what it waits for")]
     TimeLimit(Duration),
+    #[error("cannot create the trace file {path}: {source}; name a file in an existing directory")]
+    TraceFile { path: PathBuf, source: io::Error },
     #[error("cannot access a simulated process or its files: {0}; check this machine's free memory")]
     Io(#[from] io::Error),
+}
+
+/// Creates a directory in memory for one run, and removes those that interrupted processes have left.
+pub fn create_run_directory() -> io::Result<tempfile::TempDir> {
+    const PREFIX: &str = "meridian-run-";
+    for entry in fs::read_dir("/dev/shm")?.flatten() {
+        let name = entry.file_name();
+        let owner = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.split_once('-'));
+        if owner.is_some_and(|(process, _)| !Path::new("/proc").join(process).exists()) {
+            // It may belong to another user, or a concurrent run may be removing it.
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+    tempfile::TempDir::with_prefix_in(format!("{PREFIX}{}-", std::process::id()), "/dev/shm")
 }
 
 #[cfg(not(target_arch = "x86_64"))]

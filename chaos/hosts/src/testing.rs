@@ -44,7 +44,7 @@ pub fn has_passed_in_simulation() -> bool {
 fn run_test(name: &str) -> Result<(), Error> {
     let seed =
         env::var(SEED_VARIABLE).map_or(0, |seed| seed.parse().expect("MERIDIAN_TEST_SEED is a number"));
-    let directory = tempfile::TempDir::with_prefix_in("meridian-test-", "/dev/shm")?;
+    let directory = crate::create_run_directory()?;
     let summary = crate::run(&Simulation {
         seed,
         directory: directory.path().into(),

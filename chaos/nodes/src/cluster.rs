@@ -195,6 +195,12 @@ impl Cluster {
                         self.count("node: restarted");
                     }
                     Some(Some(_)) if node.has_exited_after_removal() => continue,
+                    Some(Some(_)) if node.has_failed_to_start_on_full_disk() => {
+                        if node.holds.get() > 0 {
+                            continue;
+                        }
+                        self.count("node: restarted after failing to start on a full disk");
+                    }
                     Some(Some(exit)) => {
                         let log = fs::read_to_string(node.log_path()).unwrap_or_default();
                         let lines: Vec<_> = log.lines().collect();

@@ -109,7 +109,11 @@ impl Context {
             if self.cluster.groups_moved_as_planned.borrow().iter().any(is_own) {
                 self.observe(Circumstance::ConsumersMovedAsPlanned);
             }
-            if !self.forced_moves(&stream).await.is_empty() {
+            for (region, at) in self.forced_moves(&stream).await {
+                let seconds = at.elapsed().unwrap_or_default().as_secs_f64();
+                self.cluster.add_to_timeline(format_args!(
+                    "{stream} was moved from {region} by force {seconds:.1} s ago"
+                ));
                 self.observe(Circumstance::ForcedMove);
             }
         }

@@ -89,14 +89,21 @@ const FAILOVER: &[KnownFailure] = &[
     },
 ];
 
-const DISKS_AND_BACKUPS: &[KnownFailure] = &[KnownFailure {
-    name: "recovery discards a damaged last write, even if it was acknowledged",
-    invariants: &[AcknowledgedEventsSurvive, LossesAreReported, ReadersAgree, Progress],
-    trigger: |_, failure| {
-        failure.follows(LastBlockDamaged)
-            && (failure.violation.invariant != Progress || failure.follows(EventSkipped))
+const DISKS_AND_BACKUPS: &[KnownFailure] = &[
+    KnownFailure {
+        name: "recovery discards a damaged last write, even if it was acknowledged",
+        invariants: &[AcknowledgedEventsSurvive, LossesAreReported, ReadersAgree, Progress],
+        trigger: |_, failure| {
+            failure.follows(LastBlockDamaged)
+                && (failure.violation.invariant != Progress || failure.follows(EventSkipped))
+        },
     },
-}];
+    KnownFailure {
+        name: "a restored backup reorders keys that moved to another partition",
+        invariants: &[KeysStayInOrder],
+        trigger: |plan, failure| matches!(failure.workload, Some((Backup, _))) && plan.has(AddPartitions),
+    },
+];
 
 /// One failure can have several causes.
 pub fn matching(plan: &Plan, failure: &Failure) -> Vec<&'static str> {

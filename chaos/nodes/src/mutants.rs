@@ -8,9 +8,11 @@ use crate::plan::Workload::{self, *};
 use crate::plan::{Action, Plan};
 use crate::run::{Error, Options, Run};
 
-/// Each mutant, the workload that detects it, and what a plan needs to reach it (see `run --with`).
+/// A mutant, the workload that detects it, and what a plan needs to reach it (see `run --with`).
+type Target = (NodeMutant, Workload, &'static [&'static str]);
+
 #[rustfmt::skip]
-const MUTANTS: &[(NodeMutant, Workload, &[&str])] = &[
+const MUTANTS: &[Target] = &[
     (NoWriteFence, Events, &["Events on Home", "200 ms apart", "PlannedFailover us"]),
     (ReaderNotToldOfCut, Events, &["Events on Home", "3 x 1", "Isolate us", "Failover us"]),
     (LaggingNodeDelivers, Events, &["Events on Home", "3 x 1", "Isolate us", "Failover us"]),
@@ -24,6 +26,11 @@ const MUTANTS: &[(NodeMutant, Workload, &[&str])] = &[
     (LettersNotNoted, Queue, &["1 x 3", "PowerLoss"]),
     (RowsTornApart, Queue, &["1 x 3", "PowerLoss"]),
 ];
+
+pub fn find(name: &str) -> Result<Target, Error> {
+    let target = MUTANTS.iter().find(|(mutant, ..)| format!("{mutant:?}") == name);
+    target.copied().ok_or_else(|| Error::NoSuchMutant(name.into()))
+}
 
 #[derive(Debug, clap::Args)]
 pub struct Hunt {
@@ -40,11 +47,7 @@ pub struct Hunt {
 impl Hunt {
     /// Returns whether all mutants were caught.
     pub fn run(&self) -> Result<bool, Error> {
-        let find = |name: &String| {
-            let entry = MUTANTS.iter().find(|(mutant, ..)| format!("{mutant:?}") == *name);
-            entry.copied().ok_or_else(|| Error::NoSuchMutant(name.clone()))
-        };
-        let chosen = self.names.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+        let chosen = self.names.iter().map(|name| find(name)).collect::<Result<Vec<_>, _>>()?;
         let mut all_caught = true;
         for &(mutant, workload, texts) in if chosen.is_empty() { MUTANTS } else { &chosen } {
             all_caught &= self.catch(mutant, workload, texts)?;
@@ -70,7 +73,7 @@ impl Hunt {
             }
             println!("This seed also fails without the mutant:\n{original}");
         }
-        println!("{mutant:?}: MISSED in {} seeds", self.seeds);
+        println!("{mutant:?}: MISSED in {} seeds; check that the server is a development build", self.seeds);
         Ok(false)
     }
 }

@@ -70,6 +70,15 @@ impl Node {
         self.is_being_removed.get() && self.process.get().and_then(control::exit_of) == Some(Exit::Code(2))
     }
 
+    pub fn has_failed_to_start_on_full_disk(&self) -> bool {
+        let log = fs::read_to_string(self.log_path()).unwrap_or_default();
+        let last_start = log.rsplit("meridian_node::serve: starting").next().unwrap_or_default();
+        let error = last_start.lines().last().unwrap_or_default();
+        matches!(self.process.get().and_then(control::exit_of), Some(Exit::Code(_)))
+            && (error.contains("No space left") || error.contains("disk space"))
+            && (error.contains("boot counter") || !last_start.contains("gateway: ready"))
+    }
+
     pub fn name(&self) -> String {
         format!("{}-{}", self.region, self.number)
     }

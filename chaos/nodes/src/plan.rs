@@ -27,6 +27,7 @@ pub struct Plan {
     pub resolution_ms: u64,
     /// With authentication, the workloads alternate between two tenants.
     pub authentication: bool,
+    /// The `--min-regions` of the workloads' streams.
     pub min_regions: usize,
     pub automatic_failover: bool,
     pub workloads: Vec<(Workload, StreamKind)>,
@@ -57,9 +58,11 @@ pub enum StreamKind {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
+    /// Counted from the moment when all workloads are prepared, a few seconds into the timeline.
     pub at_ms: u64,
     /// Delays the step until the server next confirms a write.
     pub after_confirmation: bool,
+    /// How long the fault lasts.
     pub for_ms: u64,
     pub action: Action,
     pub region: String,
@@ -188,11 +191,12 @@ impl Plan {
         let possible: Vec<_> = possible.collect();
         // Outages between regions, and crashes and damage within one, are the hardest cases, and get more runs.
         let hard = if self.regions > 1 {
-            [Kill, Isolate, PauseLink, PauseLink]
+            [Kill, Isolate, Isolate, PauseLink, PauseLink]
         } else {
-            [Corrupt, Corrupt, PowerLoss, Isolate]
+            [Corrupt, Corrupt, Corrupt, PowerLoss, Isolate]
         };
-        let mut actions = vec![pick(random, &hard); pick(random, &[0, 2, 2, 2])];
+        let mut opening = random.random_bool(0.8).then(|| pick(random, &hard));
+        let mut actions = Vec::from_iter(opening);
         actions.extend(
             (0..random.random_range(usize::from(actions.is_empty())..=3)).map(|_| pick(random, &possible)),
         );
@@ -202,18 +206,27 @@ impl Plan {
             .then(|| pick(random, &[PlannedFailover, ForcedFailover]));
         let (mut at_ms, mut home) = (random.random_range(1000..4000), 0);
         while at_ms < FAULT_PERIOD_MS {
-            let mut action = pick(random, &actions);
+            let is_opening = opening.is_some();
+            let mut action = opening.take().unwrap_or_else(|| pick(random, &actions));
             if action == Corrupt && !std::mem::take(&mut may_corrupt) {
                 action = Kill;
             }
-            let strikes_home = action.is_failover() || random.random_bool(0.6);
+            let strikes_home = is_opening || action.is_failover() || random.random_bool(0.6);
             let region = if strikes_home { home } else { random.random_range(0..self.regions) };
             let other_region = (region + random.random_range(1..self.regions.max(2))) % self.regions;
-            let strikes_one_node =
-                self.nodes_per_region > 1 && !action.needs_two_regions() && random.random_bool(0.4);
+            let strikes_one_node = !is_opening
+                && self.nodes_per_region > 1
+                && !action.needs_two_regions()
+                && random.random_bool(0.4);
             let failover = failover.filter(|_| region == home && action.stops_mirroring());
-            // A forced failover takes several seconds, and most outages should outlast it.
-            let longest_ms = pick(random, &[if failover.is_some() { 20_000 } else { 1_000 }, 6_000, 18_000]);
+            // Failovers and elections take several seconds, and some outages must outlast them.
+            let longest_ms = if is_opening && self.regions > 1 {
+                24_000
+            } else if is_opening {
+                12_000
+            } else {
+                pick(random, &[1_000, 6_000, 18_000])
+            };
             let step = Step {
                 at_ms,
                 after_confirmation: !action.needs_two_regions() && random.random_bool(0.6),
@@ -231,7 +244,7 @@ impl Plan {
                 self.pause_detours(&step, random);
             }
             if let Some(action) = failover {
-                at_ms += random.random_range(0..step.for_ms / 3);
+                at_ms += random.random_range(0..step.for_ms / 4);
                 self.steps.push(Step { at_ms, action, node: None, after_confirmation: false, ..step });
                 at_ms += pick(random, &[0, step.for_ms / 2]);
             }
@@ -270,11 +283,23 @@ impl Plan {
 
     /// Checks a plan that may have been edited by hand.
     pub fn validate(&self) -> Result<(), String> {
-        if !(1..=5).contains(&self.regions) || !(1..=6).contains(&self.nodes_per_region) {
-            return Err("expected 1 to 5 regions of 1 to 6 nodes".into());
+        let longest_ms = self.steps.iter().map(|step| step.at_ms.saturating_add(step.for_ms)).max();
+        for (field, value, range) in [
+            ("regions", self.regions as u64, 1..=5),
+            ("nodes_per_region", self.nodes_per_region as u64, 1..=6),
+            ("shards_per_region", self.shards_per_region.into(), 1..=64),
+            ("min_regions", self.min_regions as u64, 1..=self.regions as u64),
+            ("round_trip_ms", self.round_trip_ms, 0..=2_000),
+            ("resolution_ms", self.resolution_ms, 0..=50),
+            ("the number of workloads", self.workloads.len() as u64, 1..=16),
+            ("a step's at_ms plus for_ms", longest_ms.unwrap_or(0), 0..=300_000),
+        ] {
+            if !range.contains(&value) {
+                return Err(format!("{field} is {value}, but must be {} to {}", range.start(), range.end()));
+            }
         }
-        if self.resolution_ms > 50 {
-            return Err("resolution_ms exceeds 50, which would disturb the nodes' heartbeats".into());
+        if let Some(name) = &self.mutant {
+            crate::mutants::find(name).map_err(|error| error.to_string())?;
         }
         let changes: Vec<_> =
             self.workloads.iter().filter(|(workload, _)| *workload == Workload::Regions).collect();
@@ -291,9 +316,9 @@ impl Plan {
                 && step.node.is_none_or(|node| (1..=self.nodes_per_region).contains(&node))
         };
         match self.steps.iter().find(|step| !exists(step)) {
-            Some(step) => {
-                Err(format!("the step \"{step}\" names a region or node that the plan does not have"))
-            }
+            Some(step) => Err(format!(
+                "the step \"{step}\" has a region, other_region or node that the plan does not have"
+            )),
             None => Ok(()),
         }
     }
@@ -309,7 +334,7 @@ impl Plan {
                     Some(index) => _ = smaller.workloads.remove(index),
                     None => _ = smaller.steps.remove(index),
                 }
-                if fails(&smaller)? {
+                if !smaller.workloads.is_empty() && fails(&smaller)? {
                     self = smaller;
                 }
             }
@@ -333,6 +358,7 @@ impl fmt::Display for Plan {
             (self.authentication, "authentication"),
         ];
         options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
+        self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }
 }

@@ -25,7 +25,9 @@ pub enum Error {
     Supervisor { seed: u64, source: meridian_sim_hosts::Error },
     #[error("seed {seed}: the clients ended with {exit:?}; replay it with --keep, and read {CLIENT_LOG}")]
     Driver { seed: u64, exit: Exit },
-    #[error("invalid plan {path}: {reason}; pass a seed, or a file that `shrink` wrote")]
+    #[error(
+        "invalid plan {path}: {reason}; pass a seed, or a file with the fields in chaos/nodes/src/plan.rs"
+    )]
     Plan { path: PathBuf, reason: String },
     #[error("no plan has all of {0:?}; pass --with a text from a plan's first line, or the name of a step")]
     NoSuchPlan(Vec<String>),
@@ -74,9 +76,12 @@ fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
 
 impl Run {
     pub fn simulate(plan: Plan, options: &Options) -> Result<Self, Error> {
-        let server = meridian_chaos::meridian_binary_path();
-        let server = server.canonicalize().map_err(|source| Error::Server { path: server.into(), source })?;
-        let temporary = tempfile::TempDir::with_prefix_in("meridian-sim-", "/dev/shm")?;
+        let server = match std::env::var_os("MERIDIAN_BIN") {
+            Some(path) => path.into(),
+            None => std::env::current_exe()?.with_file_name("meridian"),
+        };
+        let server = server.canonicalize().map_err(|source| Error::Server { path: server, source })?;
+        let temporary = meridian_sim_hosts::create_run_directory()?;
         // Programs behave differently on other file systems, so even a run that is kept takes place here.
         let directory = temporary.path().to_owned();
         if let Some(path) = &options.keep {
@@ -126,11 +131,9 @@ impl fmt::Display for Run {
         writeln!(f, "{}", self.plan)?;
         self.report.timeline.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         for failure in &self.report.failures {
-            match known_failures::matching(&self.plan, failure).as_slice() {
-                [] => write!(f, "FAILED: ")?,
-                names => write!(f, "KNOWN ({}): ", names.join("; "))?,
-            }
-            writeln!(f, "{failure}")?;
+            let causes = known_failures::matching(&self.plan, failure);
+            writeln!(f, "{}: {failure}", if causes.is_empty() { "FAILED" } else { "KNOWN" })?;
+            causes.iter().try_for_each(|cause| writeln!(f, "    possible cause: {cause}"))?;
         }
         let Summary { simulated_time, system_calls, trace_hash, .. } = self.summary;
         writeln!(f, "{simulated_time:.1?} simulated, {system_calls} system calls, trace {trace_hash:016x}")

@@ -110,10 +110,12 @@ impl Search {
         coverage.iter().for_each(|(what, count)| println!("{count:9} {what}"));
         seeds_by_known_failure.iter().for_each(|(name, seeds)| println!("KNOWN ({name}): seeds {seeds:?}"));
         println!(
-            "{runs} seeds simulated {simulated_time:.0?} in {:.0?}, {jobs} at a time",
+            "Seeds: {runs}, {jobs} at a time; simulated {simulated_time:.0?} in {:.0?}",
             started_at.elapsed()
         );
-        if !failed_seeds.is_empty() {
+        if failed_seeds.is_empty() {
+            println!("PASSED: no new failures");
+        } else {
             println!(
                 "FAILED: seeds {failed_seeds:?}; examine one with `replay SEED --keep DIR` or `shrink SEED`"
             );

@@ -72,7 +72,7 @@ pub async fn run(cluster: &Cluster, step: &Step) {
 
 /// Runs a command, which may fail because of the faults.
 async fn operate(cluster: &Cluster, step: &Step, args: &str) -> CommandOutput {
-    let output = cluster.command(&step.other_region, &format!("{args} --yes --json --timeout 10s")).await;
+    let output = cluster.command(&step.other_region, &format!("{args} --yes --json --timeout 15s")).await;
     let outcome = if output.exit == Exit::Code(0) { "succeeded" } else { "failed" };
     cluster.add_to_timeline(format_args!("`{}` {outcome}", args.trim()));
     cluster.count(format!("step: {:?}: command {outcome}", step.action));
@@ -110,7 +110,15 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
             cluster.add_to_timeline(format_args!("the clock is off by {millis} ms"));
             on_targets(&|host| Fault::ClockOffset { host, millis });
         }
-        Action::FullDisk => on_targets(&|host| Fault::DiskFull { host, is_full: true }),
+        Action::FullDisk => {
+            // Another program fills the disk once, or keeps taking the space that the node frees.
+            let fills = if rand::random_bool(0.5) { 1 } else { 40 };
+            for _ in 0..fills {
+                on_targets(&|host| Fault::DiskFull { host, is_full: true });
+                sleep(duration / fills).await;
+            }
+            return on_targets(&|host| Fault::DiskFull { host, is_full: false });
+        }
         _ => {
             return stop_nodes(cluster, step, cluster.nodes.iter().filter(|node| is_target(node)).collect())
                 .await;
@@ -120,7 +128,6 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
     match step.action {
         Action::LoseResponses => inject(Fault::ResetConnections(CLIENT_HOST)),
         Action::ClockJump => on_targets(&|host| Fault::ClockOffset { host, millis: 0 }),
-        Action::FullDisk => on_targets(&|host| Fault::DiskFull { host, is_full: false }),
         _ => {}
     }
 }
@@ -130,7 +137,7 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
 async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
     nodes.shuffle(&mut rand::rng());
     for (index, node) in nodes.iter().enumerate() {
-        if index == 1 && rand::random_bool(0.7) {
+        if index == 1 && rand::random_bool(0.8) {
             cluster.add_to_timeline(format_args!("{} stops first", nodes[0].name()));
             sleep(Duration::from_millis(rand::random_range(0..3000))).await;
             wait_for_confirmation(cluster).await;
@@ -146,7 +153,7 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
         });
     }
     if step.action == Action::Corrupt {
-        let in_last_block = rand::random_bool(0.6);
+        let in_last_block = rand::random_bool(0.75);
         cluster.is_last_block_damaged.update(|is_damaged| is_damaged || in_last_block);
         let place = nodes[nodes.len() / 2].corrupt_volume(in_last_block).expect("the volume is accessible");
         cluster.add_to_timeline(format_args!("a bit flips in {place}"));

@@ -674,7 +674,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     // Its checkers may use only what a client sees.
     LayerRule {
         crate_name: "meridian-sim-nodes",
-        allowed_crates: &["meridian-chaos", "meridian-sdk", "meridian-sim-hosts"],
+        allowed_crates: &["meridian-sdk", "meridian-sim-hosts"],
         forbidden_libraries: &[],
     },
     // The benchmarks use the networks and WAN emulation of chaos-live.

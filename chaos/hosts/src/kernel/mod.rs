@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::net::SocketAddrV4;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::libc;
@@ -77,6 +78,9 @@ fn round_up(time: Duration, resolution: Duration) -> Duration {
 impl Kernel {
     fn new(simulation: &Simulation) -> Result<Self, Error> {
         let mut random = Random::seed_from_u64(simulation.seed);
+        let create_trace = |path: &PathBuf| {
+            File::create(path).map_err(|source| Error::TraceFile { path: path.clone(), source })
+        };
         Ok(Self {
             simulation: simulation.clone(),
             now: START,
@@ -93,7 +97,7 @@ impl Kernel {
             locked_ports: BTreeSet::new(),
             system_calls: 0,
             trace_hash: Xxh3Default::new(),
-            trace_file: simulation.trace_file.as_ref().map(File::create).transpose()?.map(BufWriter::new),
+            trace_file: simulation.trace_file.as_ref().map(create_trace).transpose()?.map(BufWriter::new),
         })
     }
 

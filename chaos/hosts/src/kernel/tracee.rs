@@ -4,6 +4,7 @@
 
 use std::ffi::CString;
 use std::fs::{self, File};
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -49,6 +50,12 @@ impl Tracee {
     /// Starts a process, and stops it before its first instruction.
     pub fn spawn(program: &Program, simulation: &Simulation) -> io::Result<Self> {
         let directory = &simulation.directory;
+        // A child whose `execveat` fails could not report that, because the filter would stop it.
+        let mut magic = [0; 4];
+        File::open(directory.join(&program.path))?.read_exact(&mut magic)?;
+        if magic != *b"\x7fELF" {
+            return Err(io::Error::from_raw_os_error(libc::ENOEXEC));
+        }
         let append_to = |path| File::options().create(true).append(true).open(directory.join(path));
         let path = CString::new(program.path.as_os_str().as_bytes())?;
         let name = program.path.file_name().unwrap_or_default().as_bytes();

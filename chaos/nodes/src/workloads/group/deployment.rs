@@ -83,16 +83,30 @@ impl<'a> Deployment<'a> {
     async fn run_during_faults(&self, run_instance: &impl AsyncFn(Instance)) -> [&'static str; 2] {
         let context = self.writer.context;
         let has_standby = self.is_global && rand::random_bool(0.3);
-        let mut region = self.first_region;
+        let (started_at, mut region) = (Instant::now(), self.first_region);
+        // Most global applications are moved by the operator who fails over. The others move at random times.
+        let follows_failovers = self.is_global && rand::random_bool(0.8);
+        let mut failovers =
+            context.cluster.plan.steps.iter().filter(|step| follows_failovers && step.action.is_failover());
         loop {
             let regions = [region, if has_standby { context.random_region() } else { region }];
             self.writer.trace("instances deployed", regions.join(" and "));
             if context.is_healed() {
                 return regions;
             }
-            let until = Instant::now() + Duration::from_millis(rand::random_range(3000..12_000));
+            let failover = failovers.next();
+            let until = match failover {
+                Some(step) => started_at + Duration::from_millis(step.at_ms),
+                None => Instant::now() + Duration::from_millis(rand::random_range(3000..18_000)),
+            };
             join_all(regions.map(|region| self.keep_running(region, Some(until), run_instance))).await;
-            if self.is_global {
+            if let Some(step) = failover {
+                region = context
+                    .regions()
+                    .iter()
+                    .find(|&&name| name == step.other_region)
+                    .expect("the plan is valid");
+            } else if self.is_global {
                 region = context.random_region();
                 // A planned failover moves only a group or queue that has no members.
                 if !context.is_healed() && rand::random_bool(0.3) {

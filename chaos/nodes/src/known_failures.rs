@@ -92,7 +92,14 @@ const FAILOVER: &[KnownFailure] = &[
 const DISKS_AND_BACKUPS: &[KnownFailure] = &[
     KnownFailure {
         name: "recovery discards a damaged last write, even if it was acknowledged",
-        invariants: &[AcknowledgedEventsSurvive, LossesAreReported, ReadersAgree, Progress],
+        invariants: &[
+            AcknowledgedEventsSurvive,
+            LossesAreReported,
+            ReadersAgree,
+            FinishedWorkStaysFinished,
+            OneOwnerAtATime,
+            Progress,
+        ],
         trigger: |_, failure| {
             failure.follows(LastBlockDamaged)
                 && (failure.violation.invariant != Progress || failure.follows(EventSkipped))

@@ -95,7 +95,6 @@ async fn read_batches(node: &TestNode, count: usize) -> SubscriptionReader {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_with_connected_peers_and_clients() {
-    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let endpoints = vec![format!("http://{}", nodes[0].config.listen.client)];
     let admin = Client::connect(endpoints, ClientOptions::default()).unwrap().admin();
@@ -124,7 +123,6 @@ async fn restarts_with_connected_peers_and_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_while_publish_awaits_another_region() {
-    simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     nodes[0].create_stream(STREAM, 1).await;
     stop_and_check_closed(&mut nodes[1]).await;

@@ -5,40 +5,70 @@
 use std::process::Command;
 
 #[track_caller]
-fn simulator(args: &str, expected_code: i32) -> String {
-    let output =
-        Command::new(env!("CARGO_BIN_EXE_meridian-sim-nodes")).args(args.split(' ')).output().unwrap();
+fn simulator(args: &[&str], expected_code: i32) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_meridian-sim-nodes")).args(args).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(expected_code), "{text}");
     text
 }
 
-/// The output ends with a hash of the schedule and of all network traffic.
+/// Runs the first seed whose plan has all of `features`, and checks that it was not idle.
+fn first_seed_reaches(features: &[&str], counters: &[&str]) {
+    let filters = features.iter().flat_map(|feature| ["--with", feature]);
+    let report =
+        simulator(&["run", "--from", "0", "--seeds", "1"].into_iter().chain(filters).collect::<Vec<_>>(), 0);
+    for counter in counters {
+        let count = report.lines().find_map(|line| line.strip_suffix(counter)?.trim().parse::<u64>().ok());
+        assert!(count > Some(0), "no \"{counter}\" in\n{report}");
+    }
+}
+
+/// The output ends with a hash of the schedule and of all network traffic. Logging must not change it.
 #[test]
 fn two_processes_give_the_same_trace() {
-    let first = simulator("replay 1", 0);
+    let first = simulator(&["replay", "261"], 0);
     for expected in ["PowerLoss", "Corrupt", "restarts", "trace "] {
         assert!(first.contains(expected), "{first}");
     }
-    assert_eq!(first, simulator("replay 1", 0));
+    let directory = meridian_sim_hosts::create_run_directory().unwrap();
+    let kept = directory.path().join("kept");
+    let args = ["replay", "261", "--log", "info,meridian=debug", "--keep", kept.to_str().unwrap()];
+    assert_eq!(first, simulator(&args, 0));
+    assert!(std::fs::read_to_string(kept.join("us-1.log")).unwrap().contains("DEBUG"));
 }
 
 #[test]
-fn fixed_seeds_pass_and_no_workload_is_idle() {
-    let report = simulator("run --from 2 --seeds 5", 0);
-    for reached in [
-        "bank: commit confirmed",
-        "events: event read",
-        "group: completion confirmed",
-        "queue: dead letter read",
-        "step: Failover: command succeeded",
-        "node: restarted",
-    ] {
-        assert!(report.contains(reached), "no \"{reached}\" in\n{report}");
-    }
+fn bank_and_queue_run_through_a_failover() {
+    first_seed_reaches(
+        &["3 x 1", "authentication", "Bank on Home", "Queue", "Kill us", "ForcedFailover us"],
+        &["bank: commit confirmed", "queue: dead letter read", "recovery: home moved", "node: restarted"],
+    );
 }
 
 #[test]
-fn invalid_plan_is_rejected() {
-    assert!(simulator("replay Cargo.toml", 2).contains("invalid plan Cargo.toml"));
+fn events_group_and_backup_run_with_a_witness() {
+    first_seed_reaches(
+        &["2 x 1", "witness", "Events on Ordered", "Group", "Backup"],
+        &["events: event read", "group: completion confirmed", "backup: restore finished"],
+    );
+}
+
+#[test]
+fn retention_and_region_changes_run_on_a_full_disk() {
+    first_seed_reaches(
+        &["2 x 1", "Retention", "Regions", "FullDisk"],
+        &["retention: event read", "regions: region added", "step: FullDisk"],
+    );
+}
+
+#[test]
+fn a_mutant_is_caught() {
+    assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));
+}
+
+#[test]
+fn invalid_input_is_rejected() {
+    assert!(simulator(&["replay", "Cargo.toml"], 2).contains("invalid plan Cargo.toml"));
+    assert!(simulator(&["mutants", "Nope"], 2).contains("no mutant named Nope"));
+    assert!(simulator(&["run", "--with", "Nope"], 2).contains("no plan has"));
 }

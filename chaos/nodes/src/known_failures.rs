@@ -68,6 +68,14 @@ const FAILOVER: &[KnownFailure] = &[
         },
     },
     KnownFailure {
+        name: "a key loses its order across added partitions, after a clock jump or in a trimmed stream",
+        invariants: &[KeysStayInOrder],
+        trigger: |plan, failure| {
+            plan.has(AddPartitions)
+                && (plan.has(ClockJump) || matches!(failure.workload, Some((Retention, Home | Ordered))))
+        },
+    },
+    KnownFailure {
         name: "a planned failover repeats finished jobs",
         invariants: &[FinishedWorkStaysFinished],
         trigger: |_, failure| {
@@ -104,6 +112,11 @@ const DISKS_AND_BACKUPS: &[KnownFailure] = &[
             failure.follows(LastBlockDamaged)
                 && (failure.violation.invariant != Progress || failure.follows(EventSkipped))
         },
+    },
+    KnownFailure {
+        name: "a backup that records an outdated partition count cannot be restored",
+        invariants: &[Progress],
+        trigger: |plan, failure| plan.has(AddPartitions) && failure.follows(RestoreLacksPartition),
     },
     KnownFailure {
         name: "a restored backup reorders keys that moved to another partition",

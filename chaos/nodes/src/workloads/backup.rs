@@ -11,6 +11,7 @@ use super::events::history::{ReadEvent, Reading};
 use super::events::{EVENTS_PER_SECOND, read_to};
 use super::writer::{SentEvent, Writer, acknowledged_events};
 use crate::context::Context;
+use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 
 const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -99,7 +100,10 @@ async fn restore_and_read(writer: &Writer<'_>, directory: &str, number: u64) -> 
         writer.stream
     );
     // The same command in the same region continues an interrupted restore.
-    while context.command(region, &args).await.is_err() {
+    while let Err(error) = context.command(region, &args).await {
+        if error.detail.contains("does not exist: the stream has") {
+            context.observe(Circumstance::RestoreLacksPartition);
+        }
         writer.count("restore failed");
         sleep(RESTORE_RETRY_DELAY).await;
     }

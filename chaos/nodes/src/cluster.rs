@@ -12,8 +12,8 @@ use meridian_sim_hosts::control::{self, Exit, Fault, Host, Impairment, ProcessId
 use tokio::sync::{Barrier, Notify, SetOnce};
 use tokio::time::{Instant, sleep};
 
-use crate::node::{Node, WITNESS_REGION};
-use crate::plan::Plan;
+use crate::node::Node;
+use crate::plan::{Plan, WITNESS_REGION};
 use crate::report::{Circumstance, Failure, Report};
 use crate::violation::{Invariant, Violation};
 

@@ -54,6 +54,7 @@ fn load_plan(seed_or_file: &str) -> Result<Plan, Error> {
         let plan: Plan =
             serde_json::from_str(std::fs::read_to_string(seed_or_file)?.trim_start_matches('\u{feff}'))?;
         plan.validate()?;
+        plan.mutant.as_deref().map(mutants::find).transpose()?;
         Ok(plan)
     };
     let plan = seed_or_file.parse().map(Plan::from_seed).or_else(|_| read());

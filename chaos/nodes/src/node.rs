@@ -8,10 +8,9 @@ use std::{fs, io};
 
 use meridian_sim_hosts::control::{self, Exit, Fault, Host, ProcessId};
 
-use crate::plan::{Plan, Workload};
+use crate::plan::{Plan, WITNESS_REGION, Workload};
 
 pub const KAFKA_PORT: u16 = 9092;
-pub const WITNESS_REGION: &str = "witness";
 /// The region that [`Workload::Regions`] adds. Its node and that node's replacement are held until they are needed.
 pub const SPARE_REGION: &str = "spare";
 const BLOCK_BYTES: usize = 4096;

@@ -7,8 +7,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
-use crate::node::WITNESS_REGION;
-
+pub const WITNESS_REGION: &str = "witness";
 pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 /// Steps start within this time, and workloads run for at least as long.
 pub const FAULT_PERIOD_MS: u64 = 15_000;
@@ -297,9 +296,6 @@ impl Plan {
             if !range.contains(&value) {
                 return Err(format!("{field} is {value}, but must be {} to {}", range.start(), range.end()));
             }
-        }
-        if let Some(name) = &self.mutant {
-            crate::mutants::find(name).map_err(|error| error.to_string())?;
         }
         let changes: Vec<_> =
             self.workloads.iter().filter(|(workload, _)| *workload == Workload::Regions).collect();

@@ -1,3 +1,5 @@
+//! Tests of the simulated TCP connections.
+
 use rand::SeedableRng as _;
 
 use super::*;

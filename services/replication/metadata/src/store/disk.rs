@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use meridian_files::find_log_that_hangs_rocksdb;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -16,7 +17,6 @@ use super::codec::{
     log_index_from_key,
 };
 use super::error::StoreError;
-use super::open::check_wal_files;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
 /// A small memtable keeps WAL replay at startup short.
@@ -44,6 +44,14 @@ pub(super) struct LogWriterState {
     /// Id of the last entry, or the last purged id if the log is empty.
     pub last_log_id: Option<LogId>,
     pub last_purged_id: Option<LogId>,
+}
+
+/// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
+pub(super) fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
+    match find_log_that_hangs_rocksdb(log_dir).map_err(StoreError::io(log_dir))? {
+        Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
+        None => Ok(()),
+    }
 }
 
 impl RaftGroupFiles {

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use meridian_files::find_log_that_hangs_rocksdb;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 use meridian_wire::v1::RaftAnchor;
 use rocksdb::DB;
@@ -13,7 +12,8 @@ use uuid::Uuid;
 use super::anchor::{AnchorFile, sync_parent_dir};
 use super::codec::{LAST_PURGED_ID_KEY, decode_entry, decode_last_purged_id};
 use super::disk::{
-    LogWriterState, RaftGroupFiles, db_options, log_entries_from, rocksdb_error, run_blocking,
+    LogWriterState, RaftGroupFiles, check_wal_files, db_options, log_entries_from, rocksdb_error,
+    run_blocking,
 };
 use super::error::StoreError;
 use super::log::LogStore;
@@ -168,14 +168,6 @@ pub(super) fn read_store<M: StateMachine>(
     let db = DB::open_for_read_only(&db_options(false), &log_dir, false)
         .map_err(|error| StoreError::damaged(&log_dir, error.to_string()))?;
     replay_log::<M>(dir, &db, anchor)
-}
-
-/// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
-pub(super) fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
-    match find_log_that_hangs_rocksdb(log_dir).map_err(StoreError::io(log_dir))? {
-        Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
-        None => Ok(()),
-    }
 }
 
 fn check_store_owner<M: StateMachine>(

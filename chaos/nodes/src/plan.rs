@@ -1,4 +1,4 @@
-//! What one run does. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
+//! The plan of one run. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What a run reports to the process that supervises it.
+//! The report that a run passes to its supervisor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

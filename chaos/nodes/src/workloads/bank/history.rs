@@ -1,4 +1,4 @@
-//! What the bank's clients saw, and the rules that it must satisfy.
+//! Records and checks the transfers that the bank's clients saw.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;

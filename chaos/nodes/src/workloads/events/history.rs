@@ -1,4 +1,4 @@
-//! What the readers of a stream received, and the rules that it must satisfy.
+//! Records and checks the events that the readers of a stream received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,7 +20,7 @@ pub struct ReadEvent {
     pub is_late: bool,
 }
 
-/// What one reader has received since the start of the stream, except for events that it was told to read again.
+/// The events that one reader has received, except for those that it was told to read again.
 #[derive(Default)]
 pub struct Reading {
     pub name: String,

@@ -1,4 +1,4 @@
-//! What the members of a group or the workers of a queue received and finished, and the rules that both must satisfy.
+//! Records and checks the deliveries and completions of a group or queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -80,6 +80,12 @@ backport_test_fixes() {
         # Two tests can pick the same base port. Without one, `meridian dev` reserves its ports.
         edit 's/, "--base-port", fmt.Sprint\(freePorts\(\)\)//' terraform/provider/internal/provider/*_test.go
         ;;
+    0.[23].0:kafka-python)
+        # kafka-python can lose the result of a group join that outlasts a poll.
+        cp "$root/services/api/kafka/clients/python/join_workaround.py" "$kafka/clients/python"
+        edit 's/return KafkaPythonMember\(/from join_workaround import finish_joins_across_polls; finish_joins_across_polls(consumer); &/' \
+            "$kafka/clients/python/libraries.py"
+        ;;
     0.[23].0:kafka-tools)
         # On a slow machine, progress lines precede the total.
         edit 's/\^(20000 records sent)/(^| )\1/' "$kafka/clients/tools/test.sh"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests the Kafka listener with unmodified Kafka clients: franz-go (`go`), kafka-python and librdkafka (`python`), kafkajs (`node`), the
 # Java client in Kafka's console tools (`tools`), Kafka Connect and MirrorMaker 2 (`connect`), and Flink's Avro format (`flink`).
+# The one exception is python/join_workaround.py, which works around a defect in kafka-python.
 # `python` and `node` also test Confluent's serializers with the schema registry.
 # `failover` moves the homes of topics and kills a region, on its own three-region cluster. It also tests Kafka Streams and Flink jobs.
 # `oauth` tests franz-go with access tokens that expire, on its own node.

@@ -15,6 +15,8 @@ import kafka.errors
 from kafka.coordinator.assignors.cooperative_sticky import CooperativeStickyAssignor
 from kafka.coordinator.assignors.range import RangePartitionAssignor
 
+from join_workaround import finish_joins_across_polls
+
 # How long a member waits for events, in seconds.
 POLL_TIMEOUT_SECONDS = 0.1
 
@@ -110,6 +112,7 @@ class KafkaPython:
         # Fetch the metadata first. A group leader that does not know a topic yet assigns none of its partitions.
         for topic in topics:
             consumer.partitions_for_topic(topic)
+        finish_joins_across_polls(consumer)
         return KafkaPythonMember(consumer)
 
 

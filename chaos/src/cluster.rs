@@ -56,6 +56,8 @@ impl Default for ClusterSetup<'_> {
 pub struct TestCluster {
     dir: TempDir,
     dev_process: Child,
+    /// The binary with which nodes are started.
+    node_binary: PathBuf,
     nodes: BTreeMap<String, Node>,
     region_names: Vec<String>,
     /// Variables for nodes that have no entry in `node_environments`.
@@ -125,8 +127,22 @@ impl TestCluster {
         nodes_per_region: u32,
         environment: Vec<(&'static str, PathBuf)>,
     ) -> Self {
+        Self::start_with_binary(meridian_binary_path(), setup, nodes_per_region, environment)
+    }
+
+    /// Like [`TestCluster::start_with_environment`], but the nodes run `binary`. Client commands use the current build.
+    ///
+    /// # Panics
+    /// The cluster does not start.
+    pub fn start_with_binary(
+        binary: &Path,
+        setup: ClusterSetup<'_>,
+        nodes_per_region: u32,
+        environment: Vec<(&'static str, PathBuf)>,
+    ) -> Self {
         let (nodes_per_region, regions) = (nodes_per_region.to_string(), setup.regions.join(","));
         let mut cluster = Self::start_dev_process(
+            binary,
             new_temp_dir(),
             &["--nodes", &nodes_per_region, "--regions", &regions, "--wan", setup.wan_rtts],
             environment,
@@ -156,16 +172,16 @@ impl TestCluster {
         // Delete the previous run's `cluster.json`, because its reappearance signals that this run is ready.
         std::fs::remove_file(dir.path().join("cluster.json")).expect("the data includes cluster.json");
         reassign_all_ports(dir.path());
-        Self::start_dev_process(dir, &[], Vec::new())
+        Self::start_dev_process(meridian_binary_path(), dir, &[], Vec::new())
     }
 
     fn start_dev_process(
+        binary: &Path,
         dir: TempDir,
         options: &[&str],
         default_environment: Vec<(&'static str, PathBuf)>,
     ) -> Self {
         let lock = CLUSTER_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let binary = meridian_binary_path();
         let log = File::create(dir.path().join("dev.log")).expect("dev.log can be created");
         let mut dev_process = Command::new(binary)
             .envs(default_environment.clone())
@@ -197,6 +213,7 @@ impl TestCluster {
         let mut cluster = Self {
             dir,
             dev_process,
+            node_binary: binary.to_owned(),
             nodes: BTreeMap::new(),
             region_names: Vec::new(),
             default_environment,
@@ -455,12 +472,13 @@ impl TestCluster {
     /// The node is already running, or cannot be spawned.
     pub fn spawn_node(&mut self, name: &str) {
         let config = self.config_path(name);
+        let binary = self.node_binary.clone();
         let environment = self.node_environments.get(name).unwrap_or(&self.default_environment).clone();
         let node = self.node_mut(name);
         assert!(node.pid.is_none(), "{name} runs already");
         let log = OpenOptions::new().create(true).append(true).open(node.dir.join("log"));
         let log = log.expect("the node's log can be opened");
-        let child = Command::new(meridian_binary_path())
+        let child = Command::new(binary)
             .envs(environment)
             .arg("serve")
             .arg("--config")
@@ -521,6 +539,11 @@ impl TestCluster {
     /// The file cannot be read or written.
     pub fn edit_config(&self, name: &str, change: impl FnOnce(&mut toml::Table)) {
         edit_config(&self.config_path(name), &self.config_path(name), change);
+    }
+
+    /// Sets the binary that each node runs from its next start on.
+    pub fn set_node_binary(&mut self, binary: &Path) {
+        self.node_binary = binary.to_owned();
     }
 
     /// Sets a node's environment variables from its next start on.

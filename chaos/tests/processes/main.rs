@@ -35,3 +35,4 @@ mod spread;
 mod stalled_transactions;
 mod stored;
 mod support;
+mod upgrade;

@@ -101,6 +101,9 @@ pub enum Command {
     /// List, add, remove and restore regions, or set a region's replication factor.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Region(region::Command),
+    /// Finalise a rolling upgrade, once all nodes run the new release.
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
+    Upgrade(meridian_topology::upgrade::Command),
     /// Log in with your identity provider (single sign-on), and save the login in a context.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Login(login::LoginArgs),
@@ -206,6 +209,7 @@ impl Command {
             Self::Node(command) => block_on(node::run(command)),
             Self::Shard(command) => block_on(shard::run(command)),
             Self::Region(command) => block_on(region::run(command)),
+            Self::Upgrade(command) => block_on(meridian_topology::upgrade::run(command)),
             Self::Login(args) => block_on(login::login(args)),
             Self::Logout(args) => login::logout(args),
             Self::Auth(command) => block_on(auth::run(command)),
@@ -381,6 +385,7 @@ mod tests {
             "meridian import kafka --bootstrap-server k:9092 --command-config c.properties --topic a,b --dry-run --endpoint a:1",
             "meridian import kafka --bootstrap-server k:9092 --include shop.* --rename .a=a --until-caught-up --json --endpoint a:1",
             "meridian export --hcl --tenant shop --region us --endpoint a:1",
+            "meridian upgrade finalize --dry-run --yes --json --endpoint a:1",
             "meridian demo --events f.ndjson --key-field tailnum",
             "meridian node drain us-2 --wait --cluster c.json",
             "meridian shard move --shard us/3 --from us-1 --to 4 --wait --endpoint a:1",

@@ -7,6 +7,7 @@ use std::time::Duration;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{CatalogChange, CatalogError, Command, CommandOutcome};
 use meridian_types::NodeId;
+use meridian_types::feature_level::MAX_AUTOMATIC_FEATURE_LEVEL;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
@@ -135,13 +136,20 @@ impl Gateway {
     /// Raises the cluster's feature level to at least `level`.
     ///
     /// # Errors
-    /// Fails if a node does not support that level.
+    /// Fails if a node does not support that level, or if the level requires the upgrade to be finalised.
     pub async fn raise_feature_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
         loop {
             let state = self.catalog().state();
             let next_level = state.feature_level() + 1;
             if next_level > level.number() {
                 return Ok(());
+            }
+            if level.number() > MAX_AUTOMATIC_FEATURE_LEVEL {
+                let message = format!(
+                    "this request requires feature level {}; upgrade all nodes, then run `meridian upgrade finalize`",
+                    level.number()
+                );
+                return Err(ApiError::new(Reason::CatalogRefused, message));
             }
             if let Some(node) = state.nodes_and_witnesses().find(|node| !node.supports_feature_level(level)) {
                 let message = format!(

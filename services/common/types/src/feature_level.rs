@@ -45,3 +45,11 @@ impl FeatureLevel {
 
 /// The number of the highest level that this build knows.
 pub const MAX_FEATURE_LEVEL: u32 = FeatureLevel::V0_4.number();
+
+/// The highest level that a cluster reaches by using a feature. Later levels need `meridian upgrade finalize`.
+pub const MAX_AUTOMATIC_FEATURE_LEVEL: u32 = FeatureLevel::V0_3.number();
+
+/// Whether an upgrade awaits finalisation, given the cluster's level and the highest level that all nodes support.
+pub const fn is_finalisation_pending(active_level: u32, supported_level: u32) -> bool {
+    supported_level > active_level && supported_level > MAX_AUTOMATIC_FEATURE_LEVEL
+}

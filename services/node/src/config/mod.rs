@@ -433,6 +433,9 @@ pub struct RaftSection {
     /// the node. For tests only.
     #[serde(skip_serializing_if = "is_default")]
     pub test_switch: bool,
+    /// Bootstraps the cluster at this feature level, as if it had been upgraded. For tests only; no file can set it.
+    #[serde(skip)]
+    pub test_feature_level: Option<u32>,
 }
 
 impl RaftSection {
@@ -466,6 +469,7 @@ impl Default for RaftSection {
             election_min: ConfigDuration::from_millis(2000),
             election_max: ConfigDuration::from_millis(4000),
             test_switch: false,
+            test_feature_level: None,
         }
     }
 }

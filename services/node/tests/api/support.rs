@@ -472,6 +472,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             election_min: ConfigDuration::from_millis(300),
             election_max: ConfigDuration::from_millis(600),
             test_switch: false,
+            test_feature_level: None,
         },
         placement: Default::default(),
         wan: Default::default(),

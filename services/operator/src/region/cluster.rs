@@ -287,6 +287,9 @@ fn placement_view_without_shards(region: &str, reports: &[NodeReport]) -> Option
             .filter(|id| opinions(*id, true) > opinions(*id, false))
             .collect(),
         voter_sets: voter_sets.into_iter().collect(),
+        supported_feature_level: reports_excluding_leaving_nodes(reports)
+            .map(|report| report.topology.supported_feature_level)
+            .min()?,
         ..PlacementView::default()
     })
 }

@@ -119,6 +119,8 @@ pub struct PlacementView {
     pub catalog_voters: BTreeSet<u32>,
     pub shards: Vec<ShardView>,
     pub feature_level: u32,
+    /// The highest feature level that all nodes of all regions support.
+    pub supported_feature_level: u32,
     /// The releases that the region's nodes run.
     pub release_versions: BTreeSet<String>,
     /// The reason why a joining region is not active yet.

@@ -3,6 +3,7 @@
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
+use meridian_types::feature_level::is_finalisation_pending;
 use serde_json::json;
 
 use super::crd::{MeridianRegion, NodeState, RegionStatus};
@@ -18,6 +19,8 @@ use crate::metrics::RegionGauges;
 /// The condition that says whether the region serves clients, even while it changes.
 const AVAILABLE_CONDITION: &str = "Available";
 const CERTIFICATES_READY_CONDITION: &str = "CertificatesReady";
+/// The operator only reports a pending finalisation, because finalising is irreversible and affects every region.
+const FINALIZATION_PENDING_CONDITION: &str = "FinalizationPending";
 
 /// The results of a reconciliation. A field is `None` if the reconciliation ended before determining it.
 #[derive(Default)]
@@ -115,6 +118,17 @@ fn next_status(
                     set(AVAILABLE_CONDITION, false, "NoLeader", "some shards have no leader");
                 } else {
                     set(AVAILABLE_CONDITION, true, "Available", "every shard has a leader");
+                }
+                let (active, supported) = (placement.feature_level, placement.supported_feature_level);
+                if is_finalisation_pending(active, supported) {
+                    let message = format!(
+                        "all nodes support feature level {supported}, but the cluster is at level {active}; once \
+                         you no longer need to downgrade, run `meridian upgrade finalize`"
+                    );
+                    set(FINALIZATION_PENDING_CONDITION, true, "NodesUpgraded", &message);
+                } else {
+                    // Remove the condition instead of setting it to false, which health checks may treat as a fault.
+                    status.conditions.retain(|condition| condition.type_ != FINALIZATION_PENDING_CONDITION);
                 }
                 if !placement.release_versions.is_empty() {
                     status.version =

@@ -56,6 +56,8 @@ pub struct BootstrapPlan {
     pub check_founding_disk: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
     /// How long the founder with the lowest id listens for an existing cluster before it bootstraps one.
     pub wait_before_founding: Duration,
+    /// The feature level of the cluster, used if this node bootstraps it.
+    pub feature_level: u32,
     /// Replicas per shard, used if this node bootstraps its region's placement.
     pub replication_factor: u8,
     /// This node's peer address and client address.
@@ -515,10 +517,15 @@ async fn wait_until_removed(
 /// Records this build's maximum feature level in this node's catalog row, if the row has another level. The levels
 /// differ after an upgrade, or if the node's level was unknown when the node was admitted.
 pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
+    let mut state_changes = catalog.watch_applied_entry_count();
     loop {
         let Some(registered_node) = catalog.state().node(local).cloned() else { return };
         if registered_node.max_feature_level == MAX_FEATURE_LEVEL {
-            return;
+            // The local catalog may still lack a report that this node made while it ran another release.
+            if state_changes.changed().await.is_err() {
+                return;
+            }
+            continue;
         }
         let row = NodeRow { max_feature_level: MAX_FEATURE_LEVEL, ..NodeRow::clone(&registered_node) };
         let command = Command::new(clock.now(), CatalogChange::RegisterNode(row));
@@ -668,7 +675,7 @@ async fn bootstrap_cluster(
         })
         .collect();
     let (cluster, regions) = (local_identity.cluster, plan.regions.clone());
-    let genesis = BootstrapCluster { cluster, feature_level: MAX_FEATURE_LEVEL, regions, founders };
+    let genesis = BootstrapCluster { cluster, feature_level: plan.feature_level, regions, founders };
     tracing::info!(%cluster, "all founders are connected: bootstrapping the cluster");
     let command = Command::new(clock.now(), CatalogChange::BootstrapCluster(genesis));
     if let Err(error) = catalog.bootstrap(command, Duration::from_secs(20)).await {

@@ -410,6 +410,16 @@ impl Admin {
         call!(self.call_cluster_service, set_replication, request).map(|_| ())
     }
 
+    /// Raises the cluster to the newest feature level, after which it cannot be downgraded. With `dry_run`, only checks
+    /// that this is possible. The call is idempotent.
+    ///
+    /// # Errors
+    /// [`SdkError`] if a node runs an older release or is unreachable, or if the request fails.
+    pub async fn finalize_upgrade(&self, dry_run: bool) -> Result<v1::FinalizeUpgradeResponse, SdkError> {
+        let request = v1::FinalizeUpgradeRequest { dry_run };
+        call!(self.call_cluster_service, finalize_upgrade, request).map(|outcome| outcome.value)
+    }
+
     /// Restores a region that lost a majority of its nodes. Returns the region's new incarnation.
     ///
     /// # Errors

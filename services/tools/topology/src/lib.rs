@@ -7,3 +7,4 @@ pub mod region_list;
 pub mod region_remove;
 pub mod region_restore;
 pub mod shard_count;
+pub mod upgrade;

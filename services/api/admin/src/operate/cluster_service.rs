@@ -14,6 +14,7 @@ use crate::digest_stream::{DigestResponses, stream_digests};
 use crate::operate::extra_listeners::{LISTENER_METADATA_KEY, replace_endpoints_for_listener};
 use crate::operate::overview::get_node::describe_node;
 use crate::operate::overview::get_world::cluster_overview;
+use crate::operate::upgrade::finalize_upgrade;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::{parse_ranges, unknown_origin_error};
 use meridian_reads::node_report::inbound_links;
@@ -263,6 +264,13 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
     ) -> Result<Response<v1::SetReplicationResponse>, Status> {
         let request = request.into_inner();
         self.0.gateway().to_grpc_response(self.0.set_replication_factor(&request).await)
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
+        self.0.gateway().to_grpc_response(finalize_upgrade(&self.0, request.into_inner().dry_run).await)
     }
 
     async fn restore_region(

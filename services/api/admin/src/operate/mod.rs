@@ -29,3 +29,4 @@ pub(crate) mod shards;
 pub mod stalled_transactions;
 pub(crate) mod topology_messages;
 pub mod topology_service;
+mod upgrade;

@@ -331,7 +331,7 @@ impl Admin {
     /// Raises the cluster's feature level, if necessary, until nodes can be added and removed.
     async fn enable_node_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
         while !self.catalog().state().has_feature_level(FeatureLevel::NodeMembershipChanges) {
-            let next_level = self.catalog().state().feature_level() + 1;
+            let next_level = FeatureLevel::NodeMembershipChanges.number();
             let command =
                 Command::new(self.clock().now(), catalog::CatalogChange::RaiseFeatureLevel(next_level));
             self.catalog().propose(command, timeout).await??;

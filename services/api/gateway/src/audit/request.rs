@@ -560,6 +560,7 @@ mod tests {
                 "SetHome",
                 "SetKafkaDefaults",
                 "SetShardCount",
+                "FinalizeUpgrade",
                 "MoveHome",
                 "FailOverRegion",
                 "UpdateLink",

@@ -28,6 +28,7 @@ import type { OverviewSearch } from './routes';
 import { TopPanels, useLaggingGroups } from './top-panels';
 import { MAX_FULLY_LABELLED_REGIONS } from './topology-layout';
 import { TopologyPanel } from './topology-panel';
+import { UpgradeNotice } from './upgrade-notice';
 
 const route = getRouteApi('/');
 const AddRegionDialog = lazy(() => import('./add-region-dialog'));
@@ -93,6 +94,7 @@ export function OverviewPage() {
       }
     >
       <StaleDataNotice query={overview} />
+      <UpgradeNotice featureLevel={data.now.featureLevel} />
       {[...joining].map(([name, progress]) => (
         <div key={name} className="notice">
           <p>{progress}</p>

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_node::config::{ConfigDuration, RaftSection};
+use meridian_types::feature_level::is_finalisation_pending;
 
 use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict};
@@ -34,7 +35,7 @@ pub fn check_versions(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let finding = Finding::new(Check::Versions, verdict, message);
     let mut findings =
         vec![finding.with_advice("Upgrade the remaining nodes", "docs/operate/upgrading.md#upgrading")];
-    findings.extend(check_feature_level(facts));
+    findings.extend(check_feature_level(facts).or_else(|| check_finalisation(facts)));
     findings
 }
 
@@ -66,6 +67,24 @@ fn check_feature_level(facts: &ClusterDiagnostics) -> Option<Finding> {
         "feature level",
     );
     Some(finding.with_advice("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
+}
+
+/// Reports an upgrade that has reached all nodes but is not finalised.
+fn check_finalisation(facts: &ClusterDiagnostics) -> Option<Finding> {
+    let active = facts.overview.feature_level;
+    let supported = facts.regions.iter().map(|region| region.topology.supported_feature_level).min()?;
+    is_finalisation_pending(active, supported).then(|| {
+        let message = format!(
+            "the upgrade is not finalised: all nodes support feature level {supported}, but the cluster is at \
+             level {active}"
+        );
+        Finding::new(Check::Versions, Verdict::Warning, message)
+            .with_measurement(active.into(), supported.into(), "feature level")
+            .with_advice(
+                "Once you no longer need to downgrade, run `meridian upgrade finalize`",
+                "docs/operate/upgrading.md#finalise-an-upgrade",
+            )
+    })
 }
 
 pub fn check_settings(facts: &ClusterDiagnostics) -> Vec<Finding> {

@@ -183,6 +183,11 @@ fn shrink_region(facts: &mut ClusterDiagnostics, region: &str, size: usize) {
 
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
+    (|facts| facts.regions.iter_mut().for_each(|region| region.topology.supported_feature_level = 13), &[]),
+    (
+        |facts| facts.regions.iter_mut().for_each(|region| region.topology.supported_feature_level = 14),
+        &[(Check::Versions, Warning, "", "the upgrade is not finalised")],
+    ),
     (
         |facts| {
             let witness = Node { id: 10, region: "tiebreak".into(), live: Some(false), ..Node::default() };

@@ -135,6 +135,13 @@ impl ClusterService for Node {
         Ok(Response::new(v1::SetReplicationResponse {}))
     }
 
+    async fn finalize_upgrade(
+        &self,
+        _request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
+        Err(Status::unimplemented("FinalizeUpgrade"))
+    }
+
     async fn restore_region(
         &self,
         request: Request<v1::RestoreRegionRequest>,

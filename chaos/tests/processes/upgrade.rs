@@ -58,7 +58,7 @@ impl LoadedCluster<'_> {
     }
 
     fn fail_over(&mut self, from: &str, to: &str) {
-        run_until_success(&self.cluster, &format!("region failover {from} --to {to} --yes --region {to}"));
+        run_until_success(&self.cluster, &format!("region failover {from} --to {to} --yes"));
         self.wait_for_acks();
     }
 

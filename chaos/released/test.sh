@@ -190,6 +190,11 @@ if [[ $release == 0.2.0 ]]; then
         {"$kafka/clients",services/sdk/{examples,go},terraform/provider}/test.sh
 fi
 backport_test_fixes
+if [[ $release:$component == 0.3.0:kafka-failover ]]; then
+    # A corrected result: after a forced move, the test expects a new event at the offset of an acknowledged one.
+    edit 's/(end_offset\("eu", topic\) ==) 7/\1 2 * 10**11 + 7/
+        s/\(1, "second"\), \(7, "third"\)/(10**11 + 1, "second"), (2 * 10**11 + 7, "third")/' "$kafka/clients/python/test_failover.py"
+fi
 # Go's test cache does not notice a new server binary.
 GOFLAGS="$(go env GOFLAGS 2>/dev/null || true) -count=1"
 export GOFLAGS

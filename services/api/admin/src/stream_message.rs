@@ -56,15 +56,15 @@ pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::Ho
 }
 
 fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
-    let segments = home.segments.iter().zip(home.segment_lengths()).filter(|_| !home.is_ordered());
-    let segments = segments.skip(home.segments.len().saturating_sub(MAX_LISTED_HOME_SEGMENTS)).map(
-        |(segment, events)| v1::HomeSegment {
-            region: region_name(catalog, segment.origin.region),
-            kind: segment_kind_to_wire(segment.kind).into(),
-            events,
-            ended_at_ms: segment.ended_at.0,
-        },
-    );
+    let segments = home.segments.iter().zip(home.segment_lengths());
+    let segments: Vec<_> = segments.filter(|(segment, _)| !home.is_ordered() && !segment.is_hole()).collect();
+    let omitted_count = segments.len().saturating_sub(MAX_LISTED_HOME_SEGMENTS);
+    let segments = segments.into_iter().skip(omitted_count).map(|(segment, events)| v1::HomeSegment {
+        region: region_name(catalog, segment.origin.region),
+        kind: segment_kind_to_wire(segment.kind).into(),
+        events,
+        ended_at_ms: segment.ended_at.0,
+    });
     v1::HomeStatus {
         term: home.term.into(),
         moving_to: home

@@ -105,6 +105,12 @@ impl ProtocolSession {
             // events that were read.
             results.extend(result.map(|result| {
                 let (home, mut read) = (self.home_if_home_stream(fetch.lane)?, result?);
+                if home.as_ref().is_some_and(|home| home.pending_move.is_some()) {
+                    // The last transaction markers may lie past the cut, at the offsets of the new home's first events.
+                    let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|view| view.is_control());
+                    let last_data = read.batches.iter().rposition(|batch| !is_marker(&batch[..]));
+                    read.batches.truncate(last_data.map_or(0, |index| index + 1));
+                }
                 if home.is_some_and(|home| home.pauses_readers()) {
                     read.batches.clear();
                 }
@@ -243,8 +249,8 @@ async fn combine_home_stream_reads(
     let (lane, lane_from) = (Lane { origin: span.origin, ..fetch.lane }, span.lane_offset(fetch.from_offset));
     debug_assert_eq!(
         span.stream_offset(lane_from),
-        fetch.from_offset,
-        "the span contains the requested offset"
+        fetch.from_offset.max(span.stream_start),
+        "the span contains the requested offset, or follows the hole that does"
     );
     read.start_offset = match read.start_offset > lane_from {
         true => span.stream_offset(read.start_offset).max(bounds.start_offset),
@@ -273,6 +279,10 @@ async fn combine_home_stream_reads(
         } else {
             with_offset_and_epoch(batch, stream_offset, epoch)
         });
+    }
+    // An offset in a hole is valid even if no event follows it yet. A lower end would make the client reset its offset.
+    if home.offset_before_holes(lane.partition, fetch.from_offset) < fetch.from_offset {
+        read_end = read_end.max(fetch.from_offset);
     }
     read.end_offset = bounds.end_offset.max(read_end);
     read.stable_offset =

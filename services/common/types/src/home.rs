@@ -2,8 +2,8 @@
 //!
 //! Each region that has been the home wrote to its own lanes. A partition's events are the *segments* of those lanes in
 //! the order in which the catalog recorded them, followed by the rest of the current home's lane. An event's *stream
-//! offset* is the number of events before it in that order. Segments are only ever appended, and those of one lane
-//! cover it without gaps.
+//! offset* is the number of events before it in that order, plus the *holes* before it: offsets that stay unused after
+//! a forced move. Segments are only ever appended, and those of one lane cover it without gaps.
 //!
 //! An ordered stream has a home too, but its segments list order records instead of events
 //! (docs/internals/ordered-streams.md).
@@ -17,6 +17,10 @@ pub const LATE_HEADER: &str = "meridian-late";
 
 /// The partition of an ordered stream in which each region writes its order records. Clients never see it.
 pub const ORDER_PARTITION: Partition = Partition(crate::limits::PARTITIONS);
+
+/// The number of stream offsets in a hole. It exceeds the events that a replaced home can plausibly write to one
+/// partition, yet a hole in every term still leaves offsets below 2^53, which JavaScript numbers represent exactly.
+pub const HOLE_LENGTH: u64 = 100_000_000_000;
 
 /// The end of the current home's span, which is still growing.
 const OPEN_SPAN_END_OFFSET: Offset = Offset(u64::MAX);
@@ -36,7 +40,7 @@ pub struct StreamHome {
     pub automatic_failover: bool,
     /// The move in progress, during which no region accepts events.
     pub pending_move: Option<Move>,
-    /// The finished segments, in order.
+    /// The finished segments, in order, including [holes](Segment::is_hole).
     pub segments: Vec<Segment>,
     /// The voters of an ordered stream, a majority of which decides the order. Empty for a home stream.
     pub voters: BTreeSet<Origin>,
@@ -79,6 +83,12 @@ pub struct Segment {
 }
 
 impl Segment {
+    /// Whether the segment is a hole, which takes up stream offsets but has no events. A hole has a placeholder origin,
+    /// and `ends` is its length in each partition. Its kind is [`SegmentKind::Late`], because it does not end a term.
+    pub fn is_hole(&self) -> bool {
+        StreamHome::is_view_origin(self.origin)
+    }
+
     fn end_offset(&self, partition: Partition) -> Offset {
         self.ends.get(partition.0 as usize).copied().unwrap_or_default()
     }
@@ -163,7 +173,8 @@ impl StreamHome {
 
     /// Returns the origins whose lanes are part of the order.
     pub fn origins(&self) -> BTreeSet<Origin> {
-        self.segments.iter().map(|segment| segment.origin).chain([self.origin]).collect()
+        let segments = self.segments.iter().filter(|segment| !segment.is_hole());
+        segments.map(|segment| segment.origin).chain([self.origin]).collect()
     }
 
     /// Whether the last move to another origin was forced.
@@ -173,14 +184,19 @@ impl StreamHome {
         self.segments.iter().rfind(is_earlier_home).is_some_and(|segment| segment.kind == SegmentKind::Forced)
     }
 
-    /// Iterates over a partition's spans in order, including empty ones. The last span is the current home's.
+    /// Iterates over a partition's spans in order, including empty ones. The last span is the current home's. A hole
+    /// has no span.
     pub fn spans(&self, partition: Partition) -> impl Iterator<Item = Span> {
         let finished = self.segments.iter().map(move |segment| {
             (segment.origin, segment.end_offset(partition), segment.kind == SegmentKind::Late)
         });
         let (mut lane_ends, mut next_stream_start) = (BTreeMap::new(), Offset::ZERO);
-        finished.chain([(self.origin, OPEN_SPAN_END_OFFSET, false)]).enumerate().map(
+        finished.chain([(self.origin, OPEN_SPAN_END_OFFSET, false)]).enumerate().filter_map(
             move |(segment_index, (origin, lane_end, is_late))| {
+                if Self::is_view_origin(origin) {
+                    next_stream_start = next_stream_start.plus(lane_end.0);
+                    return None;
+                }
                 let lane_start = lane_ends.get(&origin).copied().unwrap_or_default();
                 let lane_end = lane_end.max(lane_start);
                 let stream_start = next_stream_start;
@@ -189,7 +205,7 @@ impl StreamHome {
                     lane_ends.insert(origin, lane_end);
                     next_stream_start = span.stream_offset(lane_end);
                 }
-                span
+                Some(span)
             },
         )
     }
@@ -201,7 +217,7 @@ impl StreamHome {
             .expect("the last span is open")
     }
 
-    /// Returns the span that contains a stream offset.
+    /// Returns the span that contains a stream offset, or that follows it if the offset is in a hole.
     pub fn span_at(&self, partition: Partition, stream_offset: Offset) -> Span {
         self.find_span_or_last(partition, |span| stream_offset < span.stream_offset(span.lane_end))
     }
@@ -224,11 +240,23 @@ impl StreamHome {
         })
     }
 
-    /// Returns the stream offset of a reader's first unread event. `position` gives the reader's next offset in a
-    /// span's lane.
+    /// Returns the stream offset at which a reader continues: that of its first unread event, or the start of the holes
+    /// just before that event. `position` gives the reader's next offset in a span's lane.
     pub fn first_unread_offset(&self, partition: Partition, position: impl Fn(&Span) -> Offset) -> Offset {
         let span = self.unfinished_span(partition, &position);
-        span.stream_offset(position(&span))
+        self.offset_before_holes(partition, span.stream_offset(position(&span)))
+    }
+
+    /// Returns the lowest stream offset from which a reader receives the same events as from `stream_offset`.
+    ///
+    /// Positions are reported in this form. A partition therefore never ends with a hole, which a Kafka consumer that
+    /// reads up to the end offset could not cross.
+    pub fn offset_before_holes(&self, partition: Partition, stream_offset: Offset) -> Offset {
+        self.spans(partition)
+            .take_while(|span| span.stream_start < stream_offset)
+            .filter(|span| span.lane_start < span.lane_end)
+            .last()
+            .map_or(Offset::ZERO, |span| span.stream_offset(span.lane_end).min(stream_offset))
     }
 
     /// Returns the next offset in each lane for a reader that is at a stream offset.
@@ -261,7 +289,9 @@ impl StreamHome {
     /// Returns the stream offset at which the home of `term` was replaced, or `None` if the term has not ended.
     pub fn end_of_term(&self, partition: Partition, term: u16) -> Option<Offset> {
         let index = self.segments.iter().position(|segment| segment.term == term)?;
-        self.spans(partition).nth(index).map(|span| span.stream_offset(span.lane_end))
+        self.spans(partition)
+            .find(|span| span.segment_index == index)
+            .map(|span| span.stream_offset(span.lane_end))
     }
 
     /// Returns the lane offset at which the origin's last finished segment ends, or 0 if the origin has no segment.
@@ -270,11 +300,12 @@ impl StreamHome {
         last_segment.map_or(Offset::ZERO, |segment| segment.end_offset(partition))
     }
 
-    /// Returns the number of offsets in each [`Segment`] of the stream's order, summed over all partitions.
+    /// Returns the number of offsets in each [`Segment`] of the stream's order, summed over all partitions. A hole
+    /// counts as 0.
     pub fn segment_lengths(&self) -> impl Iterator<Item = u64> {
         let mut totals: BTreeMap<Origin, u64> = BTreeMap::new();
         self.segments.iter().map(move |segment| {
-            let total = segment.ends.iter().map(|end| end.0).sum();
+            let total: u64 = if segment.is_hole() { 0 } else { segment.ends.iter().map(|end| end.0).sum() };
             total - totals.insert(segment.origin, total).unwrap_or(0)
         })
     }
@@ -307,6 +338,32 @@ impl StreamHome {
         self.origin = new_home;
         self.term += 1;
         self.revision += 1;
+    }
+
+    /// Adds a hole after the cut of the move that has just finished, in the partitions that need one. Call this once,
+    /// after [`StreamHome::finish_move`].
+    ///
+    /// A node that does not know of the move keeps numbering the old home's events past the cut. If those offsets were
+    /// reused, its consumers would skip events. This applies to a forced move, and to the moves that then insert late
+    /// events.
+    pub fn add_hole_after_cut(&mut self, partition_count: u32) {
+        let index = self.segments.iter().position(|segment| segment.term + 1 == self.term);
+        let Some(index) = index.filter(|_| !self.is_ordered()) else { return };
+        let Segment { origin, term, kind, ended_at, .. } = self.segments[index];
+        let was_replaced = kind == SegmentKind::Forced && origin != self.origin;
+        let has_holes = self.segments.iter().any(Segment::is_hole);
+        let inserts_late_events =
+            |span: Span| span.segment_index > index && span.is_late && span.lane_start < span.lane_end;
+        let lengths = (0..partition_count).map(Partition).map(|partition| {
+            let needs_hole = was_replaced || (has_holes && self.spans(partition).any(inserts_late_events));
+            Offset(if needs_hole { HOLE_LENGTH } else { 0 })
+        });
+        let ends: Vec<Offset> = lengths.collect();
+        if ends.contains(&Offset(HOLE_LENGTH)) {
+            let origin = Origin::first(PLACEHOLDER_ORIGIN_REGION);
+            self.segments
+                .insert(index + 1, Segment { origin, term, kind: SegmentKind::Late, ends, ended_at });
+        }
     }
 
     fn append_segment(&mut self, origin: Origin, kind: SegmentKind, cursor: &Cursor, ended_at: Timestamp) {
@@ -390,6 +447,57 @@ mod tests {
     fn added_partition_starts_at_the_current_home() {
         let span = home_after_failback().span_at(Partition(7), Offset::ZERO);
         assert_eq!((span.origin, span.lane_start, span.stream_start), (US, Offset::ZERO, Offset::ZERO));
+    }
+
+    /// Applies moves to a stream with two partitions. Each is the target, whether it is forced, and the ends of us and eu.
+    fn home_with_holes(moves: &[(Origin, bool, u64, u64)]) -> StreamHome {
+        let mut home = StreamHome::new(US, false);
+        for &(to, is_forced, us, eu) in moves {
+            move_home(&mut home, to, is_forced, &cursor(us, eu));
+            home.add_hole_after_cut(2);
+        }
+        home
+    }
+
+    #[test]
+    fn reader_in_a_hole_continues_with_the_next_event() {
+        const HOLE: u64 = HOLE_LENGTH;
+        let home = home_with_holes(&[(EU, true, 10, 0), (EU, false, 13, 5)]);
+        for (from, origin, lane_offset, event, position) in [
+            (9, US, 9, 9, 9),
+            (10, EU, 0, HOLE + 10, 10),
+            (13, EU, 0, HOLE + 10, 10),
+            (HOLE + 10, EU, 0, HOLE + 10, 10),
+            (HOLE + 11, EU, 1, HOLE + 11, HOLE + 11),
+            (HOLE + 17, US, 10, 2 * HOLE + 15, HOLE + 15),
+            (2 * HOLE + 18, EU, 5, 2 * HOLE + 18, 2 * HOLE + 18),
+        ] {
+            let span = home.span_at(P0, Offset(from));
+            assert_eq!((span.origin, span.lane_offset(Offset(from))), (origin, Offset(lane_offset)));
+            assert_eq!(home.stream_offset(P0, origin, Offset(lane_offset)), Some(Offset(event)));
+            let committed = home.lane_positions(P0, Offset(from));
+            assert_eq!(home.first_unread_offset(P0, |span| committed[&span.origin]), Offset(position));
+        }
+        assert_eq!([1, 2].map(|term| home.end_of_term(P0, term).unwrap().0), [10, HOLE + 15]);
+        assert_eq!(home.longest_prefix(&cursor(12, 0)), cursor(10, 0));
+        assert_eq!(home.segment_lengths().collect::<Vec<_>>(), [10, 0, 5, 0, 3]);
+        assert_eq!(home.origins(), BTreeSet::from([US, EU]));
+        // Partition 1 has no late events, and partition 2 was added after the moves.
+        let first_offset = |partition| home.span_at(Partition(partition), Offset::ZERO).stream_start.0;
+        assert_eq!([1, 2].map(first_offset), [HOLE, 0]);
+    }
+
+    #[test]
+    fn idle_partition_ends_before_its_holes() {
+        let home = home_with_holes(&[(EU, true, 10, 0), (US, true, 10, 0)]);
+        let end = |ends: Cursor| home.first_unread_offset(P0, |span| ends.next(span.origin, P0)).0;
+        assert_eq!([cursor(10, 0), cursor(11, 0)].map(end), [10, 2 * HOLE_LENGTH + 11]);
+    }
+
+    #[test]
+    fn offsets_are_consecutive_unless_a_home_was_replaced_by_force() {
+        let home = home_with_holes(&[(EU, false, 10, 0), (EU, false, 11, 5), (EU, true, 11, 6)]);
+        assert_eq!(home.stream_offset(P0, EU, Offset(6)), Some(Offset(17)));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use meridian_sdk::types::Offset;
+use meridian_sdk::types::home::HOLE_LENGTH;
 use meridian_sdk::v1::home_segment::Kind;
 use meridian_sdk::v1::{HomeSegment, HomeStatus};
 use tokio::time::sleep;
@@ -51,7 +52,7 @@ fn settled_status(statuses: &[Option<HomeStatus>]) -> Option<&HomeStatus> {
     is_settled.then_some(status)
 }
 
-/// An event's stream offset is the number of events before it in its partition.
+/// An event's stream offset is the number of events before it in its partition, plus any holes.
 fn find_wrong_stream_offset(reading: &Reading) -> Option<String> {
     if !reading.gaps.is_empty() {
         return None;
@@ -60,7 +61,7 @@ fn find_wrong_stream_offset(reading: &Reading) -> Option<String> {
     for event in &reading.events {
         let count = counts.entry(event.position.lane.partition).or_insert(0_u64);
         let found = event.stream_offset.map(Offset::get);
-        if found != Some(*count) {
+        if found.map(|offset| offset % HOLE_LENGTH) != Some(*count) {
             return Some(format!(
                 "{} received {} with stream offset {found:?}, after {count} events of that partition",
                 reading.name, event.position
@@ -84,8 +85,9 @@ fn find_late_events_after_planned_move(segments: &[HomeSegment]) -> Option<Strin
 fn find_unforced_cut(reading: &Reading, segments: &[HomeSegment]) -> Option<String> {
     let may_have_cut = segments.len() >= MAX_LISTED_SEGMENTS
         || segments.iter().any(|segment| segment.kind() == Kind::Forced);
-    (reading.has_rewound && !may_have_cut)
-        .then(|| format!("{} was told that it is past a cut, but no move was forced", reading.name))
+    let has_hole = reading.events.iter().any(|event| event.stream_offset >= Some(Offset(HOLE_LENGTH)));
+    ((reading.has_rewound || has_hole) && !may_have_cut)
+        .then(|| format!("{} was told that it is past a cut or a hole, but no move was forced", reading.name))
 }
 
 #[cfg(test)]
@@ -103,6 +105,8 @@ mod tests {
     fn stream_offsets_count_the_events() {
         for (reading, is_legal) in [
             (reading_at([0, 1, 2]), true),
+            (reading_at([0, 1, HOLE_LENGTH + 2]), true),
+            (reading_at([0, 1, HOLE_LENGTH + 3]), false),
             (reading_at([0, 1, 3]), false),
             (reading_at([1, 2, 3]), false),
             (reading(&[0]), false),
@@ -135,6 +139,13 @@ mod tests {
             let segments = vec![segment(("us", kind)); count];
             assert_eq!(find_unforced_cut(&reading, &segments).is_none(), is_legal);
         }
+    }
+
+    #[test]
+    fn only_a_forced_move_leaves_a_hole() {
+        let reading = reading_at([0, 1, HOLE_LENGTH + 2]);
+        assert!(find_unforced_cut(&reading, &[segment(("us", Forced))]).is_none());
+        assert!(find_unforced_cut(&reading, &[segment(("us", Planned))]).is_some());
     }
 
     #[test]

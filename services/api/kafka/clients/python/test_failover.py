@@ -35,6 +35,8 @@ from regions import (
 
 pytestmark = pytest.mark.usefixtures("cluster")
 START_MS = 1_700_000_000_000
+# The number of unused offsets after the cut of a forced move, and before late events.
+HOLE = 10**11
 
 
 def test_other_regions_forward_to_the_home() -> None:
@@ -176,7 +178,6 @@ def test_consumers_past_the_cut_detect_truncation(cluster: Cluster, java: Progra
     assert len(strict.consume(20, TIMEOUT_SECONDS)) == 20
 
     meridian(f"stream move {topic} --to eu --force --yes")
-    # These events reuse the offsets 10 to 19, so a consumer that ignored the cut would miss ten of them.
     after = publish("eu", topic, numbered("after", 20))
     for consumer in consumers:
         consumer.wait_for(after)
@@ -208,7 +209,7 @@ def test_a_compacted_topic_hides_late_events(cluster: Cluster, java: Programs) -
     publish_keyed("eu", topic, [("key", "second")])
     consumers = [Application(java, library, "consume", "eu", topic) for library in LIBRARIES]
     cluster.recover()
-    wait_until(lambda: end_offset("eu", topic) == 7, "the late events' offsets")
+    wait_until(lambda: end_offset("eu", topic) == 2 * HOLE + 7, "the late events' offsets")
     # A reader reaches the end even if the topic ends with hidden events.
     assert [record.value for record in read_everywhere(topic, 2)] == ["first", "second"]
 
@@ -216,7 +217,7 @@ def test_a_compacted_topic_hides_late_events(cluster: Cluster, java: Programs) -
     for consumer in consumers:
         consumer.wait_for(["third"])
         received = [(record.offset, record.value) for record in consumer.records()]
-        assert received == [(0, "first"), (1, "second"), (7, "third")], consumer.name
+        assert received == [(0, "first"), (HOLE + 1, "second"), (2 * HOLE + 7, "third")], consumer.name
 
 
 def transactional_producer(region: str, transactional_id: str) -> Producer:

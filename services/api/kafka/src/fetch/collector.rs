@@ -56,6 +56,7 @@ pub(crate) struct PartitionReadState {
     has_unreadable_data: bool,
     /// Whether the requested offset has been checked against the end of the partition.
     is_fetch_offset_checked: bool,
+    omits_empty_batches: bool,
 }
 
 /// A requested offset beyond the partition's end as known on this node.
@@ -113,6 +114,7 @@ impl PartitionReadState {
             is_response_full,
             has_unreadable_data,
             is_fetch_offset_checked,
+            omits_empty_batches: false,
         }
     }
 
@@ -167,6 +169,10 @@ impl PartitionReadState {
         for batch in batches {
             let batch_view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
             let batch_end_offset = offset_after_batch(&batch_view).ok_or(ResponseError::KafkaStorageError)?;
+            if self.omits_empty_batches && batch_view.records_count() == 0 {
+                self.next_offset = batch_end_offset;
+                continue;
+            }
             let admit_batch = |list: &mut AbortedTransactions| {
                 list.try_record_batch(
                     &batch_view,
@@ -239,6 +245,13 @@ impl FetchCollector {
         self.partitions.iter_mut().flatten().for_each(|partition_read| {
             partition_read.aborted_transactions = Some(AbortedTransactions::default())
         });
+    }
+
+    /// Reads past batches whose events are hidden, instead of returning them.
+    pub fn omit_empty_batches(&mut self) {
+        for partition_read in self.partitions.iter_mut().flatten() {
+            partition_read.omits_empty_batches = true;
+        }
     }
 
     /// Returns the partitions that can take more data, with their indexes.
@@ -548,6 +561,19 @@ mod tests {
             collector_at_gap.into_responses().0[0].data.error_code,
             ResponseError::OffsetOutOfRange.code()
         );
+    }
+
+    #[test]
+    fn reads_past_omitted_empty_batches() {
+        let mut collector = new_collector(&[0], 1 << 20, 1 << 20);
+        collector.omit_empty_batches();
+        collector.next_reads();
+        let batches = vec![meridian_batch::batch_without_events(&stored_batch(0)).unwrap()];
+        collector.add_results(vec![read_result(0..0, 2).map(|result| ReadResult { batches, ..result })]);
+        assert!(collector.is_empty() && collector.has_more_data());
+        assert_eq!(planned_reads(&mut collector), [(0, 1, true)]);
+        collector.add_results(vec![read_result(1..2, 2)]);
+        assert_eq!(batch_counts(collector), [1]);
     }
 
     #[test]

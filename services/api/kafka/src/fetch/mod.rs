@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::{Caller, LaneOffsets, QuotaDirection};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionReadState};
-use crate::fetch::request::{FetchOptions, to_session_request};
+use crate::fetch::request::{FetchOptions, may_misread_empty_batches, to_session_request};
 use crate::fetch_response::{ChunkedFetchResponse, PartitionResponse};
 use crate::fetch_sessions::{
     FetchSessions, PartitionFetchParams, PartitionKey, PartitionResponses, TopicRef,
@@ -56,6 +56,7 @@ async fn handle_fetch<C: Caller>(
     request: FetchRequest,
 ) -> (ChunkedFetchResponse, MemoryPermits) {
     let options = FetchOptions::from_request(&request);
+    let omits_empty_batches = may_misread_empty_batches(version, &request);
     let deadline = Instant::now() + options.max_wait;
     let start_result = sessions.lock().start_fetch(to_session_request(version, request));
     let pending_fetch = match start_result {
@@ -71,6 +72,9 @@ async fn handle_fetch<C: Caller>(
     );
     if options.read_committed {
         collector.enable_read_committed();
+    }
+    if omits_empty_batches {
+        collector.omit_empty_batches();
     }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
     collector

@@ -42,6 +42,12 @@ impl FetchOptions {
     }
 }
 
+/// Whether the client may be kafka-go, which sends version 10 without a fetch session. A batch without events makes it
+/// return to offset 1, or misread the batches that follow.
+pub(crate) fn may_misread_empty_batches(version: i16, request: &FetchRequest) -> bool {
+    version == 10 && request.session_epoch == -1
+}
+
 /// Extracts the fields of a request that update its fetch session.
 pub(crate) fn to_session_request(version: i16, request: FetchRequest) -> FetchSessionRequest {
     let uses_topic_ids = version >= FIRST_VERSION_WITH_TOPIC_IDS;

@@ -72,7 +72,7 @@ impl StreamView {
     }
 
     /// Limits an offset that a client read in an earlier leader epoch (an earlier term of the stream's home) to that
-    /// epoch's end. Offsets past that end now hold different events, which the client has not read.
+    /// epoch's end. Offsets past that end are now unused, or hold events that the client has not read.
     pub(crate) fn clamp_offset_to_epoch_end(&self, lane: Lane, offset: Offset, epoch: i32) -> Offset {
         let home_and_term = self.home.as_ref().zip(u16::try_from(epoch).ok());
         home_and_term

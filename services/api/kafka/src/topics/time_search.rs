@@ -147,9 +147,9 @@ impl TimestampSearch {
     }
 }
 
-/// Returns the offset after a batch's last event.
+/// Returns the offset after a batch, even if its events are hidden.
 pub(super) fn batch_end_offset(view: &BatchView<'_>) -> Offset {
-    view.base_offset().plus(u64::try_from(view.records_count()).unwrap_or_default().max(1))
+    view.base_offset().plus(u64::try_from(view.last_offset_delta()).unwrap_or_default() + 1)
 }
 
 #[cfg(test)]

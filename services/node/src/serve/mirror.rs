@@ -9,12 +9,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use meridian_files::{FileReadAccess, replace_file_atomically};
-use meridian_mirror::{FrameRepairer, LinkConfig, Links, RegionPeers as _};
+use meridian_metadata::catalog::Catalog;
+use meridian_mirror::{
+    FrameRepairer, LinkConfig, LinkRestriction, LinkRole, LinkState, Links, RegionPeers as _,
+};
 use meridian_region::{CatalogLinkPolicy, GapRecorder, MirroredSchemas, remote_nodes_lookup, repair_sources};
 use meridian_shard::{ShardHost, ShardOpenError};
-use meridian_types::{RegionName, ShardId, SteadyClock};
+use meridian_types::home::SegmentKind;
+use meridian_types::{Origin, RegionId, RegionName, ShardId, SteadyClock};
 use tokio::task::JoinSet;
 
 use super::Node;
@@ -22,6 +27,8 @@ use super::error::ServeError;
 
 /// The file in the data directory for schemas that arrived over a link before the local catalog had them.
 const MIRRORED_SCHEMAS_FILE: &str = "mirrored-schemas";
+/// A link counts as interrupted once two consecutive checks find it so, which an ordinary reconnect does not cause.
+const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The links that mirror other regions' events into this one, and the task that repairs damaged frames.
 pub(super) struct MirrorTasks {
@@ -56,7 +63,7 @@ impl MirrorTasks {
             Arc::new(policy),
         );
         let links = Arc::new(links.with_dropped_frames_handler(Arc::new(gap_recorder)));
-        assign_shards_to_links(node, host, &links)?;
+        assign_shards_to_links(node, host, &links, &BTreeSet::new())?;
         node.region.set_links(&links);
         let repairer = FrameRepairer::new(
             host.clone(),
@@ -71,7 +78,7 @@ impl MirrorTasks {
         Ok(Self { links, repair_task })
     }
 
-    /// Starts and stops mirroring regions and shards as the catalog changes. Returns only on error.
+    /// Starts and stops mirroring regions and shards as the catalog and the links change. Returns only on error.
     ///
     /// # Errors
     /// A mirror shard cannot be opened.
@@ -81,10 +88,24 @@ impl MirrorTasks {
         host: &ShardHost,
     ) -> Result<Infallible, ServeError> {
         let mut catalog_changes = node.catalog.watch_applied_entry_count();
-        while catalog_changes.changed().await.is_ok() {
-            assign_shards_to_links(node, host, &self.links)?;
+        let mut link_checks = tokio::time::interval(LINK_CHECK_INTERVAL);
+        link_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut suspected: BTreeSet<RegionName> = BTreeSet::new();
+        let mut interrupted = BTreeSet::new();
+        loop {
+            tokio::select! {
+                Ok(()) = catalog_changes.changed() => {}
+                _ = link_checks.tick() => {
+                    let previous = std::mem::replace(&mut suspected, interrupted_links(&self.links));
+                    let confirmed = &previous & &suspected;
+                    if confirmed == interrupted {
+                        continue;
+                    }
+                    interrupted = confirmed;
+                }
+            }
+            assign_shards_to_links(node, host, &self.links, &interrupted)?;
         }
-        std::future::pending().await
     }
 
     /// Stops the links and the repair task.
@@ -111,16 +132,74 @@ fn open_mirrored_schemas(node: &Node) -> MirroredSchemas {
     MirroredSchemas::open(Box::new(move || catalog.state().schemas().clone()), &saved_bytes, Box::new(save))
 }
 
+/// Returns the regions whose links should be running, but have no source that is known to have all frames.
+fn interrupted_links(links: &Links) -> BTreeSet<RegionName> {
+    let interrupted = links.statuses().into_iter().filter(|link| {
+        !link.is_lag_known && link.state != LinkState::Faulted && link.restriction != LinkRestriction::Paused
+    });
+    interrupted.filter_map(|link| link.origin_region).collect()
+}
+
+/// Returns the old homes whose shards this region also fetches from all third regions:
+/// - During a forced move to this region, because the cut must include whatever any of them has.
+/// - After a forced move, while the old home's link is interrupted. Readers need the frames up to the cut, and the
+///   link's one relay may lack them.
+fn old_homes_to_fetch(
+    catalog: &Catalog,
+    local_region: RegionId,
+    interrupted: &BTreeSet<RegionName>,
+) -> BTreeMap<Origin, LinkRole> {
+    let mut roles = BTreeMap::new();
+    // A joining region copies its history from one source.
+    if !catalog.active_regions().any(|region| region.id == local_region) {
+        return roles;
+    }
+    let interrupted: BTreeSet<Origin> =
+        interrupted.iter().filter_map(|name| Some(catalog.region_by_name(name)?.origin())).collect();
+    for (_, home) in catalog.homes().iter().filter(|(_, home)| !home.is_ordered()) {
+        if home.origin.region != local_region
+            && home.pending_move.is_some_and(|pending| pending.is_forced && pending.to == local_region)
+        {
+            roles.insert(home.origin, LinkRole::Takeover);
+        }
+        for &origin in interrupted.iter().filter(|origin| **origin != home.origin) {
+            if home
+                .segments
+                .iter()
+                .any(|segment| segment.origin == origin && segment.kind == SegmentKind::Forced)
+            {
+                roles.entry(origin).or_insert(LinkRole::Supplementary);
+            }
+        }
+    }
+    roles
+}
+
 /// Assigns each link the shards that both this region and the link's source region may store. Every link also gets the
-/// shards whose logs have ended, because the longest copy of those shards may be in any region.
-fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
+/// shards whose logs have ended and those of [`old_homes_to_fetch`], because their longest copy may be in any region.
+fn assign_shards_to_links(
+    node: &Node,
+    host: &ShardHost,
+    links: &Links,
+    interrupted: &BTreeSet<RegionName>,
+) -> Result<(), ServeError> {
     let catalog_state = node.catalog.state();
     let Some(local_region) = catalog_state.region_by_name(&node.local_node.region) else { return Ok(()) };
+    let old_homes = old_homes_to_fetch(&catalog_state, local_region.id, interrupted);
     let mut assigned_shards: BTreeMap<RegionName, BTreeSet<ShardId>> = BTreeMap::new();
     for region in catalog_state.event_storing_regions().filter(|region| region.id != local_region.id) {
         links.start(&region.name);
         let link_shards = assigned_shards.entry(region.name.clone()).or_default();
-        for (shard, has_ended) in catalog_state.shards_mirrorable_from(region.id) {
+        let regular_shards = catalog_state.shards_mirrorable_from(region.id).into_iter();
+        let mut roles: BTreeMap<ShardId, LinkRole> =
+            regular_shards.map(|(shard, _)| (shard, LinkRole::Regular)).collect();
+        for (&origin, &role) in old_homes.iter().filter(|(origin, _)| origin.region != region.id) {
+            let shards = catalog_state
+                .shards_of(origin)
+                .filter(|shard| catalog_state.may_store_shard(region.id, shard.no));
+            roles.extend(shards.map(|shard| (shard, role)));
+        }
+        for (shard, role) in roles {
             if !catalog_state.may_store_shard(local_region.id, shard.no) {
                 continue;
             }
@@ -129,7 +208,7 @@ fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Resul
                 Err(ShardOpenError::ShardErased) => continue,
                 result => result?,
             };
-            links.add_shard(&region.name, &mirror, has_ended);
+            links.add_shard(&region.name, &mirror, catalog_state.shard_has_ended(shard), role);
             link_shards.insert(shard);
         }
     }

@@ -17,7 +17,7 @@ use crate::window::FlowControlWindow;
 pub struct LinkControls {
     pub is_paused: bool,
     /// The shards of this region's past incarnations, each with the seq that it must reach before the region accepts
-    /// publishes. Pausing the link does not stop their recovery.
+    /// publishes, and the shards for which a forced move waits. Pausing the link does not stop their recovery.
     pub recovery_targets: BTreeMap<ShardId, Seq>,
     /// The bandwidth limit for all nodes of this region together.
     pub max_bytes_per_second: Option<u64>,
@@ -68,7 +68,7 @@ impl LinkConnections {
     }
 
     /// Decides whether a paused link gets credit. It does while its sources have frames that this region must recover
-    /// after a restore. All shards share the credit, so shards that need no recovery are not fetched meanwhile.
+    /// after a restore or for a forced move. All shards share the credit, so the others are not fetched meanwhile.
     pub(super) fn allow_recovery_while_paused(
         &mut self,
         now: Timestamp,

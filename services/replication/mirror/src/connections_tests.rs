@@ -182,6 +182,7 @@ impl Fixture {
             leader_epoch: leads.then_some(LeaderEpoch(1)),
             is_follower: !leads,
             is_past_incarnation: false,
+            link_role: crate::link::LinkRole::Regular,
             fault: None,
         };
         self.step(ConnectionsInput::MirrorChanged(test_shard_id(index as u16), state));

@@ -107,6 +107,7 @@ impl Node {
             leader_epoch: Some(LeaderEpoch(1)),
             is_follower: false,
             is_past_incarnation: false,
+            link_role: crate::link::LinkRole::Regular,
             fault: None,
         };
         self.step_link(ConnectionsInput::MirrorChanged(shard, state));

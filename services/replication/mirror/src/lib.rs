@@ -54,7 +54,7 @@ pub use frames::{FramesError, split_frames};
 pub use gap_fill::DroppedFramesHandler;
 pub use hello::{NodeIdentity, PeerHello, PeerValidator};
 pub use history::HistoryLimit;
-pub use link::{LinkConfig, LinkCore, LinkEffect, LinkInput, MirrorState};
+pub use link::{LinkConfig, LinkCore, LinkEffect, LinkInput, LinkRole, MirrorState};
 pub use links::{IsShardOnOtherNodesFn, Links, mirror_state};
 pub use policy::{LinkPolicy, LinkSettings};
 pub use protocol::{FetchRejectReason, SourcePosition};

@@ -32,6 +32,18 @@ pub struct LinkConfig {
     pub local_incarnation: u32,
 }
 
+/// The reason why a link fetches a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkRole {
+    /// The link comes from the shard's origin, or the shard's log has ended.
+    Regular,
+    /// The link's source is a third region, which may have frames that the origin does not deliver. The shard does not
+    /// count towards this link's lag.
+    Supplementary,
+    /// Like `Supplementary`, but a forced move waits for the frames, so the link's pause and limit do not apply.
+    Takeover,
+}
+
 /// The state of a mirrored shard in this region.
 #[derive(Clone, Debug)]
 pub struct MirrorState {
@@ -55,6 +67,7 @@ pub struct MirrorState {
     /// Whether the shard belongs to an incarnation that a region restore has ended. Each region fetches such a shard
     /// from every other region, and a source that is behind is not an error.
     pub is_past_incarnation: bool,
+    pub link_role: LinkRole,
     /// The reason why the mirror no longer accepts frames.
     pub fault: Option<ShardFault>,
 }
@@ -180,10 +193,15 @@ struct MirroredShard {
 }
 
 impl MirroredShard {
+    /// Whether another link is responsible for the shard, and reports its lag and durable position.
+    fn is_supplementary(&self) -> bool {
+        self.mirror_state.link_role != LinkRole::Regular
+    }
+
     /// Whether the wait for the source's position is over: the source has responded, or this node is a follower, which
     /// needs no position because another node mirrors the shard.
     fn is_position_wait_over(&self) -> bool {
-        self.has_source_responded || self.mirror_state.is_follower
+        self.has_source_responded || self.mirror_state.is_follower || self.is_supplementary()
     }
 
     /// Whether the source has reported frames that are not durable here.
@@ -205,6 +223,7 @@ impl MirroredShard {
         // origin has stopped writing and so has no current position to catch up with.
         let is_complete = self.source_position.is_some_and(|mark| mark.is_up_to_date);
         self.mirror_state.is_follower
+            || self.is_supplementary()
             || (self.has_source_responded
                 && (self.mirror_state.is_past_incarnation || (is_streaming && is_complete)))
     }
@@ -527,7 +546,10 @@ impl LinkCore {
             // its frames exist in no other region.
             None => state.durable_seq > Seq::ZERO || state.appended_seq == Seq::ZERO,
         };
-        if should_report && let Some(epoch) = state.leader_epoch {
+        if should_report
+            && !mirrored_shard.is_supplementary()
+            && let Some(epoch) = state.leader_epoch
+        {
             mirrored_shard.last_durability_report = Some((mirrored_shard.mirror_state.durable_seq, now));
             let (seq, totals) = (mirrored_shard.mirror_state.durable_seq, mirrored_shard.mirror_state.totals);
             effects.push(LinkEffect::ReportDurable(
@@ -716,7 +738,7 @@ impl LinkCore {
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut status = self.status.clone();
         status.oldest_missing_event_age = Some(Duration::ZERO);
-        for mirrored_shard in self.shards.values() {
+        for mirrored_shard in self.shards.values().filter(|shard| !shard.is_supplementary()) {
             let lag = mirrored_shard.lag();
             status.lag_events += lag.event_count;
             status.lag_bytes += lag.payload_bytes;

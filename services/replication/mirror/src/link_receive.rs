@@ -58,7 +58,12 @@ impl LinkCore {
                     // Valid frames show that the damaged source has been repaired, so clear the fault.
                     self.faults.remove(&shard);
                 }
-                mirrored_shard.buffered_seqs_and_sizes.push_back((last_seq, received_bytes));
+                if last_seq > mirrored_shard.mirror_state.durable_seq {
+                    mirrored_shard.buffered_seqs_and_sizes.push_back((last_seq, received_bytes));
+                } else {
+                    // Another link delivered these frames first, so no change of the mirror will release their credit.
+                    self.credit.release_buffered_bytes(received_bytes);
+                }
                 self.last_progress_at = now;
                 effects.push(LinkEffect::Append(shard, epoch, frames));
             }
@@ -116,15 +121,20 @@ impl LinkCore {
             return;
         }
         match reason.implied_fault() {
-            None if mirrored_shard.mirror_state.is_past_incarnation
+            None if (mirrored_shard.mirror_state.is_past_incarnation
+                || mirrored_shard.is_supplementary())
                 && reason == FetchRejectReason::SourceBehindMirror =>
             {
-                // The shard belongs to a past incarnation, so the source may never catch up with this mirror. The
-                // source's rejection therefore does not count towards a stall.
+                // Every link fetches this shard, so the source may never catch up with this mirror. The source's
+                // rejection therefore does not count towards a stall.
                 mirrored_shard.has_source_responded = true;
                 mirrored_shard.fetches_rejected_since = None;
-                mirrored_shard.fetch_state =
-                    FetchState::PausedUntil(Timestamp(now.0 + self.config.stall_timeout_ms));
+                let delay_ms = if mirrored_shard.is_supplementary() {
+                    self.config.fetch_retry_delay_ms
+                } else {
+                    self.config.stall_timeout_ms
+                };
+                mirrored_shard.fetch_state = FetchState::PausedUntil(Timestamp(now.0 + delay_ms));
             }
             None => {
                 mirrored_shard.fetches_rejected_since.get_or_insert(now);

@@ -119,3 +119,29 @@ fn keeps_lagging_source_for_shard_of_past_incarnation() {
         }
     }
 }
+
+#[test]
+fn supplementary_shard_is_retried_promptly_and_leaves_the_status_alone() {
+    let (shard, mut fixture) = (test_shard_id(0), Fixture::new_connected(&[]));
+    let state = mirror_state(&build_log(shard, 1, 5, 10), 5, 5);
+    fixture.step(LinkInput::MirrorChanged(shard, MirrorState { link_role: LinkRole::Takeover, ..state }));
+    assert_eq!(fixture.status().state, LinkState::Live);
+    for _ in 0..15 {
+        fixture.reject(shard, FetchRejectReason::SourceBehindMirror);
+        let effects = fixture.advance_clock(LINK_CONFIG.fetch_retry_delay_ms, true);
+        assert_eq!((fetch_requests(&effects).len(), count_reconnects(&effects)), (1, 0));
+    }
+    fixture.step(LinkInput::PositionReported(shard, source_position(9)));
+    assert_eq!((fixture.status().lag_events, fixture.status().is_lag_known), (0, true));
+}
+
+#[test]
+fn frames_that_another_link_has_stored_hold_no_credit() {
+    let shard_log = build_log(test_shard_id(0), 1, 5, 10);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
+    fixture.report_mirror_progress(&shard_log, 5, 5);
+    fixture.receive_frames(&shard_log);
+    fixture.step(LinkInput::Disconnected);
+    assert_eq!(fetch_requests(&fixture.step(LinkInput::Connected)).len(), 1);
+    assert_eq!(fixture.granted_bytes, LINK_CONFIG.credit_bytes);
+}

@@ -100,6 +100,7 @@ fn mirror_state(log: &[Frame], appended: u64, durable: u64) -> MirrorState {
         leader_epoch: Some(EPOCH),
         is_follower: false,
         is_past_incarnation: false,
+        link_role: LinkRole::Regular,
         fault: None,
     }
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::connections::LinkConnections;
 use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
-use crate::link::{LinkConfig, MirrorState};
+use crate::link::{LinkConfig, LinkRole, MirrorState};
 use crate::policy::{BandwidthMeter, LinkPolicy};
 use crate::schemas::fetch_schemas;
 use crate::session::{Dialer, open_link_session};
@@ -51,15 +51,31 @@ struct LinkHandle {
     meter: BandwidthMeter,
     mirror_updates: mpsc::Sender<MirrorUpdate>,
     task: JoinHandle<()>,
-    /// For each shard, whether it belongs to a past incarnation, and the task that reports its state to the link.
-    shard_watchers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
+    shard_watchers: BTreeMap<ShardId, ShardWatcher>,
+    /// The tasks that tell the link of removed shards.
+    removals: BTreeMap<ShardId, JoinHandle<()>>,
+}
+
+/// The task that reports a shard's state to a link.
+struct ShardWatcher {
+    is_past_incarnation: bool,
+    role: LinkRole,
+    task: JoinHandle<()>,
+}
+
+impl ShardWatcher {
+    /// Aborts the task, which may still send one update before the returned handle completes.
+    fn stop(self) -> JoinHandle<()> {
+        self.task.abort();
+        self.task
+    }
 }
 
 impl Drop for LinkHandle {
     fn drop(&mut self) {
         self.task.abort();
-        for (_, watcher) in self.shard_watchers.values() {
-            watcher.abort();
+        for watcher in self.shard_watchers.values() {
+            watcher.task.abort();
         }
     }
 }
@@ -166,29 +182,39 @@ impl Links {
                 mirror_updates,
                 task,
                 shard_watchers: BTreeMap::new(),
+                removals: BTreeMap::new(),
             },
         );
     }
 
     /// Starts mirroring a shard from `region`. `is_past_incarnation` means that the origin no longer writes under the
     /// shard's incarnation. Idempotent.
-    pub fn add_shard(&self, region: &RegionName, mirror: &ShardHandle, is_past_incarnation: bool) {
+    pub fn add_shard(
+        &self,
+        region: &RegionName,
+        mirror: &ShardHandle,
+        is_past_incarnation: bool,
+        role: LinkRole,
+    ) {
         let mut links = self.links.lock();
         let Some(link) = links.get_mut(region) else { return };
-        if link.shard_watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past_incarnation) {
+        let is_unchanged = |watcher: &ShardWatcher| {
+            watcher.is_past_incarnation == is_past_incarnation && watcher.role == role
+        };
+        if link.shard_watchers.get(&mirror.id).is_some_and(is_unchanged) {
             return;
         }
-        let shard_watcher_task = spawn_mirror_state_watcher(
+        let previous_watcher = link.shard_watchers.remove(&mirror.id).map(ShardWatcher::stop);
+        let predecessor = previous_watcher.or_else(|| link.removals.remove(&mirror.id));
+        let task = spawn_mirror_state_watcher(
             mirror.clone(),
             is_past_incarnation,
+            role,
+            predecessor,
             self.is_placed_elsewhere.clone(),
             link.mirror_updates.clone(),
         );
-        if let Some((_, previous_watcher)) =
-            link.shard_watchers.insert(mirror.id, (is_past_incarnation, shard_watcher_task))
-        {
-            previous_watcher.abort();
-        }
+        link.shard_watchers.insert(mirror.id, ShardWatcher { is_past_incarnation, role, task });
     }
 
     /// Stops the links to regions that are not in `wanted`. Each remaining link stops mirroring the shards that
@@ -200,14 +226,15 @@ impl Links {
                 .into_iter()
                 .partition(|(shard, _)| shards.contains(shard));
             link.shard_watchers = kept;
-            for (shard, (_, watcher)) in removed {
-                watcher.abort();
-                let mirror_updates = link.mirror_updates.clone();
-                tokio::spawn(async move {
+            link.removals.retain(|_, removal| !removal.is_finished());
+            for (shard, watcher) in removed {
+                let (watcher, mirror_updates) = (watcher.stop(), link.mirror_updates.clone());
+                let removal = tokio::spawn(async move {
                     // Wait for the watcher to stop, because a later update from it would add the shard again.
                     let _ = watcher.await;
                     let _ = mirror_updates.send(MirrorUpdate::Removed(shard)).await;
                 });
+                link.removals.insert(shard, removal);
             }
             true
         });
@@ -242,7 +269,9 @@ impl Links {
         let links = self.links.lock();
         links
             .iter()
-            .find(|(_, link)| link.shard_watchers.contains_key(&shard))
+            .find(|(_, link)| {
+                link.shard_watchers.get(&shard).is_some_and(|watcher| watcher.role == LinkRole::Regular)
+            })
             .map(|(region, _)| region.clone())
     }
 
@@ -262,19 +291,26 @@ impl Links {
     }
 }
 
-/// Spawns a task that sends a mirror's state now and after every change.
+/// Spawns a task that sends a mirror's state now and after every change. It first waits for `predecessor`, so that
+/// the link receives the shard's updates in order.
 fn spawn_mirror_state_watcher(
     mirror_shard: ShardHandle,
     is_past_incarnation: bool,
+    role: LinkRole,
+    predecessor: Option<JoinHandle<()>>,
     is_placed_elsewhere: IsShardOnOtherNodesFn,
     mirror_updates: mpsc::Sender<MirrorUpdate>,
 ) -> JoinHandle<()> {
     let mut progress_rx = mirror_shard.watch_progress();
     tokio::spawn(async move {
+        if let Some(predecessor) = predecessor {
+            let _ = predecessor.await;
+        }
         loop {
             let was_placed_elsewhere = is_placed_elsewhere(mirror_shard.id);
             let mut state =
                 mirror_state(mirror_shard.id, &progress_rx.borrow_and_update().clone(), is_past_incarnation);
+            state.link_role = role;
             // If the shard is placed on other nodes, one of those nodes mirrors it, so report this node as a follower
             // unless it still leads the shard.
             state.is_follower |= was_placed_elsewhere && state.leader_epoch.is_none();
@@ -331,6 +367,7 @@ pub fn mirror_state(shard: ShardId, progress: &ReplicaProgress, is_past_incarnat
         leader_epoch: progress.leader_epoch,
         is_follower: progress.followed_leader.is_some(),
         is_past_incarnation,
+        link_role: LinkRole::Regular,
         fault: fault.or(damage_fault),
     }
 }

@@ -1,7 +1,7 @@
 //! The task that drives a link. It executes the effects of [`LinkConnections`] and chooses the node for the main
 //! connection.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use crate::compression::Decompressor;
 use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections, LinkControls};
 use crate::gap_fill::{GapFillWorkers, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
-use crate::link::{LinkEffect, LinkInput, MirrorState};
+use crate::link::{LinkEffect, LinkInput, LinkRole, MirrorState};
 use crate::nearest::find_nearer_source;
 use crate::origin_probe::DirectConnectionRetry;
 use crate::policy::{BandwidthCharge, LinkPolicy, wire_bytes};
@@ -74,6 +74,8 @@ struct ConnectionSender {
 pub(crate) struct LinkTask {
     context: LinkContext,
     mirrors: HashMap<ShardId, ShardHandle>,
+    /// The shards for which this link has [`LinkRole::Takeover`].
+    takeover_shards: BTreeSet<ShardId>,
     gap_fill_workers: GapFillWorkers,
     senders: HashMap<ConnectionId, ConnectionSender>,
     responses: StreamMap<ConnectionId, ResponseStream>,
@@ -112,6 +114,7 @@ impl LinkTask {
             gap_fill_workers: GapFillWorkers::new(context.gap_filler.clone()),
             context,
             mirrors: HashMap::new(),
+            takeover_shards: BTreeSet::new(),
             senders: HashMap::new(),
             responses: StreamMap::new(),
             pending_dials: HashMap::new(),
@@ -288,10 +291,16 @@ impl LinkTask {
             MirrorUpdate::Changed(mirror, state) => {
                 let shard = mirror.id;
                 self.mirrors.entry(shard).or_insert(mirror);
+                if state.link_role == LinkRole::Takeover {
+                    self.takeover_shards.insert(shard);
+                } else {
+                    self.takeover_shards.remove(&shard);
+                }
                 self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), now, effects);
             }
             MirrorUpdate::Removed(shard) => {
                 self.mirrors.remove(&shard);
+                self.takeover_shards.remove(&shard);
                 self.gap_fill_workers.remove(shard);
                 self.context.connections.remove_shard(shard, now, effects);
             }
@@ -327,11 +336,12 @@ impl LinkTask {
         connections.set_controls(LinkControls {
             is_paused: settings.is_paused,
             recovery_targets: if settings.is_paused {
-                policy.recovery_target_seqs()
+                let takeover_targets = self.takeover_shards.iter().map(|shard| (*shard, Seq(u64::MAX)));
+                takeover_targets.chain(policy.recovery_target_seqs()).collect()
             } else {
                 BTreeMap::new()
             },
-            max_bytes_per_second: settings.max_bytes_per_second,
+            max_bytes_per_second: settings.max_bytes_per_second.filter(|_| self.takeover_shards.is_empty()),
             priorities,
             peer_bandwidth_demands: policy.peer_demands(origin_region),
         });

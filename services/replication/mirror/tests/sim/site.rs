@@ -245,6 +245,7 @@ impl SimShard {
             durable_seq: log_positions.applied_seq,
             applied_seq: log_positions.applied_seq,
             is_past_incarnation: false,
+            link_role: meridian_mirror::LinkRole::Regular,
             totals: process.index.totals,
             last_applied_hlc: process.index.hlc(),
             leader_epoch: process.replica.leader_epoch(),

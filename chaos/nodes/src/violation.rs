@@ -11,6 +11,8 @@ pub enum Invariant {
     RetriesAreStoredOnce,
     KeysStayInOrder,
     ReadersAgree,
+    /// With automatic failover, a replaced home acknowledges no event that is sent several seconds after the move.
+    ReplacedHomesStopWriting,
     /// A reader, group or queue passes over an event only if it is told of the loss.
     LossesAreReported,
     /// A latest-by-key read returns the last event of each key.

@@ -3,6 +3,7 @@
 
 pub mod history;
 mod homes;
+mod lease;
 
 use std::cell::OnceCell;
 use std::ops::Range;
@@ -52,11 +53,15 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         .await;
     };
     let work = Box::pin(futures::future::join(readers, publish_and_replay));
-    let progress = context.within_bound("publishing and reading", work).await;
+    let work = context.within_bound("publishing and reading", work);
+    let (progress, terms) = futures::future::join(work, Box::pin(lease::watch_terms(writer))).await;
     let history = History { live, replays, deletable_before: None };
     let mut violations = history.check(&writer.sent());
     if has_home {
-        violations.extend(Box::pin(homes::check(writer, &history)).await.err());
+        match Box::pin(homes::check(writer, &history)).await {
+            Ok(()) => violations.extend(Box::pin(lease::check(writer, &terms)).await),
+            Err(violation) => violations.push(violation),
+        }
     }
     Ok(writer.finish(progress.err().into_iter().chain(violations)))
 }

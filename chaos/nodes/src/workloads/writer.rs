@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use meridian_sdk::types::{Cursor, Lane, Offset, Partition};
 use meridian_sdk::{Ack, Client, Event, Publisher, PublisherOptions, Stored};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::violation::{Invariant, Violation};
@@ -51,6 +51,7 @@ impl Display for Position {
 #[derive(Default)]
 pub struct SentEvent {
     pub key: String,
+    pub sent_at: Option<Instant>,
     pub acknowledged_at: Option<Position>,
     /// The regions that the acknowledgement lists.
     pub durable_in: Vec<String>,
@@ -171,7 +172,7 @@ impl<'a> Writer<'a> {
                 return None;
             }
         };
-        self.sent.borrow_mut().push(SentEvent { key, ..SentEvent::default() });
+        self.sent.borrow_mut().push(SentEvent { key, sent_at: Some(Instant::now()), ..SentEvent::default() });
         let result = delivery.await;
         match &result {
             Ok(ack) => {

@@ -156,6 +156,7 @@ impl RaftGroups {
         let (region, catalog, clock) = (&node.local_node.region, &node.catalog, &node.clock);
         let placement = self.placement.handle();
         self.tasks.spawn(catalog.clone().renew_read_lease_loop());
+        self.tasks.spawn(catalog.clone().renew_home_lease_loop());
         self.tasks.spawn(reconcile_catalog_members(catalog.clone()));
         self.tasks.spawn(reconcile_nodes(region.clone(), placement.clone(), catalog.clone(), clock.clone()));
         self.tasks.spawn(run_auto_restore(

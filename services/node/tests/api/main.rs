@@ -20,6 +20,7 @@ mod flood;
 mod forwarding;
 mod group_stats;
 mod groups;
+mod home_outages;
 mod homes;
 mod kafka;
 mod kafka_client;

@@ -29,7 +29,10 @@ use crate::publish::contract::{
 };
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
-use crate::publish::route::{HomeRoute, explain_missing_leader, home_route, transaction_outside_home_error};
+use crate::publish::route::{
+    HomeRoute, expired_lease_message, explain_missing_leader, has_lease_expired, home_route,
+    transaction_outside_home_error,
+};
 use crate::publish::sent_batch::SentBatchInfo;
 use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
@@ -447,7 +450,9 @@ impl Gateway {
     pub(crate) async fn try_enqueue_batch(&self, batch: ValidatedBatch) -> Result<QueuedBatch, EnqueueError> {
         match batch.route(self) {
             HomeRoute::Local => {}
-            HomeRoute::PausedForMove => return Err(EnqueueError::NoLeader(Box::new(batch))),
+            HomeRoute::PausedForMove | HomeRoute::LeaseExpired => {
+                return Err(EnqueueError::NoLeader(Box::new(batch)));
+            }
             HomeRoute::Remote(home) => {
                 return self.forward_to_home(home, batch).map_err(EnqueueError::Rejected);
             }
@@ -501,6 +506,24 @@ impl Gateway {
             usage: None,
             storing_regions: Some(report),
         })
+    }
+
+    /// Checks that this node holds the home lease, if `stream` is a home stream with automatic failover.
+    ///
+    /// # Errors
+    /// NOT_LEADER, which clients retry.
+    pub fn check_home_lease(&self, stream: StreamId) -> Result<(), ApiError> {
+        if self
+            .catalog()
+            .state()
+            .homes()
+            .get(stream)
+            .is_some_and(|home| has_lease_expired(self, stream, home))
+        {
+            let message = expired_lease_message(self, stream);
+            return Err(ApiError::new(Reason::NotLeader, message).retry_after(SUGGESTED_RETRY_DELAY));
+        }
+        Ok(())
     }
 
     /// Checks that there is disk space for a shard's batches.

@@ -1,6 +1,7 @@
 //! Routes the publishes of a home stream to its home region, and builds the errors for when that region cannot accept
 //! them.
 
+use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};
@@ -15,6 +16,8 @@ pub(crate) enum HomeRoute {
     Remote(RegionId),
     /// The home is moving, or must move because its region was restored or removed.
     PausedForMove,
+    /// This region is the home as far as this node knows, but may have been replaced by an automatic failover.
+    LeaseExpired,
 }
 
 pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
@@ -27,8 +30,22 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
         Some(home) if home.origin != gateway.shard_host().local_origin() => {
             HomeRoute::Remote(home.origin.region)
         }
+        Some(home) if has_lease_expired(gateway, stream, home) => HomeRoute::LeaseExpired,
         _ => HomeRoute::Local,
     }
+}
+
+pub(crate) fn has_lease_expired(gateway: &Gateway, stream: StreamId, home: &StreamHome) -> bool {
+    home.automatic_failover && !gateway.catalog().has_home_lease(stream) && !NodeMutant::NoLease.is_enabled()
+}
+
+pub(crate) fn expired_lease_message(gateway: &Gateway, stream: StreamId) -> String {
+    let (stream, region) =
+        stream_and_region_names(gateway, stream, gateway.shard_host().local_origin().region);
+    format!(
+        "region {region} has no lease for stream {stream}, which fails over automatically: a majority of the regions \
+         and witnesses has not confirmed the stream's home. Try again, or connect to another region"
+    )
 }
 
 /// Returns the names of a stream and of a region.
@@ -45,6 +62,9 @@ pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error:
         HomeRoute::Local => return error,
         HomeRoute::PausedForMove => {
             "the batch was not stored: the stream's home is moving; try again".to_owned()
+        }
+        HomeRoute::LeaseExpired => {
+            format!("the batch was not stored: {}", expired_lease_message(gateway, stream))
         }
         HomeRoute::Remote(region) => {
             let (stream, region) = stream_and_region_names(gateway, stream, region);

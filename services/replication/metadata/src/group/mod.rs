@@ -6,6 +6,7 @@
 
 mod config;
 mod handle;
+mod home_lease;
 mod lease;
 mod membership;
 mod misaddressed;

@@ -76,7 +76,7 @@ impl<M: StateMachine> SharedGroupState<M> {
     ) -> Option<v1::RaftStandingResponse> {
         let mut client = self.peers.client(node).ok()?;
         let header = Some(self.peers.build_header(node));
-        let response = client.standing(v1::RaftStandingRequest { header, probe });
+        let response = client.standing(v1::RaftStandingRequest { header, probe, applied_entries: None });
         Some(tokio::time::timeout(timeout, response).await.ok()?.ok()?.into_inner())
     }
 }

@@ -373,7 +373,13 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftStandingRequest>,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
-        dispatch!(self, report_quorum_status, request)
+        let caller = request.get_ref().header.as_ref().map(|header| NodeId(header.from_node));
+        let lease_request = caller.zip(request.get_ref().applied_entries);
+        let mut response = dispatch!(self, report_quorum_status, request)?;
+        if let Some((node, applied_entries)) = lease_request {
+            response.get_mut().moved_streams = self.catalog.0.streams_moved_from(node, applied_entries);
+        }
+        Ok(response)
     }
 
     async fn catch_up(

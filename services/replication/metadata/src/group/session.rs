@@ -1,12 +1,13 @@
 //! Starts and stops a group's Raft instance, which can be restarted on the same store. The applied state stays readable
 //! while Raft is stopped.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use meridian_types::NodeId;
+use meridian_types::{NodeId, RegionId, StreamId};
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
@@ -36,6 +37,8 @@ pub(super) struct SharedGroupState<M: StateMachine> {
     /// leader until a later vote, which may never come.
     pub last_leader_contact: parking_lot::Mutex<Option<(NodeId, Instant)>>,
     pub read_lease: parking_lot::Mutex<ReadLease>,
+    /// Each remote node's latest grant. Only the catalog's group has any.
+    pub home_lease_grants: parking_lot::Mutex<BTreeMap<NodeId, HomeLeaseGrant>>,
     pub accepts_leadership: AtomicBool,
     on_fatal: FatalErrorHandler,
     running_raft: ArcSwapOption<RunningRaft<M>>,
@@ -48,6 +51,14 @@ pub(super) struct ReadLease {
     pub expires_at: Option<tokio::time::Instant>,
     /// If the latest lease renewal failed, the Raft term in which that renewal began.
     pub renewal_failed_in_term: Option<u64>,
+}
+
+/// A remote node's response to a request for the home lease.
+pub(super) struct HomeLeaseGrant {
+    pub region: RegionId,
+    pub requested_at: tokio::time::Instant,
+    /// The streams that the grant excludes, because their home is leaving or has left this node's region.
+    pub moved_streams: BTreeSet<StreamId>,
 }
 
 struct RunningRaft<M: StateMachine> {
@@ -78,6 +89,7 @@ impl<M: StateMachine> SharedGroupState<M> {
             snapshot_install_permit: Semaphore::new(1),
             last_leader_contact: parking_lot::Mutex::new(None),
             read_lease: parking_lot::Mutex::default(),
+            home_lease_grants: parking_lot::Mutex::default(),
             accepts_leadership: AtomicBool::new(true),
             on_fatal,
             running_raft: ArcSwapOption::empty(),

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use crate::common::*;
 use futures::FutureExt as _;
-use meridian_metadata::catalog::{CatalogChange, CatalogErrorCode, CommandOutcome};
+use meridian_metadata::catalog::{CatalogChange, CatalogErrorCode, CommandOutcome, HomeChange};
 use meridian_metadata::{BootstrapError, ProposeError, RaftRole};
 use meridian_types::{NodeId, StreamName, TenantId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader, RaftProposeRequest};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::{ApiError, Reason, v1};
 
 fn has_stream(node: &TestNode, name: &str) -> bool {
     node.handle().state().stream_by_name(TenantId::DEFAULT, &StreamName::new(name).unwrap()).is_some()
@@ -446,6 +446,49 @@ async fn read_lease_confirms_state_locally_until_network_partition() {
     net.heal();
     wait_until("the lease is renewed", || poll_current() == Some(Ok(()))).await;
     assert!(has_stream(&nodes[2], "missed"));
+    renewal_task.abort();
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn home_without_the_leader_keeps_its_lease_except_for_moved_streams() {
+    let (net, mut nodes) = start_cluster(3, |_| ()).await;
+    let leader = wait_for_leader(&nodes).await;
+    let home = (leader + 1) % 3;
+    let (leader_id, home_id) = (leader as u32 + 1, home as u32 + 1);
+    let (leader, home) = (nodes[leader].handle(), nodes[home].handle());
+    let propose = async |change: HomeChange| {
+        let command = command_at(7, CatalogChange::from_home_change(change));
+        leader.propose(command, TEST_TIMEOUT).await.unwrap().unwrap()
+    };
+    let create = async |name: &str| {
+        let region = format!("r{home_id}");
+        let home = Some(v1::HomeSettings { region, automatic_failover: true, ..Default::default() });
+        let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+        let create =
+            v1::CatalogCreateHomeStream { tenant_id: TenantId::DEFAULT.0, name: name.into(), settings };
+        match propose(HomeChange::CreateStream(create)).await {
+            CommandOutcome::StreamCreated { stream, .. } => stream.id,
+            other => panic!("{other:?}"),
+        }
+    };
+    let (kept, moved) = (create("kept").await, create("moved").await);
+    home.read_barrier(TEST_TIMEOUT).await.unwrap();
+    assert!(!home.has_home_lease(kept));
+
+    net.cut_links(leader_id, home_id);
+    let begin =
+        v1::CatalogBeginMove { stream_id: moved.0, region: leader_id, forced: true, ..Default::default() };
+    propose(HomeChange::BeginMove(begin)).await;
+    let renewal_task = tokio::spawn(home.clone().renew_home_lease_loop());
+    // If the third node has become the leader, the home learns of the move through Raft instead.
+    let knows_of_move = || home.state().homes().get(moved).unwrap().pending_move.is_some();
+    wait_until("only the stream that stays is writable", || {
+        home.has_home_lease(kept) && (!home.has_home_lease(moved) || knows_of_move())
+    })
+    .await;
     renewal_task.abort();
     for node in &mut nodes {
         node.stop().await;

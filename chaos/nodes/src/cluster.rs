@@ -194,7 +194,11 @@ impl Cluster {
                         self.add_to_timeline(format_args!("{} restarts", node.name()));
                         self.count("node: restarted");
                     }
-                    Some(Some(_)) if node.has_exited_after_removal() => continue,
+                    Some(Some(_))
+                        if node.has_exited_after_removal() || node.has_stopped_because_of_damage() =>
+                    {
+                        continue;
+                    }
                     Some(Some(_)) if node.has_failed_to_start_on_full_disk() => {
                         if node.holds.get() > 0 {
                             continue;

@@ -24,7 +24,7 @@ const MUTANTS: &[Target] = &[
     (CommitsWhatWasRead, Group, &["1 x 3"]),
     (QueueReadsOn, Queue, &["1 x 3", "PowerLoss"]),
     (LettersNotNoted, Queue, &["1 x 3", "PowerLoss"]),
-    (RowsTornApart, Queue, &["1 x 3", "PowerLoss"]),
+    (RowsTornApart, Queue, &["1 x 1"]),
 ];
 
 pub fn find(name: &str) -> Result<Target, Error> {
@@ -58,8 +58,8 @@ impl Hunt {
     fn catch(&self, mutant: NodeMutant, workload: Workload, texts: &[&str]) -> Result<bool, Error> {
         let plans = (self.from..=u64::MAX).map(Plan::from_seed).filter(|plan| {
             matches!(plan.workloads[..], [(only, _)] if only == workload)
-// Damage can cause the same failures as a mutant.
-&& !plan.has(Action::Corrupt)
+                // Damage can cause the same failures as a mutant.
+                && !plan.has(Action::Corrupt)
                 && texts.iter().all(|text| plan.mentions(text))
         });
         for (count, plan) in (1..=self.seeds.get()).zip(plans) {

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::fmt::Write as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use meridian_sim_hosts::control::{self, Exit, Fault, Host, ProcessId};
@@ -26,6 +26,7 @@ pub struct Node {
     /// The number of steps and workloads that keep the node from starting.
     pub holds: Cell<u32>,
     pub is_being_removed: Cell<bool>,
+    has_damaged_database: Cell<bool>,
 }
 
 impl Node {
@@ -47,6 +48,7 @@ impl Node {
                     was_told_to_stop: Cell::default(),
                     holds: Cell::new(u32::from(region == SPARE_REGION)),
                     is_being_removed: Cell::default(),
+                    has_damaged_database: Cell::default(),
                 });
             }
         }
@@ -126,12 +128,21 @@ impl Node {
         fs::write(self.config_path(), config)
     }
 
-    /// Flips a bit in the volume's last written block, or else in an earlier one. Returns the place.
-    pub fn corrupt_volume(&self, in_last_block: bool) -> io::Result<String> {
-        let mut paths: Vec<_> =
-            fs::read_dir(format!("{}/volume", self.host))?.flatten().map(|entry| entry.path()).collect();
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "rounds"));
-        paths.sort();
+    /// A node may refuse to run on a damaged database. The other nodes must then serve without it.
+    pub fn has_stopped_because_of_damage(&self) -> bool {
+        self.has_damaged_database.get()
+            && matches!(self.process.get().and_then(control::exit_of), Some(Exit::Code(1..100)))
+    }
+
+    /// Flips a bit in the last written block under the directory `store`, or else in another one. Returns the place.
+    pub fn corrupt(&self, store: &str, in_last_block: bool) -> io::Result<String> {
+        self.has_damaged_database.set(store != "volume");
+        let mut paths = files_under(format!("{}/{store}", self.host).as_ref())?;
+        let is_log = |path: &PathBuf| {
+            path.extension().is_some_and(|extension| extension == "rounds" || extension == "log")
+        };
+        paths.retain(|path| is_log(path) || path.extension().is_some_and(|extension| extension == "sst"));
+        paths.sort_by_key(|path| (is_log(path), path.clone()));
         let mut blocks = Vec::new();
         for path in &paths {
             let bytes = fs::read(path)?;
@@ -141,11 +152,23 @@ impl Node {
                 .filter(|(_, block)| **block != [0; BLOCK_BYTES][..block.len()]);
             blocks.extend(written.map(|(index, block)| (path, index * BLOCK_BYTES, block.to_vec())));
         }
-        let from_end = if in_last_block { 0 } else { rand::random_range(1..blocks.len()) };
+        if blocks.is_empty() {
+            return Ok(format!("nothing, because {store} is empty"));
+        }
+        let from_end =
+            if in_last_block || blocks.len() == 1 { 0 } else { rand::random_range(1..blocks.len()) };
         let (path, start, block) = &blocks[blocks.len() - 1 - from_end];
         let byte = rand::random_range(0..=block.iter().rposition(|&byte| byte != 0).unwrap_or(0));
         let flipped = block[byte] ^ (1 << rand::random_range(0..8));
         fs::File::options().write(true).open(path)?.write_all_at(&[flipped], (start + byte) as u64)?;
         Ok(format!("byte {} of {}, {from_end} blocks before the last", start + byte, path.display()))
     }
+}
+
+fn files_under(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.into()]);
+    }
+    let children = fs::read_dir(path)?.map(|entry| files_under(&entry?.path()));
+    Ok(children.collect::<io::Result<Vec<_>>>()?.concat())
 }

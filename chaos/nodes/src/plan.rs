@@ -86,7 +86,7 @@ pub enum Action {
     ResetConnections,
     ClockJump,
     FullDisk,
-    /// Kills the nodes, and flips a bit in the volume of one of them.
+    /// Kills the nodes, and flips a bit on the disk of one of them.
     Corrupt,
     AddPartitions,
     /// The server forces it if the old home is unreachable.
@@ -178,7 +178,19 @@ impl Plan {
             let (at_ms, region) = (random.random_range(0..FAULT_PERIOD_MS), WITNESS_REGION.into());
             plan.steps.push(Step { at_ms, action, region, node: None, ..plan.steps[0].clone() });
         }
+        if regions == 1 && random.random_bool(0.15) {
+            plan.crash_single_node_repeatedly(random);
+        }
         plan
+    }
+
+    /// Replicas hide most faults of recovery, because one of them usually has the whole last write.
+    fn crash_single_node_repeatedly(&mut self, random: &mut Xoshiro256PlusPlus) {
+        let (action, for_ms) = (Action::PowerLoss, random.random_range(100..500));
+        let crash = Step { action, for_ms, node: None, after_confirmation: true, ..self.steps[0].clone() };
+        let times = (crash.at_ms..FAULT_PERIOD_MS).step_by(random.random_range(1500..2500));
+        self.steps = times.map(|at_ms| Step { at_ms, ..crash.clone() }).collect();
+        self.nodes_per_region = 1;
     }
 
     fn add_steps(&mut self, random: &mut Xoshiro256PlusPlus) {

@@ -153,9 +153,15 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
         });
     }
     if step.action == Action::Corrupt {
+        let store = if rand::random_bool(0.7) {
+            "volume"
+        } else {
+            ["index", "catalog", "placement"][rand::random_range(0..3)]
+        };
         let in_last_block = rand::random_bool(0.75);
-        cluster.is_last_block_damaged.update(|is_damaged| is_damaged || in_last_block);
-        let place = nodes[nodes.len() / 2].corrupt_volume(in_last_block).expect("the volume is accessible");
+        cluster.is_last_block_damaged.update(|is_damaged| is_damaged || (in_last_block && store == "volume"));
+        cluster.count(format!("step: Corrupt: {store}"));
+        let place = nodes[nodes.len() / 2].corrupt(store, in_last_block).expect("the disk is accessible");
         cluster.add_to_timeline(format_args!("a bit flips in {place}"));
     }
     join_all(nodes.iter().rev().enumerate().map(async |(index, node)| {

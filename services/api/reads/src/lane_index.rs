@@ -2,9 +2,13 @@
 //!
 //! A node of this region that stores the lane answers the query from its index, without reading any events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use meridian_types::{Lane, Offset, ProducerId, Timestamp};
+use futures::future::join_all;
+use meridian_shard::{LaneProducerState, LogReader, ProducerLookup, ReadError};
+use meridian_storage::index::{ProducerState, RecentProducerBatch};
+use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::local_replicas::run_blocking;
@@ -12,6 +16,8 @@ use crate::reads::ReadRouter;
 
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.
 const MAX_LISTED_PRODUCERS: usize = 1000;
+const MAX_CONCURRENT_PRODUCER_LOOKUPS: usize = 32;
+const LAGGING_REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Queries the index of this node's replica.
 pub async fn query_local_lane_index(
@@ -21,6 +27,9 @@ pub async fn query_local_lane_index(
 ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
     let (reader, time, with_producers) =
         (reads.shard_host().reader(), request.time_ms, request.with_producers);
+    if let Some(id) = request.producer_id {
+        return run_blocking(move || read_producer(&reader, lane, ProducerId(id))).await;
+    }
     run_blocking(move || {
         let Some(state) = reader.lane_state(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
         let offset = reader.offset_at_time(lane, time.map_or(state.max_timestamp, Timestamp))?;
@@ -44,7 +53,104 @@ pub async fn query_local_lane_index(
                 transaction_start: open_transactions.get(&id).map(|first_offset| first_offset.0),
             }));
         }
-        Ok(v1::ReadLaneIndexResponse { at: offset.map(|offset| offset.0), producers })
+        Ok(v1::ReadLaneIndexResponse { at: offset.map(|offset| offset.0), producers, ..Default::default() })
     })
     .await
+}
+
+fn read_producer(
+    reader: &LogReader,
+    lane: Lane,
+    id: ProducerId,
+) -> Result<v1::ReadLaneIndexResponse, ReadError> {
+    // Read the end first, so that the producer's state is at least as new.
+    let lane_end = Some(reader.lane_state(lane)?.map_or(0, |state| state.end_offset.0));
+    let mut response = v1::ReadLaneIndexResponse { lane_end, ..Default::default() };
+    if let Some((_, state)) = reader.list_producers(lane, id, 1)?.pop().filter(|(found, _)| *found == id) {
+        response.producer_epoch = Some(state.epoch.0.into());
+        response.recent_batches.extend(state.batches.iter().map(|batch| v1::RecentProducerBatch {
+            first_sequence: batch.first_sequence,
+            last_sequence: batch.last_sequence,
+            base_offset: batch.base_offset.0,
+            seq: batch.seq.0,
+            hlc: batch.hlc.0,
+        }));
+    }
+    Ok(response)
+}
+
+fn producer_state_from_wire(response: &v1::ReadLaneIndexResponse) -> Option<ProducerState> {
+    let epoch = ProducerEpoch(response.producer_epoch?.try_into().ok()?);
+    let batches = response.recent_batches.iter().map(|batch| RecentProducerBatch {
+        first_sequence: batch.first_sequence,
+        last_sequence: batch.last_sequence,
+        base_offset: Offset(batch.base_offset),
+        seq: Seq(batch.seq),
+        hlc: Hlc(batch.hlc),
+    });
+    Some(ProducerState { epoch, batches: batches.collect() })
+}
+
+/// Answers the producer lookups of this node's shards. Never returns.
+pub async fn run_producer_lookups(reads: ReadRouter) {
+    let workers: Vec<_> =
+        (0..MAX_CONCURRENT_PRODUCER_LOOKUPS).map(|_| answer_producer_lookups(reads.clone())).collect();
+    join_all(workers).await;
+}
+
+async fn answer_producer_lookups(reads: ReadRouter) {
+    while let Some(lookup) = reads.shard_host().producer_lookups().receive().await {
+        let ProducerLookup { lane, producer, cut, mut reply } = lookup;
+        let result = tokio::select! {
+            biased;
+            () = reply.closed() => continue,
+            result = Box::pin(look_up_producer(&reads, lane, producer, cut)) => result,
+        };
+        match result {
+            Ok(state) => drop(reply.send(state)),
+            Err(error) => tracing::debug!(%lane, %error, "failed to look up a producer in an earlier home"),
+        }
+    }
+}
+
+/// Returns a producer's state from a replica that has the lane up to `cut`, or as much of it as this region has.
+async fn look_up_producer(
+    reads: &ReadRouter,
+    lane: Lane,
+    id: ProducerId,
+    cut: Offset,
+) -> Result<LaneProducerState, ApiError> {
+    let unknown = LaneProducerState { origin: lane.origin, state: None, is_complete: false };
+    let shards = reads
+        .catalog()
+        .state()
+        .stream(lane.stream)
+        .map(|row| reads.shards_of_stream(row))
+        .unwrap_or_default();
+    let Some(shard) = reads.shard_of(lane).filter(|shard| shards.contains(shard)) else { return Ok(unknown) };
+    let request = &v1::ReadLaneIndexRequest { producer_id: Some(id.0), ..Default::default() };
+    let mut required_end = cut;
+    loop {
+        let query_local = |_| query_local_lane_index(reads, lane, request);
+        let query_remote = |node, _| async move {
+            Ok((reads.peers().query_lane_index(node, lane, request).await?, BTreeSet::new()))
+        };
+        let response =
+            Box::pin(reads.gather_from_all_shards([shard], query_local, query_remote)).await?.pop();
+        let response = response.ok_or_else(|| reads.shard_unreachable_error(shard))?;
+        // A node of release 0.3.0 ignores `producer_id`.
+        let Some(end) = response.lane_end.map(Offset) else { return Ok(unknown) };
+        if end >= required_end {
+            return Ok(LaneProducerState {
+                state: producer_state_from_wire(&response),
+                is_complete: end >= cut,
+                ..unknown
+            });
+        }
+        // Wait for a lagging replica, but not for another region, which may never return.
+        let extents = Box::pin(reads.leader_confirmed_extents(lane.stream, BTreeSet::from([shard]))).await?;
+        let region_end = extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.end_offset);
+        required_end = required_end.min(region_end.unwrap_or_default());
+        tokio::time::sleep(LAGGING_REPLICA_POLL_INTERVAL).await;
+    }
 }

@@ -180,6 +180,7 @@ impl PeerReadClient<'_> {
             lane: Some(lane.into()),
             time_ms,
             with_producers,
+            producer_id: query.producer_id,
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_lane_index(request).await?.into_inner()) });

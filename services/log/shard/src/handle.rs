@@ -9,6 +9,8 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::pending_requests::{PublishError, PublishReply};
+use crate::producer_lookups::LaneProducerState;
+use crate::producers::ProducerKey;
 use crate::{
     FenceResponse, FrameQuarantine, PublishAck, PublishRejection, ReplicaMessage, ReplicaProgress,
     ShardElectionResult, ShardPublishRequest,
@@ -26,6 +28,8 @@ impl QueuePermit<'_> {
 
 pub(crate) enum ShardRequest {
     Publish(ShardPublishRequest, Box<dyn PublishReply>),
+    /// The result of a producer lookup that started in the given term of the stream's home. `None` if it failed.
+    ProducerLookedUp(ProducerKey, u16, Option<Vec<LaneProducerState>>),
     StoreStateRows(TenantId, Bytes, Box<dyn PublishReply>),
     ReadCommittedSeq(oneshot::Sender<Result<Seq, PublishRejection>>),
     AppendMirrored(LeaderEpoch, Vec<Frame>),

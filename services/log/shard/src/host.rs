@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use crate::cleaner::{CleanerConfig, VolumeCleaner};
 use crate::disk_pressure::DiskFullPolicy;
 use crate::erase;
+use crate::producer_lookups::ProducerLookupQueue;
 use crate::task::{PartitionCountLookup, PendingFrame, ShardTask};
 use crate::{
     LogReader, PeerTransport, RecoveredReplicaState, RepairError, Replica, RetentionLookup, ShardHandle,
@@ -116,6 +117,7 @@ struct SharedShardResources {
     step_tracer: OptionalBatchStageTracer,
     reader: LogReader,
     tail_cache: Arc<TailCache>,
+    producer_lookups: Arc<ProducerLookupQueue>,
 }
 
 /// Owns all shards of a node.
@@ -179,6 +181,7 @@ impl ShardHost {
             step_tracer,
             reader,
             tail_cache,
+            producer_lookups: Arc::default(),
         };
         let promised_epochs =
             recovered.epoch_promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
@@ -335,6 +338,7 @@ impl ShardHost {
             clock: self.shared.clock.clone(),
             placement: self.shared.placement.clone(),
             peers: self.shared.peers.clone(),
+            producer_lookups: self.shared.producer_lookups.clone(),
             partition_count_lookup: self.shared.partition_count_lookup.clone(),
             reader: self.shared.reader.clone(),
             on_fatal: self.shared.on_fatal.clone(),
@@ -423,6 +427,11 @@ impl ShardHost {
     /// Returns a reader for the applied frames.
     pub fn reader(&self) -> LogReader {
         self.shared.reader.clone()
+    }
+
+    /// Returns the producer lookups for which this node's shards are waiting.
+    pub fn producer_lookups(&self) -> &ProducerLookupQueue {
+        &self.shared.producer_lookups
     }
 
     /// Stores verified replacements for damaged frames, first in the volume and then in the index. Returns the number

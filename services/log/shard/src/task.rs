@@ -3,7 +3,7 @@
 
 mod requests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -18,12 +18,14 @@ use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{ShardHandle, ShardRequest};
 use crate::message::LogPoint;
-use crate::pending_requests::{PendingRequests, ReplyChannel};
+use crate::pending_requests::{PendingRequests, PublishReply, ReplyChannel};
+use crate::producer_lookups::ProducerLookupQueue;
+use crate::producers::ProducerKey;
 use crate::traced::TracedFrame;
 use crate::{
     FenceResponse, LogReader, LogTail, PeerTransport, PublishAck, PublishRejection, Replica, ReplicaEffect,
     ReplicaInput, ReplicaMessage, ReplicaProgress, ReplicationError, RequestId, ShardElectionResult,
-    ShardKind, ShardPlacementView, ShardTotals, frame_index_update, tail,
+    ShardKind, ShardPlacementView, ShardPublishRequest, ShardTotals, frame_index_update, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
@@ -66,6 +68,7 @@ pub(crate) struct ShardTask {
     pub clock: Arc<dyn Clock>,
     pub placement: Arc<dyn ShardPlacementView>,
     pub peers: Arc<dyn PeerTransport>,
+    pub producer_lookups: Arc<ProducerLookupQueue>,
     pub partition_count_lookup: PartitionCountLookup,
     pub reader: LogReader,
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
@@ -78,10 +81,14 @@ pub(crate) struct ShardTask {
     pub recovered_applied_seq: Seq,
 }
 
+type WaitingPublish = (ShardPublishRequest, Box<dyn PublishReply>);
+
 /// The mutable state of a running shard task.
 struct ShardTaskState {
     task: ShardTask,
     pending_requests: PendingRequests,
+    /// The batches that wait for a lookup of their producer, in arrival order.
+    waiting_publishes: BTreeMap<ProducerKey, Vec<WaitingPublish>>,
     /// The seq up to which frames must be applied before the next input is handled. Applying is deferred so that
     /// several flush reports can share one index batch.
     apply_through_seq: Option<Seq>,
@@ -128,6 +135,7 @@ impl ShardTask {
             applied_hlc,
             task: self,
             pending_requests: PendingRequests::default(),
+            waiting_publishes: BTreeMap::new(),
             apply_through_seq: None,
             effects: Vec::new(),
             unsubmitted_entries: Vec::new(),

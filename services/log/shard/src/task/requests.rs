@@ -6,15 +6,19 @@ use std::time::Duration;
 use meridian_batch::BatchView;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Lane, NodeId, TenantId};
+use meridian_types::{Lane, NodeId, Offset, TenantId};
 
 use super::ShardTaskState;
 use crate::checkpoint_queue::FrameSource;
 use crate::handle::ShardRequest;
 use crate::message::LogPoint;
 use crate::past_producers::load_producer_state;
-use crate::pending_requests::ReplyChannel;
-use crate::{PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, StoreStateRowsRequest};
+use crate::pending_requests::{PublishReply, ReplyChannel};
+use crate::producer_lookups::LaneProducerState;
+use crate::producers::ProducerKey;
+use crate::{
+    PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
+};
 
 /// Delay before a follower's log-matching probe is handled again, if the leader could not read the frame to compare.
 const LOG_MATCH_PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -22,50 +26,14 @@ const LOG_MATCH_PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl ShardTaskState {
     pub(super) fn on_request(&mut self, request: ShardRequest) {
         match request {
-            ShardRequest::Publish(mut publish, reply) => {
-                if !reply.is_awaited() {
-                    return;
-                }
-                let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
-                let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
-                if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin))
-                    && !is_marker(&publish.batch)
-                    && !(NodeMutant::NoWriteFence.is_enabled()
-                        && home.as_ref().is_some_and(|home| home.origin == origin))
-                {
-                    return reply.complete(Err(PublishRejection::NotLeader));
-                }
-                publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
-                let (replica, lane) = (
-                    &mut self.task.replica,
-                    Lane { stream: publish.stream, partition: publish.partition, origin },
-                );
-                if let Some(producer) = publish.producer
-                    && let Err(error) =
-                        load_producer_state(replica, &self.task.index, lane, producer.id, home.as_deref())
-                {
-                    self.fail_fatally(format!("the index cannot be read: {error}"));
-                }
-                if let Some(partitioning) = &mut publish.partitioning {
-                    // Use the current partition count, because partitions may have been added while the batch was in
-                    // transit or queued.
-                    partitioning.current_partitions =
-                        partitioning
-                            .current_partitions
-                            .max((self.task.partition_count_lookup)(publish.stream));
-                }
-                let (placement, shard) = (&self.task.placement, self.task.shard);
-                let is_internal = || {
-                    publish.tenant == TenantId::SYSTEM
-                        || publish.partition == ORDER_PARTITION
-                        || is_marker(&publish.batch)
-                };
-                if placement.accepts_events(shard)
-                    || (is_internal() && placement.accepts_internal_writes(shard))
-                {
-                    self.step(ReplicaInput::Publish(publish));
-                } else {
-                    self.step(ReplicaInput::AcknowledgeIfDuplicate(publish));
+            ShardRequest::Publish(publish, reply) => self.on_publish(publish, reply, None),
+            ShardRequest::ProducerLookedUp(key, term, states) => {
+                for (publish, reply) in self.waiting_publishes.remove(&key).unwrap_or_default() {
+                    match &states {
+                        Some(states) => self.on_publish(publish, reply, Some((term, states.as_slice()))),
+                        None => reply.complete(Err(PublishRejection::NotLeader)),
+                    }
+                    self.apply_pending_frames();
                 }
             }
             ShardRequest::StoreStateRows(.., reply)
@@ -137,6 +105,83 @@ impl ShardTaskState {
             }
             ShardRequest::GetLogEnd(reply) => drop(reply.send(self.task.replica.log_end().seq)),
         }
+    }
+
+    /// `lookup` is the home's term and the result of the producer lookup for which the batch has waited, if any.
+    fn on_publish(
+        &mut self,
+        mut publish: ShardPublishRequest,
+        reply: Box<dyn PublishReply>,
+        lookup: Option<(u16, &[LaneProducerState])>,
+    ) {
+        if !reply.is_awaited() {
+            return;
+        }
+        let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
+        let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
+        if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin))
+            && !is_marker(&publish.batch)
+            && !(NodeMutant::NoWriteFence.is_enabled()
+                && home.as_ref().is_some_and(|home| home.origin == origin))
+        {
+            return reply.complete(Err(PublishRejection::NotLeader));
+        }
+        if let Some(producer) = publish.producer {
+            let key = (publish.stream, publish.partition, producer.id);
+            if let Some(waiting) = self.waiting_publishes.get_mut(&key) {
+                waiting.push((publish, reply));
+                return;
+            }
+            let term = home.as_ref().map_or(0, |home| home.term);
+            // A transactional producer writes in only one region, and its markers must not overtake its batches.
+            let needs_no_lookup = term <= 1
+                || BatchView::new(&publish.batch)
+                    .is_ok_and(|batch| batch.is_transactional() || batch.is_control());
+            let fetched: Option<&[LaneProducerState]> = match lookup {
+                Some((lookup_term, states)) if lookup_term == term => Some(states),
+                _ if needs_no_lookup => Some(&[]),
+                _ => None,
+            };
+            let lane = Lane { stream: publish.stream, partition: publish.partition, origin };
+            let (replica, index) = (&mut self.task.replica, &self.task.index);
+            match load_producer_state(replica, index, lane, producer.id, home.as_deref(), fetched) {
+                Ok(missing) if missing.is_empty() => {}
+                Ok(missing) => {
+                    self.waiting_publishes.insert(key, vec![(publish, reply)]);
+                    return self.start_producer_lookup(key, term, missing);
+                }
+                Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
+            }
+        }
+        publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
+        if let Some(partitioning) = &mut publish.partitioning {
+            // Use the current partition count, because partitions may have been added while the batch was in
+            // transit or queued.
+            partitioning.current_partitions =
+                partitioning.current_partitions.max((self.task.partition_count_lookup)(publish.stream));
+        }
+        let (placement, shard) = (&self.task.placement, self.task.shard);
+        let is_internal = || {
+            publish.tenant == TenantId::SYSTEM
+                || publish.partition == ORDER_PARTITION
+                || is_marker(&publish.batch)
+        };
+        if placement.accepts_events(shard) || (is_internal() && placement.accepts_internal_writes(shard)) {
+            self.step(ReplicaInput::Publish(publish));
+        } else {
+            self.step(ReplicaInput::AcknowledgeIfDuplicate(publish));
+        }
+    }
+
+    fn start_producer_lookup(&self, key: ProducerKey, term: u16, cuts: Vec<(Lane, Offset)>) {
+        let (lookups, weak_sender) = (self.task.producer_lookups.clone(), self.weak_inbox_sender.clone());
+        tokio::spawn(async move {
+            let (_, _, producer) = key;
+            let states = lookups.look_up(producer, cuts).await;
+            if let Some(requests) = weak_sender.upgrade() {
+                let _ = requests.send(ShardRequest::ProducerLookedUp(key, term, states)).await;
+            }
+        });
     }
 
     /// Looks up the applied frame that the replica needs to handle `message`. Returns `Some(None)` if no frame is

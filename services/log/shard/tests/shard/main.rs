@@ -6,6 +6,7 @@ mod digests;
 mod disk_pressure;
 mod erase;
 mod host;
+mod moved_home;
 mod node;
 mod past_incarnation;
 mod rebuild;

@@ -131,7 +131,7 @@ fn check(
     let required: BTreeMap<usize, Option<&ReadEvent>> = required_events
         .iter()
         .map(|&number| (number, acknowledged_copy(number)))
-        .filter(|(_, copy)| copy.is_none_or(|event| !event.is_late))
+        .filter(|(_, copy)| copy.map_or(!original.may_have_hidden_retries, |event| !event.is_late))
         .collect();
     let is_missing = |number| count_copies(restored, number) == 0 && count_copies(original, number) > 0;
     let missing = required.keys().find(|&&number| is_missing(number));

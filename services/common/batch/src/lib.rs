@@ -43,7 +43,7 @@ pub use foreign::{decode_kafka_broker_batch, rewrite_batch_producer};
 pub use layout::HEADER_BYTES;
 pub use limits::BatchLimits;
 pub use producer::{IdempotentProducer, ProducerSequence};
-pub use rewrite::{add_header_to_events, batch_without_events};
+pub use rewrite::batch_without_events;
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
 pub use stamp::{set_offset_and_epoch, with_offset_and_epoch};
 pub use trace_context::{NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};

@@ -1,5 +1,4 @@
-//! Rewrites a stored batch before delivery, either to add a header to each event or to remove all events. The new batch
-//! covers the same offsets.
+//! Removes the events of a stored batch before delivery. The new batch covers the same offsets.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,25 +6,7 @@ use crate::layout::{
     ATTRIBUTES_POSITION, BATCH_LENGTH_POSITION, CRC_POSITION, HEADER_BYTES, LEADER_EPOCH_POSITION,
     RECORDS_COUNT_POSITION,
 };
-use crate::{
-    BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Header, decode_batch, with_offset_and_epoch,
-};
-
-/// Appends `header` to every event of a non-transactional batch. The result has no producer.
-///
-/// # Errors
-/// The batch is damaged, or the header would make it exceed [`BatchLimits::FOR_STORED_BATCHES`].
-pub fn add_header_to_events(batch: Bytes, header: &Header) -> Result<Bytes, BatchError> {
-    let view = BatchView::new(&batch)?;
-    let (base_offset, epoch) = (view.base_offset(), view.partition_leader_epoch());
-    let mut builder =
-        BatchBuilder::new(view.codec().unwrap_or(Codec::None)).with_limits(BatchLimits::FOR_STORED_BATCHES);
-    for mut record in decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)? {
-        record.event.headers.push(header.clone());
-        builder.push(&record.event)?;
-    }
-    Ok(with_offset_and_epoch(builder.build()?, base_offset, epoch))
-}
+use crate::{BatchError, BatchView};
 
 /// Removes all events from a batch, as Kafka's log compaction does. A Kafka client advances past its offsets.
 ///
@@ -48,29 +29,22 @@ mod tests {
     use meridian_types::{LogEpoch, Offset, Timestamp};
 
     use super::*;
-    use crate::Event;
+    use crate::{BatchBuilder, Codec, Event, with_offset_and_epoch};
 
-    fn stored_batch(headers: &[Header]) -> Bytes {
+    fn stored_batch() -> Bytes {
         let mut builder = BatchBuilder::new(Codec::Zstd);
         for time in [7, 3] {
             let value = Some(Bytes::from(vec![b'x'; 500]));
             builder
-                .push(&Event { key: None, value, headers: headers.to_vec(), timestamp: Timestamp(time) })
+                .push(&Event { key: None, value, headers: Vec::new(), timestamp: Timestamp(time) })
                 .unwrap();
         }
         with_offset_and_epoch(builder.build().unwrap(), Offset(40), LogEpoch(2))
     }
 
     #[test]
-    fn added_header_changes_nothing_else() {
-        let header = |key: &str| Header { key: key.to_owned(), value: Some(Bytes::from_static(b"us")) };
-        let rewritten = add_header_to_events(stored_batch(&[header("a")]), &header("b")).unwrap();
-        assert_eq!(rewritten, stored_batch(&[header("a"), header("b")]));
-    }
-
-    #[test]
     fn batch_without_events_keeps_its_offsets() {
-        let empty = batch_without_events(&stored_batch(&[])).unwrap();
+        let empty = batch_without_events(&stored_batch()).unwrap();
         let view = BatchView::new(&empty).unwrap();
         assert_eq!((view.base_offset(), view.last_offset_delta(), view.records_count()), (Offset(40), 1, 0));
         assert_eq!((view.codec(), view.crc()), (Some(Codec::None), view.computed_crc()));

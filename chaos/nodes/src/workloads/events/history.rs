@@ -37,6 +37,8 @@ pub struct Reading {
     pub has_caught_up: bool,
     /// Whether the reader was ever told that it had read past a cut.
     pub has_rewound: bool,
+    /// Whether two homes may have stored one batch. Readers then receive only the first copy in the stream's order.
+    pub may_have_hidden_retries: bool,
 }
 
 impl Reading {
@@ -73,8 +75,16 @@ impl Reading {
     ) -> Vec<(usize, Position)> {
         let received: BTreeSet<_> = self.events.iter().map(|event| (event.number, event.position)).collect();
         let is_deletable = |at: Position| deletable_before.is_some_and(|cursor| at.is_before(cursor));
+        let has_copy_from_other_home = |number: usize, at: Position| {
+            self.may_have_hidden_retries
+                && self
+                    .events
+                    .iter()
+                    .any(|event| event.number == number && event.position.lane.origin != at.lane.origin)
+        };
         acknowledged_events(sent)
             .filter(|&(number, at)| !received.contains(&(number, at)) && !is_deletable(at))
+            .filter(|&(number, at)| !has_copy_from_other_home(number, at))
             .collect()
     }
 

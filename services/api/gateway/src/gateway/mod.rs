@@ -7,6 +7,7 @@ pub mod caller;
 mod delivery_scheduler;
 pub(crate) mod denials;
 pub(crate) mod home_forwarder;
+pub(crate) mod late_filters;
 pub mod observed_clients;
 pub(crate) mod partition_increases;
 pub mod producer_ids;
@@ -40,6 +41,7 @@ use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
 use self::denials::DenialAggregator;
 use self::home_forwarder::HomeForwarder;
+use self::late_filters::LateFilterCache;
 use self::observed_clients::{ClientObservation, ClientRole, ClientSoftware, ObservedClients};
 use self::partition_increases::PartitionIncreaseTracker;
 use self::producer_ids::ProducerIdAllocator;
@@ -105,6 +107,7 @@ struct Inner {
     delivery_scheduler: DeliveryScheduler,
     partition_increases: PartitionIncreaseTracker,
     home_forwarder: HomeForwarder,
+    late_filters: LateFilterCache,
     stream_counter_table: StreamCounterTable,
     observed_clients: ObservedClients,
     schema_cache: SchemaCache,
@@ -155,6 +158,7 @@ impl Gateway {
             config,
             partition_increases: PartitionIncreaseTracker::default(),
             home_forwarder: HomeForwarder::default(),
+            late_filters: LateFilterCache::default(),
             stream_counter_table: StreamCounterTable::default(),
             observed_clients: ObservedClients::default(),
             schema_cache: SchemaCache::default(),
@@ -191,6 +195,10 @@ impl Gateway {
 
     pub(crate) fn home_forwarder(&self) -> &HomeForwarder {
         &self.shared.home_forwarder
+    }
+
+    pub(crate) fn late_filters(&self) -> &LateFilterCache {
+        &self.shared.late_filters
     }
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.

@@ -2,11 +2,8 @@
 //! I/O.
 
 use meridian_reads::lane_read::LaneBatch;
-use meridian_storage::index::TransactionStatus;
 use meridian_types::home::{SegmentKind, Span, StreamHome};
 use meridian_types::{Cursor, Lane, Offset, Partition};
-
-use crate::late_events::is_transactional_data;
 
 /// Returns the next offset range of a home stream's `lane` that a reader at `cursor` may read. Returns `None` if the
 /// reader must first finish earlier segments (runs of one origin's events) in `ordered_partitions`, or if the lane's
@@ -52,15 +49,6 @@ pub(crate) fn truncate_batches_at(
         batches.push(LaneBatch::gap_before(limit));
     }
     lane_end.min(limit)
-}
-
-/// Marks a lane's transactional batches as aborted if they are late events, or will be appended as late events.
-pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &mut [LaneBatch]) {
-    for batch in batches.iter_mut().filter(|batch| is_transactional_data(&batch.batch)) {
-        if home.span_of(lane.partition, lane.origin, batch.base_offset).is_none_or(|span| span.is_late) {
-            batch.transaction_status = TransactionStatus::Aborted;
-        }
-    }
 }
 
 /// Finds a lane in which the reader at `cursor` has read past the cut of a forced home move. Returns the lane and the

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_batch::{BatchLimits, clear_transactional_flag, decode_batch};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{EventContent, copy_out_of_batch_buffer};
+use meridian_gateway::late_events::resolve_late_batches;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -114,6 +115,21 @@ impl GroupManager {
             .await
     }
 
+    /// Converts the batches of a read that started at `from` to those that a subscription would deliver.
+    async fn resolve_batches(
+        &self,
+        lane: Lane,
+        from: Offset,
+        batches: Vec<LaneBatch>,
+    ) -> Result<Vec<LaneBatch>, ApiError> {
+        let home = self.catalog().state().homes().get(lane.stream).cloned();
+        let Some(home) = home else { return Ok(batches) };
+        let resolved = resolve_late_batches(self.gateway(), &home, lane, from, batches).await?;
+        resolved.ok_or_else(|| {
+            ApiError::new(Reason::NotReady, format!("the late events of lane {lane} are not readable yet"))
+        })
+    }
+
     /// Reads the events at `offsets` until they total `max_bytes`. Returns those events and the offsets still unread.
     /// Events that no region retains are omitted from both.
     async fn read_offsets(
@@ -126,6 +142,7 @@ impl GroupManager {
         let (mut events_by_offset, mut bytes) = (BTreeMap::new(), 0);
         while let Some(from) = pending_offsets.first().copied().filter(|_| bytes < max_bytes) {
             let (batches, _, _permit) = self.read_batches(lane, from).await?;
+            let batches = self.resolve_batches(lane, from, batches).await?;
             let next_offset = batches.last().map_or(from, LaneBatch::next_offset);
             if next_offset <= from && !self.reads().has_live_origin(lane) {
                 // The lane ended when its origin was restored or removed, so no more events will arrive here. Only
@@ -171,6 +188,7 @@ impl GroupManager {
             for range in ranges.filter(|range| range.start_offset <= offset && offset < range.end_offset) {
                 match self.read_remote_batches(range.node, lane, offset).await {
                     Ok(batches) => {
+                        let batches = self.resolve_batches(lane, offset, batches).await?;
                         events_by_offset
                             .extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
                         break;

@@ -125,7 +125,7 @@ impl Subscription {
             }
             _ => None,
         };
-        let rank = self.synthetic_hlc_for_current_events();
+        let rank = self.synthetic_hlc_for_current_events().filter(|_| self.order_state.is_some());
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, rank)) {
             // Drop these batches and read them again later, because the key scan needs their memory.
             self.plan.requeue_lane(due_read.lane);
@@ -179,13 +179,10 @@ impl Subscription {
         Ok(is_small_read)
     }
 
-    /// For an ordered stream, returns the synthetic HLC that a latest-by-key read uses to compare the events that are
-    /// being packed.
+    /// For a home stream or an ordered stream, returns the synthetic HLC that a latest-by-key read uses to compare the
+    /// events that are being packed.
     fn synthetic_hlc_for_current_events(&self) -> Option<Hlc> {
-        self.order_state
-            .as_ref()
-            .and(self.current_order_range)
-            .map(|span| synthetic_hlc_for_cut(span.segment_index))
+        self.current_order_range.map(|span| synthetic_hlc_for_cut(span.segment_index))
     }
 
     /// Packs a lane's batches in the reader's format.

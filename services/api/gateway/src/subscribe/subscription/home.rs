@@ -10,10 +10,9 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 use meridian_wire::{ApiError, Reason};
 
 use super::Subscription;
-use crate::late_events::add_late_event_headers;
+use crate::late_events::resolve_late_batches;
 use crate::subscribe::home_order::{
-    abort_late_transactions, first_event_read_past_cut, is_cursor_from_newer_home, next_readable_lane_range,
-    truncate_batches_at,
+    first_event_read_past_cut, is_cursor_from_newer_home, next_readable_lane_range, truncate_batches_at,
 };
 
 /// A subscription's state for reading a home stream in order.
@@ -147,7 +146,7 @@ impl Subscription {
     /// events. Returns the end offset to report, or `None` if the lane must now wait.
     ///
     /// # Errors
-    /// Same as [`Subscription::refresh_home`].
+    /// Same as [`Subscription::refresh_home`] and [`resolve_late_batches`].
     pub(super) async fn restrict_to_home_order(
         &mut self,
         lane: Lane,
@@ -160,19 +159,13 @@ impl Subscription {
             return Ok(Some(end));
         };
         let Some(span) = self.next_readable_lane_range(lane) else { return Ok(None) };
-        let end = truncate_batches_at(
-            span.lane_end,
-            self.plan.cursor().next(lane.origin, lane.partition),
-            batches,
-            end,
-        );
+        let from = self.plan.cursor().next(lane.origin, lane.partition);
+        let end = truncate_batches_at(span.lane_end, from, batches, end);
         if span.is_late {
-            abort_late_transactions(&home, lane, batches);
-            for batch in batches {
-                batch.batch =
-                    add_late_event_headers(&self.gateway, lane.origin, std::mem::take(&mut batch.batch))
-                        .await;
-            }
+            let resolved =
+                resolve_late_batches(&self.gateway, &home, lane, from, std::mem::take(batches)).await?;
+            let Some(resolved) = resolved else { return Ok(None) };
+            *batches = resolved;
         }
         Ok(Some(end))
     }

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryFutureExt as _;
 use meridian_sequencer::StreamOrder;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::ordered::assign_synthetic_hlcs;
+use super::ordered::{assign_synthetic_hlcs, synthetic_hlc_for_cut};
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
-use crate::subscribe::home_order::abort_late_transactions;
+use crate::late_events::resolve_late_batches;
 use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::response_packer::ResponseChunk;
@@ -212,10 +212,12 @@ impl KeyScanner {
         // Start the binary search at the last offset, because usually no event is as recent as `since`, and one read
         // then ends the search.
         let mut probe_offset = end.0.saturating_sub(1);
+        // A home stream's ranks are whole segments, which are too coarse to limit a scan.
+        let time_of = |rank: Hlc, batch: &LaneBatch| if self.order.is_some() { rank } else { Hlc(batch.hlc) };
         while start < end {
             let (batches, _permit) = self.read(lane, Offset(probe_offset)).await?;
             match batches.iter().find(|(_, batch)| batch.event_count > 0) {
-                Some((rank, batch)) if *rank < since => start = batch.next_offset(),
+                Some((rank, batch)) if time_of(*rank, batch) < since => start = batch.next_offset(),
                 Some((_, batch)) => end = batch.base_offset.min(Offset(probe_offset)),
                 None => end = Offset(probe_offset),
             }
@@ -252,7 +254,7 @@ impl KeyScanner {
             match self.try_read(lane, from).await {
                 Ok((batches, permit)) if !batches.is_empty() => return Ok((batches, permit)),
                 // Retry shortly, because the replica that served the read lags slightly or still has an open
-                // transaction.
+                // transaction, or because late events are not decided yet.
                 Ok(_) => tokio::time::sleep(KEY_SCAN_RETRY_INTERVAL).await,
                 Err(error) if error.reason == Reason::ShardUnreachable => {}
                 Err(error)
@@ -268,20 +270,26 @@ impl KeyScanner {
     async fn try_read(&self, lane: Lane, from: Offset) -> Result<BatchesWithRecencyHlc, ApiError> {
         let gateway = &self.gateway;
         let max_bytes = gateway.config().subscriber_buffer_bytes;
-        let to_view = |(mut batches, end): (Vec<LaneBatch>, Offset)| {
-            if let Some(home) = gateway.catalog().state().homes().get(lane.stream) {
-                abort_late_transactions(home, lane, &mut batches);
+        let read_batches = || read_lane_in_region(gateway.reads(), lane, from, max_bytes);
+        let (mut batches, end, permit) =
+            read_with_permit(&gateway.memory_budgets().delivery_memory, max_bytes, read_batches).await?;
+        let home = gateway.catalog().state().homes().get(lane.stream).cloned();
+        let span_at = |offset: Offset| home.as_ref()?.span_of(lane.partition, lane.origin, offset);
+        if let Some(home) = &home {
+            batches = resolve_late_batches(gateway, home, lane, from, batches).await?.unwrap_or_default();
+            // Events past a cut must not supersede others before they have a place in the stream's order.
+            for batch in batches.iter_mut().filter(|batch| span_at(batch.base_offset).is_none()) {
+                batch.transaction_status = TransactionStatus::Aborted;
             }
-            to_read_committed_view((batches, end))
+        }
+        let (batches, _) = to_read_committed_view((batches, end));
+        let rank_of = |batch: &LaneBatch| {
+            span_at(batch.base_offset)
+                .map_or(Hlc(batch.hlc), |span| synthetic_hlc_for_cut(span.segment_index))
         };
-        let read_committed_batches =
-            || read_lane_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_view);
-        let (batches, _, permit) =
-            read_with_permit(&gateway.memory_budgets().delivery_memory, max_bytes, read_committed_batches)
-                .await?;
         let ranked = match &self.order {
             Some(order) => assign_synthetic_hlcs(order, lane, batches).await?,
-            None => batches.into_iter().map(|batch| (Hlc(batch.hlc), batch)).collect(),
+            None => batches.into_iter().map(|batch| (rank_of(&batch), batch)).collect(),
         };
         Ok((ranked, permit))
     }

@@ -1,0 +1,386 @@
+//! Finds the late events of a home stream that readers must not receive: retried batches and, in a compacted topic, the
+//! values of keys that a newer home has written.
+//!
+//! A filter depends only on the events between the old home's cut and the late span. Their order is final, so every node
+//! computes the same filter. A node builds it in the background on first use, and caches it.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_batch::{
+    BatchError, BatchLimits, BatchRecordIter, BatchView, Record, clear_transactional_flag, decode_batch,
+};
+use meridian_reads::gap_search::ReadMode;
+use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
+use meridian_reads::lane_reader::{LaneReader, RemoteRangesCache};
+use meridian_reads::peers::PeerError;
+use meridian_reads::read_source::ReadSource;
+use meridian_reads::reads::ReadRouter;
+use meridian_storage::index::MAX_RECENT_BATCHES;
+use meridian_transport::byte_budget::ByteBudget;
+use meridian_types::home::{SegmentKind, Span, StreamHome};
+use meridian_types::{Lane, Offset, Partition, partition_for_key};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Number of offsets that are searched for retries at each end of a span. A producer retries either when the new home
+/// starts, or when its own region reconnects, which is also when the late events arrive and the span ends.
+const RETRY_SEARCH_OFFSETS: u64 = 100_000;
+/// Number of late offsets that one filter covers. Limits the memory for keys during a scan.
+const OFFSETS_PER_FILTER: u64 = 400_000;
+const MAX_CONCURRENT_SCANS: usize = 4;
+const BYTES_PER_READ: usize = 1 << 20;
+/// How long a read waits for a scan. Short, because the reader holds memory and has other lanes to read.
+const SCAN_WAIT_TIMEOUT: Duration = Duration::from_millis(25);
+const SCAN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const FILTER_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Identifies the hidden events in a part of a late span.
+#[derive(Default)]
+pub(crate) struct LateFilter {
+    /// Fingerprints of the other homes' batches that may be retries.
+    pub fingerprints: HashSet<u64>,
+    pub first_offset: Offset,
+    /// Whether a newer home has written each event's key, from `first_offset` on. Empty unless the topic is compacted.
+    pub superseded: Vec<bool>,
+}
+
+impl LateFilter {
+    /// Whether another copy of the batch precedes it in the stream's order.
+    pub fn was_retried(&self, records: &BatchRecordIter) -> bool {
+        !self.fingerprints.is_empty() && self.fingerprints.contains(&fingerprint(records.clone()))
+    }
+
+    pub fn is_superseded(&self, record: &Record) -> bool {
+        let index = record.offset.0.checked_sub(self.first_offset.0);
+        record.event.key.is_some()
+            && index.and_then(|index| self.superseded.get(index as usize)) == Some(&true)
+    }
+}
+
+/// Hashes a batch's producer, sequence number and events. The events count because a client can reuse a sequence number
+/// after a partition increase. Timestamps do not, because they may be the time of the attempt.
+pub(crate) fn fingerprint(records: BatchRecordIter) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    records.info().producer.hash(&mut hasher);
+    for Record { event, .. } in records {
+        (event.key, event.value, event.headers).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+fn hash_key(key: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
+}
+
+fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
+    decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
+}
+
+/// Returns the index of the segment during which a span's events were written. For a late span, that is the segment from
+/// which they were cut off.
+fn writing_segment(home: &StreamHome, span: &Span) -> usize {
+    let segments = &home.segments[..=span.segment_index];
+    let index = segments
+        .iter()
+        .rposition(|segment| segment.origin == span.origin && segment.kind != SegmentKind::Late);
+    index.unwrap_or(0)
+}
+
+/// Returns the spans of other origins between a late span and its cut.
+fn spans_since_cut(home: &StreamHome, partition: Partition, late_span: &Span) -> Vec<Span> {
+    let indexes = writing_segment(home, late_span)..late_span.segment_index;
+    home.spans(partition)
+        .filter(|span| indexes.contains(&span.segment_index) && span.origin != late_span.origin)
+        .collect()
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct FilterKey {
+    lane: Lane,
+    first_offset: Offset,
+    is_compacted: bool,
+}
+
+/// Holds `None` during the scan. The channel closes without a filter if the scan fails.
+type FilterReceiver = watch::Receiver<Option<Arc<LateFilter>>>;
+
+pub(crate) struct LateFilterCache {
+    /// Each filter with the time of its last use.
+    filters: Mutex<HashMap<FilterKey, (Instant, FilterReceiver)>>,
+    scan_permits: Arc<Semaphore>,
+}
+
+impl Default for LateFilterCache {
+    fn default() -> Self {
+        Self { filters: Mutex::default(), scan_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS)) }
+    }
+}
+
+impl LateFilterCache {
+    /// Returns the filter for the late batch that starts at `base_offset`, or `None` if the filter is not ready yet.
+    pub async fn get(
+        &self,
+        reads: &ReadRouter,
+        home: &StreamHome,
+        lane: Lane,
+        base_offset: Offset,
+        is_compacted: bool,
+    ) -> Option<Arc<LateFilter>> {
+        let late_span = home.span_of(lane.partition, lane.origin, base_offset)?;
+        let first_offset =
+            Offset(base_offset.0 - (base_offset.0 - late_span.lane_start.0) % OFFSETS_PER_FILTER);
+        let mut receiver =
+            self.get_or_start_scan(reads, home, late_span, FilterKey { lane, first_offset, is_compacted });
+        let filter = timeout(SCAN_WAIT_TIMEOUT, receiver.wait_for(Option::is_some)).await.ok()?.ok()?;
+        filter.clone()
+    }
+
+    fn get_or_start_scan(
+        &self,
+        reads: &ReadRouter,
+        home: &StreamHome,
+        late_span: Span,
+        key: FilterKey,
+    ) -> FilterReceiver {
+        let mut filters = self.filters.lock();
+        if let Some((used_at, receiver)) = filters.get_mut(&key)
+            && (receiver.has_changed().is_ok() || receiver.borrow().is_some())
+        {
+            *used_at = Instant::now();
+            return receiver.clone();
+        }
+        filters.retain(|_, (used_at, _)| used_at.elapsed() < FILTER_IDLE_TIMEOUT);
+        let (sender, receiver) = watch::channel(None);
+        filters.insert(key, (Instant::now(), receiver.clone()));
+        let scan = FilterScan { reads: reads.clone(), home: home.clone(), late_span, key };
+        let permits = self.scan_permits.clone();
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                result = Box::pin(scan.run(&permits)) => result,
+                () = scan.reads.wait_until_draining() => Err(PeerError::Unreachable("the node is stopping".to_owned())),
+            };
+            drop(scan);
+            match result {
+                Ok(filter) => {
+                    sender.send_replace(Some(Arc::new(filter)));
+                    return;
+                }
+                Err(PeerError::Unreachable(reason)) => {
+                    tracing::debug!(lane = %key.lane, reason, "late events are waiting for the events before them");
+                }
+                Err(PeerError::Rejected(error)) => {
+                    tracing::warn!(lane = %key.lane, %error, "cannot deliver late events, because earlier events are unreadable");
+                }
+            }
+            sleep(SCAN_RETRY_DELAY).await;
+        });
+        receiver
+    }
+}
+
+/// Collects each producer's first batches in a range. Only they can be retries, because a producer has no more in flight.
+#[derive(Default)]
+struct FirstBatches {
+    counts_by_producer: HashMap<i64, usize>,
+    fingerprints: Vec<u64>,
+}
+
+impl FirstBatches {
+    fn add(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
+        let view = BatchView::new(&batch.batch)?;
+        if view.producer_id().0 >= 0 && !view.is_transactional() {
+            let count = self.counts_by_producer.entry(view.producer_id().0).or_default();
+            *count += 1;
+            if *count <= MAX_RECENT_BATCHES {
+                self.fingerprints.push(fingerprint(decode(batch)?));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Collects the keys of late events, and then removes those that a newer home has written.
+struct LateKeys {
+    filter_key: FilterKey,
+    /// The stream's past and current partition counts.
+    partition_counts: Vec<u32>,
+    /// The partitions in which a newer home may have written the keys.
+    partitions: BTreeSet<Partition>,
+    /// The hash of each event's key, from the filter's first offset on.
+    hashes: Vec<u64>,
+    remaining: HashSet<u64>,
+}
+
+impl LateKeys {
+    fn add(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
+        let FilterKey { lane, first_offset, .. } = self.filter_key;
+        if batch.base_offset < first_offset || BatchView::new(&batch.batch)?.is_transactional() {
+            return Ok(());
+        }
+        for Record { offset, event } in decode(batch)? {
+            let Some(key) = event.key else { continue };
+            let hash = hash_key(&key);
+            self.hashes.resize((offset.0 - first_offset.0) as usize, 0);
+            self.hashes.push(hash);
+            self.remaining.insert(hash);
+            let partitions = self.partition_counts.iter().map(|count| partition_for_key(&key, *count));
+            self.partitions.extend(partitions.skip_while(|partition| *partition != lane.partition));
+        }
+        Ok(())
+    }
+
+    /// Ignores the outcome of the batch's transaction, because regions learn it at different times.
+    fn remove(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
+        for key in decode(batch)?.filter_map(|record| record.event.key) {
+            self.remaining.remove(&hash_key(&key));
+        }
+        Ok(())
+    }
+}
+
+/// Reads the events from which one filter is built.
+struct FilterScan {
+    reads: ReadRouter,
+    home: StreamHome,
+    late_span: Span,
+    key: FilterKey,
+}
+
+impl FilterScan {
+    async fn run(&self, permits: &Semaphore) -> Result<LateFilter, PeerError> {
+        let _permit = permits.acquire().await;
+        let FilterKey { lane, first_offset, is_compacted } = self.key;
+        let mut filter = LateFilter { first_offset, ..LateFilter::default() };
+        for span in spans_since_cut(&self.home, lane.partition, &self.late_span) {
+            let head_end = span.lane_start.plus(RETRY_SEARCH_OFFSETS).min(span.lane_end);
+            let tail_start = Offset(span.lane_end.0.saturating_sub(RETRY_SEARCH_OFFSETS)).max(head_end);
+            for range in [span.lane_start..head_end, tail_start..span.lane_end] {
+                let lane = Lane { origin: span.origin, ..lane };
+                let (batches, _) = self.fold(lane, range, FirstBatches::default(), FirstBatches::add).await?;
+                filter.fingerprints.extend(batches.fingerprints);
+            }
+        }
+        if is_compacted {
+            filter.superseded = self.find_superseded_events().await?;
+        }
+        Ok(filter)
+    }
+
+    async fn find_superseded_events(&self) -> Result<Vec<bool>, PeerError> {
+        let FilterKey { lane, first_offset, .. } = self.key;
+        let partition_counts =
+            self.reads.catalog().state().stream(lane.stream).map_or_else(Vec::new, |row| {
+                row.past_partition_counts.iter().copied().chain([row.settings.partitions]).collect()
+            });
+        let keys = LateKeys {
+            filter_key: self.key,
+            partition_counts,
+            partitions: BTreeSet::from([lane.partition]),
+            hashes: Vec::new(),
+            remaining: HashSet::new(),
+        };
+        let range = first_offset..first_offset.plus(OFFSETS_PER_FILTER).min(self.late_span.lane_end);
+        let (mut keys, _) = self.fold(lane, range, keys, LateKeys::add).await?;
+        let cut_segment = writing_segment(&self.home, &self.late_span);
+        for partition in std::mem::take(&mut keys.partitions) {
+            for span in spans_since_cut(&self.home, partition, &self.late_span) {
+                if keys.remaining.is_empty() || writing_segment(&self.home, &span) < cut_segment {
+                    continue;
+                }
+                let lane = Lane { partition, origin: span.origin, ..lane };
+                let (updated_keys, has_gap) =
+                    self.fold(lane, span.lane_start..span.lane_end, keys, LateKeys::remove).await?;
+                keys = updated_keys;
+                if has_gap {
+                    // The deleted events may have had any key, and a reader may have received them.
+                    keys.remaining.clear();
+                }
+            }
+        }
+        Ok(keys.hashes.iter().map(|hash| !keys.remaining.contains(hash)).collect())
+    }
+
+    /// Calls `visit` on a blocking thread for each batch that overlaps `range`, except for transaction markers. Also returns
+    /// whether some of the events were deleted.
+    async fn fold<S: Send + 'static>(
+        &self,
+        lane: Lane,
+        range: Range<Offset>,
+        mut state: S,
+        visit: fn(&mut S, LaneBatch) -> Result<(), BatchError>,
+    ) -> Result<(S, bool), PeerError> {
+        // A scan has its own budget, because the readers that wait for it may hold all of the delivery budget.
+        let (budget, remote_ranges) = (ByteBudget::new(BYTES_PER_READ as u64), RemoteRangesCache::default());
+        let (mut next, mut has_gap, mut known_gap) = (range.start, false, None);
+        while next < range.end {
+            let from = next;
+            let reader = LaneReader {
+                read_router: &self.reads,
+                lane,
+                start_offset: from,
+                max_bytes: BYTES_PER_READ,
+                read_mode: ReadMode::Uncommitted,
+                source: ReadSource::Unavailable,
+                remote_ranges_cache: Some(&remote_ranges),
+                memory_budget: &budget,
+                holds_memory_permit: false,
+            };
+            let read = Box::pin(reader.read(&mut known_gap)).await?;
+            let mut batches = read.map_or_else(Vec::new, |(batches, ..)| batches);
+            next = batches.last().map_or(from, LaneBatch::next_offset);
+            if next <= from {
+                return Err(PeerError::Unreachable(format!(
+                    "offset {from} of lane {lane} is not mirrored yet"
+                )));
+            }
+            has_gap |= batches[0].base_offset > from;
+            batches.retain(|batch| {
+                batch.base_offset < range.end
+                    && BatchView::new(&batch.batch).is_ok_and(|view| !view.is_control())
+            });
+            let task = tokio::task::spawn_blocking(move || {
+                let result = batches.into_iter().try_for_each(|batch| visit(&mut state, batch));
+                result.map(|()| state)
+            });
+            let result = task.await.map_err(|_| PeerError::Rejected(self.reads.not_ready_error()))?;
+            state = result.map_err(|error| PeerError::Rejected(damaged_batch_error(lane, from, &error)))?;
+        }
+        Ok((state, has_gap))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::home::Move;
+    use meridian_types::{Cursor, Origin, RegionId, StreamId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn late_span_is_as_old_as_its_cut() {
+        let [us, eu, ap] = [1, 2, 3].map(|region| Origin::first(RegionId(region)));
+        let mut home = StreamHome::new(us, false);
+        // The home is forced to eu and then to ap, which appends the late events of us and then those of eu.
+        for (to, is_forced, origin, end) in
+            [(eu, true, us, 1), (ap, true, eu, 1), (ap, false, us, 2), (ap, false, eu, 2)]
+        {
+            let mut ends = Cursor::start(StreamId(1));
+            ends.set(origin, Partition(0), Offset(end));
+            home.begin_move(Move { to: to.region, is_forced });
+            home.finish_move(to, &ends, Timestamp(1));
+        }
+        for (origin, cut_segment, expected) in [(us, 0, vec![1, 2]), (eu, 1, vec![2, 0, 4])] {
+            let late_span = home.span_of(Partition(0), origin, Offset(1)).unwrap();
+            let spans = spans_since_cut(&home, Partition(0), &late_span);
+            assert_eq!(writing_segment(&home, &late_span), cut_segment);
+            assert_eq!(spans.iter().map(|span| writing_segment(&home, span)).collect::<Vec<_>>(), expected);
+        }
+    }
+}

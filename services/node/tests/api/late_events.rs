@@ -1,0 +1,112 @@
+//! Tests of the late events that readers receive after a forced move of a stream's home.
+
+use meridian_batch::{BatchBuilder, Codec, Event};
+use meridian_types::home::LATE_HEADER;
+use meridian_wire::v1;
+use meridian_wire::v1::home_segment::Kind;
+use meridian_wire::v1::subscribe_response::Response;
+
+use crate::link_controls::{pause, resume};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
+use crate::support::*;
+
+const STREAM: &str = "users";
+
+async fn wait_for_segment(nodes: &[TestNode], kind: Option<Kind>) {
+    for node in nodes {
+        wait_until("the node knows the stream's last segment", async || {
+            let request = v1::GetStreamRequest { stream: Some(stream_ref(STREAM)) };
+            let response = node.streams().get_stream(request).await.ok();
+            let home = response.and_then(|response| response.into_inner().stream?.home);
+            home.is_some_and(|home| home.segments.last().map(v1::HomeSegment::kind) == kind)
+        })
+        .await;
+    }
+}
+
+/// Publishes `late` in us, forces the home to eu, and publishes `new` there. Returns once the late events are appended.
+async fn fail_over(policy: v1::CleanupPolicy, late: Vec<bytes::Bytes>, new: bytes::Bytes) -> Vec<TestNode> {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    let home = Some(v1::HomeSettings { region: "us".into(), ..Default::default() });
+    let settings =
+        Some(v1::StreamSettings { partitions: 1, cleanup_policy: policy.into(), home, ..Default::default() });
+    let stream = Some(stream_ref(STREAM));
+    eu.streams()
+        .create_stream(v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 })
+        .await
+        .unwrap();
+    wait_for_segment(&nodes, None).await;
+    pause(eu).await;
+    for batch in late {
+        us.publish_batch(batch_request(STREAM, 0, batch)).await.unwrap();
+    }
+    let request = v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() };
+    eu.topology().move_home(request).await.unwrap();
+    assert!(!eu.publish_batch(batch_request(STREAM, 0, new)).await.unwrap().duplicate);
+    resume(eu).await;
+    wait_for_segment(&nodes, Some(Kind::Late)).await;
+    nodes
+}
+
+/// Checks the first values that a new reader receives. A late event reads "VALUE (late)".
+async fn assert_values(node: &TestNode, latest_by_key: bool, expected: &[&str]) {
+    let start = v1::SubscribeStart {
+        stream: Some(stream_ref(STREAM)),
+        from: Some(from_earliest()),
+        credit_bytes: AMPLE_CREDIT_BYTES,
+        format: v1::subscribe_start::Format::Events.into(),
+        latest_by_key,
+        ..Default::default()
+    };
+    let (mut reader, mut values) = (SubscriptionReader::start(node, start).await, Vec::new());
+    while values.len() < expected.len() {
+        let Response::Events(response) = reader.next().await.unwrap() else { continue };
+        for event in response.events {
+            let is_late = event.headers.iter().any(|header| header.key == LATE_HEADER);
+            let value = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
+            values.push(if is_late { format!("{value} (late)") } else { value });
+        }
+    }
+    assert_eq!(values, expected, "in region {}", node.config.node.region);
+}
+
+/// Builds a batch in which each value's first letter is its key.
+fn keyed_batch(values: &[&'static str]) -> bytes::Bytes {
+    let mut builder = BatchBuilder::new(Codec::None);
+    for &value in values {
+        builder.push(&Event { key: Some(value[..1].to_owned().into()), ..event(value) }).unwrap();
+    }
+    builder.build().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compacted_topic_hides_only_the_keys_that_the_new_home_wrote() {
+    simulate!();
+    let (late, new) = (keyed_batch(&["a1", "b1", "c1"]), keyed_batch(&["b2"]));
+    for node in &Box::pin(fail_over(v1::CleanupPolicy::Compact, vec![late], new)).await {
+        for latest_by_key in [false, true] {
+            assert_values(node, latest_by_key, &["b2", "a1 (late)", "c1 (late)"]).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latest_by_key_follows_the_order_of_the_stream() {
+    simulate!();
+    let (late, new) = (keyed_batch(&["a1"]), keyed_batch(&["a2", "b2"]));
+    for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, vec![late], new)).await {
+        assert_values(node, false, &["a2", "b2", "a1 (late)"]).await;
+        assert_values(node, true, &["b2", "a1 (late)"]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_that_was_retried_in_the_new_home_is_delivered_once() {
+    simulate!();
+    let retried = batch_of(&["retried"], Some((7, 0, 0)));
+    let late = vec![retried.clone(), batch_of(&["next"], Some((7, 0, 1)))];
+    for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, late, retried)).await {
+        assert_values(node, false, &["retried", "next (late)"]).await;
+    }
+}

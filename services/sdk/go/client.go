@@ -261,6 +261,9 @@ func (c *Client) attempt(ctx context.Context, target *node, method string, reque
 	startedAt := time.Now()
 	watchdog := c.startWatchdog(ctx, connection, func() time.Time { return startedAt }, abort)
 	defer watchdog.Stop()
+	if address := c.nodes.fallbackSource(target); address != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, fallbackHeader, address)
+	}
 	var trailer metadata.MD
 	options = append(slices.Clip(options), grpc.Trailer(&trailer))
 	if err := connection.Invoke(ctx, method, request, response, options...); err != nil {

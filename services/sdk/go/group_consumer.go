@@ -54,6 +54,8 @@ type GroupOptions struct {
 	ManualCommit bool
 	// MaxHandling is the time limit for processing one event. A member that exceeds it loses its partitions. The default is 5 min.
 	MaxHandling time.Duration
+	// Timeout is how long the member retries while no node serves it. The default is 2 minutes.
+	Timeout time.Duration
 
 	// Events calls the rebalance hooks below between two events. Close also calls OnRevoked. Hooks may commit.
 
@@ -137,6 +139,9 @@ func (c *Client) NewGroupConsumer(stream, group string, options GroupOptions) (*
 		if *setting.value < setting.lowest || *setting.value > setting.highest {
 			return nil, settingsError("invalid GroupOptions.%s %v: must be between %v and %v", setting.name, *setting.value, setting.lowest, setting.highest)
 		}
+	}
+	if options.Timeout <= 0 {
+		options.Timeout = defaultTimeout
 	}
 	if options.Scope < GroupScopeDefault || options.Scope > GroupScopeGlobal {
 		return nil, settingsError("invalid GroupOptions.Scope %d: use one of the GroupScope constants", options.Scope)
@@ -269,7 +274,7 @@ func (g *GroupConsumer) next(interrupt context.CancelFunc) nextStep {
 	}
 	reader := &Consumer{
 		client: g.client, name: g.name, stream: g.stream, partitionFilter: map[uint32]bool{}, stalls: &g.stalls,
-		options: ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: defaultTimeout}, beforeDelivery: g.beforeDelivery,
+		options: ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: g.options.Timeout}, beforeDelivery: g.beforeDelivery,
 	}
 	reader.progress.pos, reader.assignedStreamPartitions = pos, g.member.streamPartitions
 	for _, partition := range partitions {

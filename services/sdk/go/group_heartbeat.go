@@ -130,7 +130,7 @@ func (g *GroupConsumer) handleError(node *node, rejection *Error, sentKey string
 	if trustErr := g.client.nodes.trustError(); trustErr != nil {
 		return trustErr, false
 	}
-	if retry && failingFor >= defaultTimeout {
+	if retry && failingFor >= g.options.Timeout {
 		return unreachableError(g.client.nodes.String(), failingFor, last), false
 	}
 	return last, retry

@@ -52,25 +52,27 @@ func (g *GroupConsumer) checkRegion(ctx context.Context, target *node) (string, 
 		region, _ = all.regionOf(target)
 	}
 	home, _ := g.home.get()
-	if first, _ := all.regionOf(all.first()); region == home || home == "" && region == first {
+	first, _ := all.regionOf(all.first())
+	if region == home || home == "" && region == first {
 		return region, nil
 	}
 	group, err := g.find(ctx, target, "")
 	switch {
 	case err != nil:
 		return "", err
-	case group.GetScope() == meridianv1.GroupScope_GROUP_SCOPE_GLOBAL || group != nil && home == "":
+	case group.GetScope() == meridianv1.GroupScope_GROUP_SCOPE_GLOBAL:
 		return region, nil
 	case home != "":
 		return "", g.belongsTo(home)
 	}
-	// The member is starting while its first endpoint is down, and would create the group here.
+	// The member is starting while its first endpoint is down. If the group exists here, only that endpoint's region takes precedence.
+	existsHere := group != nil
 	topology, err := g.topology(ctx, target)
 	if err != nil {
 		return "", err
 	}
 	for _, other := range topology.GetRegions() {
-		if other.GetName() == region || !all.mayReach(other.GetName()) {
+		if other.GetName() == region || !all.mayReach(other.GetName()) || existsHere && other.GetName() != first {
 			continue
 		}
 		if group, err = g.find(ctx, target, other.GetName()); err != nil {

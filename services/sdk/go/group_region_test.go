@@ -2,6 +2,7 @@ package meridian
 
 import (
 	"context"
+	"math"
 	"net"
 	"sync/atomic"
 	"testing"
@@ -10,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/test/bufconn"
 
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
@@ -23,15 +25,23 @@ type groupRegion struct {
 	isDown   atomic.Bool
 	// Number of heartbeats and commits received.
 	calls atomic.Int64
+	// If true, eu has a separate group with the same name.
+	hasOwnGroup atomic.Bool
+	// True once a call has reported a fallback from us.
+	sawFallback atomic.Bool
 }
 
 func (r *groupRegion) GetTopology(context.Context, *meridianv1.GetTopologyRequest) (*meridianv1.GetTopologyResponse, error) {
-	return &meridianv1.GetTopologyResponse{Node: 1, Region: r.region, Regions: []*meridianv1.Region{{Name: "us"}, {Name: "eu"}}}, nil
+	var nodes []*meridianv1.Node
+	if r.hasOwnGroup.Load() {
+		nodes = []*meridianv1.Node{{Id: 2, Region: "us", Endpoint: "http://127.0.0.1:1"}}
+	}
+	return &meridianv1.GetTopologyResponse{Node: 1, Nodes: nodes, Region: r.region, Regions: []*meridianv1.Region{{Name: "us"}, {Name: "eu"}}}, nil
 }
 
 func (r *groupRegion) ListGroups(_ context.Context, request *meridianv1.ListGroupsRequest) (*meridianv1.ListGroupsResponse, error) {
 	response := &meridianv1.ListGroupsResponse{}
-	isVisible := r.region == "us" || request.GetRegion() == "us" || r.scope == meridianv1.GroupScope_GROUP_SCOPE_GLOBAL
+	isVisible := r.region == "us" || r.hasOwnGroup.Load() || request.GetRegion() == "us" || r.scope == meridianv1.GroupScope_GROUP_SCOPE_GLOBAL
 	if isVisible && r.scope != meridianv1.GroupScope_GROUP_SCOPE_UNSPECIFIED {
 		response.Groups = []*meridianv1.GroupSummary{{Group: "billing", Scope: r.scope}}
 	}
@@ -39,6 +49,9 @@ func (r *groupRegion) ListGroups(_ context.Context, request *meridianv1.ListGrou
 }
 
 func (r *groupRegion) intercept(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	if from := metadata.ValueFromIncomingContext(ctx, fallbackHeader); len(from) == 1 && from[0] == "127.0.0.1:1" {
+		r.sawFallback.Store(true)
+	}
 	if r.isDown.Load() {
 		return nil, statusError(ReasonNotReady, codes.Unavailable)
 	}
@@ -125,6 +138,25 @@ func TestGroupRegionRestartedMemberWaitsForItsRegion(t *testing.T) {
 		member.expect(t, []string{"assigned[0]"})
 		member.shutDown(t)
 		eu.expectNoCalls(t)
+	})
+}
+
+func TestGroupRegionMemberWaitsOutLongOutageInsteadOfJoiningAnotherGroup(t *testing.T) {
+	withTwoRegions(t, meridianv1.GroupScope_GROUP_SCOPE_REGION, func(t *testing.T, us, eu *groupRegion, connect func() *Client) {
+		eu.hasOwnGroup.Store(true)
+		us.isDown.Store(true)
+		member := startGroupWorker(t, connect(), GroupOptions{Timeout: math.MaxInt64}, nil)
+		advanceTime(5 * time.Minute)
+		member.expect(t, nil)
+
+		us.isDown.Store(false)
+		advanceTime(30 * time.Second)
+		member.expect(t, []string{"assigned[0]"}, "old")
+		member.shutDown(t)
+		eu.expectNoCalls(t)
+		if us.sawFallback.Load() || !eu.sawFallback.Load() {
+			t.Error("expected only the calls to eu to report a fallback")
+		}
 	})
 }
 

@@ -39,6 +39,8 @@ type WorkerOptions struct {
 	Lease time.Duration
 	// Name identifies the worker to operators as the holder of a lease. The default is the hostname.
 	Name string
+	// Timeout is how long the worker retries while no node serves it. The default is 2 minutes.
+	Timeout time.Duration
 }
 
 // QueueWorker processes the events of a work queue. Each event is leased to one worker until that worker reports the outcome or the lease
@@ -71,6 +73,9 @@ func (c *Client) NewQueueWorker(stream, queue string, options WorkerOptions) (*Q
 	}
 	if options.Lease != 0 && (options.Lease < minLease || options.Lease > maxLease) {
 		return nil, settingsError("invalid WorkerOptions.Lease %v: must be between %v and %v", options.Lease, minLease, maxLease)
+	}
+	if options.Timeout <= 0 {
+		options.Timeout = defaultTimeout
 	}
 	if options.Name == "" {
 		// The hostname is only informational, so an error is ignored.
@@ -325,13 +330,13 @@ func (s *workerRun) try(ctx context.Context, p *retryState, node *node, method s
 	if isGone && failingFor >= workerRecreateTimeout {
 		return last, true
 	}
-	if failingFor >= defaultTimeout {
+	if failingFor >= s.options.Timeout {
 		return unreachableError(client.nodes.String(), failingFor, last), true
 	}
 	pause := last.RetryAfter
 	if next := p.retryBackoff.next(); client.nodes.allBackedOff() || !last.isLocal() {
 		pause = max(pause, next)
 	}
-	sleep(ctx, min(pause, defaultTimeout-failingFor))
+	sleep(ctx, min(pause, s.options.Timeout-failingFor))
 	return last, false
 }

@@ -2,8 +2,13 @@ package meridian
 
 import (
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 )
+
+// With this header, a node does not create a second regional group or queue for a client that has left its region.
+const fallbackHeader = "meridian-fallback-from"
 
 // regionPin keeps a queue worker or a group member in its region.
 type regionPin struct {
@@ -49,6 +54,18 @@ func (n *nodes) first() *node {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.all[0]
+}
+
+// fallbackSource returns the address of the first endpoint, or "" if the target is known to be in that endpoint's region.
+func (n *nodes) fallbackSource(target *node) string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	first := n.all[0]
+	if target == first || first.hasKnownRegion() && first.region == target.region {
+		return ""
+	}
+	// Header values must be ASCII.
+	return strings.Trim(strconv.QuoteToASCII(first.address), `"`)
 }
 
 // mayReach reports whether any node is in the region, or in a region that is not known yet.

@@ -12,6 +12,7 @@ use crate::gateway::Gateway;
 use crate::publish::batch_stream::serve_batch_stream;
 use crate::publish::events::MAX_DECODED_BYTES_WITHOUT_PERMIT;
 use crate::publish::events::publish_events;
+use crate::quorum::{NoQuorumAction, end_on_quorum_loss};
 use crate::subscribe::latest::latest_cursor_and_blocking_offsets;
 use crate::subscribe::subscription::{
     DeliveryOrder, SubscriptionOutput, open_auto_credit_subscription, open_subscription,
@@ -97,8 +98,14 @@ impl v1::event_service_server::EventService for EventApi {
             reset_handle_of_request(&request),
             self.gateway.config().slow_reader_timeout,
         );
-        tokio::spawn(serve_batch_stream(self.gateway.clone(), RequestStream::new(request), sender));
-        Ok(Response::new(Box::pin(append_final_status(queued_responses, final_status))))
+        let region = self.gateway.region().clone();
+        let has_no_quorum = region.has_lost_quorum();
+        let no_quorum_action = has_no_quorum.then(|| NoQuorumAction::for_client(request.metadata()));
+        let requests = RequestStream::new(request);
+        tokio::spawn(serve_batch_stream(self.gateway.clone(), requests, sender, no_quorum_action));
+        let responses = append_final_status(queued_responses, final_status);
+        let responses = end_on_quorum_loss(responses, has_no_quorum, move || region.has_lost_quorum());
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn init_producer(

@@ -12,6 +12,7 @@ pub mod gateway;
 pub mod grpc_web;
 pub mod late_events;
 pub mod publish;
+pub mod quorum;
 pub mod quotas;
 pub mod schemas;
 pub mod subscribe;

@@ -24,7 +24,9 @@ use v1::group_start::From;
 use super::errors::{invalid_argument, parse_group_name};
 use super::lag::{count_replayed_and_skipped, subtract_settled_events};
 use super::lookup::GroupRecord;
+use crate::fallback::{check_fallback, fallback_source};
 use crate::manager::GroupManager;
+use meridian_gateway::quorum::check_quorum;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::StateRowQuery;
@@ -132,6 +134,7 @@ impl GroupApi {
         }
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
+        check_quorum(self.0.region(), self.0.shard_of_group(&id))?;
         let is_joining = request.generation == 0 && !request.leaves;
         let start_cursor = if is_joining {
             self.start_cursor(&stream_row, request.start.as_ref()).await?
@@ -194,6 +197,7 @@ impl GroupApi {
     async fn handle_create(
         &self,
         request: v1::CreateGroupRequest,
+        fallback_from: Option<String>,
     ) -> Result<v1::CreateGroupResponse, ApiError> {
         self.0.check_ready()?;
         let ResolvedGroup { id, stream_row } =
@@ -201,6 +205,9 @@ impl GroupApi {
         let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::ConsumerGroups).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
+        if !is_global && let Some(endpoint) = &fallback_from {
+            Box::pin(check_fallback(&self.0, &id, endpoint, false)).await?;
+        }
         match self.0.call_coordinator(&id, start_cursor, Ask::Create(request)).await? {
             Answer::Group(response) => {
                 if is_global && !response.existed {
@@ -559,7 +566,8 @@ impl v1::group_service_server::GroupService for GroupApi {
         &self,
         request: Request<v1::CreateGroupRequest>,
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.handle_create(request.into_inner()).await)
+        let fallback_from = fallback_source(request.metadata());
+        self.0.gateway().to_grpc_response(self.handle_create(request.into_inner(), fallback_from).await)
     }
 
     async fn update_group(

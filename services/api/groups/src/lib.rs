@@ -8,6 +8,7 @@ pub mod compaction;
 mod coordinate;
 pub mod errors;
 pub mod export;
+mod fallback;
 pub mod group_service;
 pub mod home_failover;
 mod kafka_membership;

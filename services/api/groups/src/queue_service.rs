@@ -18,13 +18,15 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
+use super::errors::invalid_argument;
 use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
+use crate::fallback::{check_fallback, fallback_source, wrong_region_error};
 use crate::manager::GroupManager;
 use crate::queue::exposure::dlq_exposes_source_events;
 use crate::queue::residency::check_dead_letter_regions;
 use meridian_gateway::gateway::observed_clients::ClientRole;
 use meridian_gateway::gateway::quota_table::limit::FETCH_RATE_LIMIT_KINDS;
+use meridian_gateway::quorum::check_quorum;
 use meridian_gateway::quotas::accounting::charge_for_read;
 
 /// Maximum number of events that one request leases or settles.
@@ -57,9 +59,16 @@ impl QueueApi {
         Ok(resolved_group)
     }
 
-    async fn handle_put(&self, mut request: v1::PutQueueRequest) -> Result<v1::PutQueueResponse, ApiError> {
+    async fn handle_put(
+        &self,
+        mut request: v1::PutQueueRequest,
+        fallback_from: Option<String>,
+    ) -> Result<v1::PutQueueResponse, ApiError> {
         let ResolvedGroup { id, stream_row } =
             self.resolve_queue(request.stream.as_ref(), &request.group).await?;
+        if let Some(endpoint) = &fallback_from {
+            Box::pin(check_fallback(&self.0, &id, endpoint, true)).await?;
+        }
         let mut requested_settings = request.settings.take().unwrap_or_default();
         let (mut default_name, legacy_name) = (
             default_dead_letter_stream_name(&stream_row.name, &id.name),
@@ -121,38 +130,24 @@ impl QueueApi {
     /// second queue here and reprocess the stream's history.
     ///
     /// # Errors
-    /// NOT_LEADER, so that the client tries its other endpoints.
+    /// NOT_LEADER, or NOT_READY without a quorum, so that the client tries its other endpoints.
     async fn check_worker_region(
         &self,
         id: &GroupId,
         region: &str,
-        failed_over: bool,
+        fallback_from: Option<&str>,
     ) -> Result<(), ApiError> {
-        if region == self.0.local_node().region.to_string() || region.is_empty() && !failed_over {
+        check_quorum(self.0.region(), self.0.shard_of_group(id))?;
+        if region.is_empty() {
+            let Some(endpoint) = fallback_from else { return Ok(()) };
+            return check_fallback(&self.0, id, endpoint, true).await;
+        }
+        if region == self.0.local_node().region.as_str()
+            || self.find_queue(id).await?.is_some_and(|group| group.scope() == v1::GroupScope::Global)
+        {
             return Ok(());
         }
-        let queue_region = match self.find_queue(id).await? {
-            Some(group) if region.is_empty() || group.scope() == v1::GroupScope::Global => return Ok(()),
-            None if region.is_empty() => {
-                let same_name_groups = self.0.same_name_groups(id).await?;
-                let state = self.0.catalog().state();
-                let queues =
-                    same_name_groups.iter().filter(|(_, record)| record.stored_group.queue.is_some());
-                let mut regions = queues.filter_map(|(region, _)| state.region(*region));
-                let Some(queue_region) = regions.next() else { return Ok(()) };
-                queue_region.name.to_string()
-            }
-            _ => region.to_owned(),
-        };
-        let message = format!(
-            "queue {} belongs to region {queue_region}, so its workers do not fail over to other \
-             regions. To enable failover, make the queue global with `meridian queue update --scope \
-             global`",
-            id.name
-        );
-        Err(ApiError::new(Reason::NotLeader, message)
-            .with("region", queue_region)
-            .retry_after(CLIENT_RETRY_DELAY))
+        Err(wrong_region_error(id, region, true))
     }
 
     /// Checks that the caller may publish to the chosen dead-letter stream, since the queue publishes there on its
@@ -175,7 +170,11 @@ impl QueueApi {
         })
     }
 
-    async fn handle_receive(&self, mut request: v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
+    async fn handle_receive(
+        &self,
+        mut request: v1::ReceiveRequest,
+        fallback_from: Option<String>,
+    ) -> Result<v1::ReceiveResponse, ApiError> {
         if request.worker.len() > MAX_WORKER_NAME_BYTES {
             let message = format!(
                 "worker name is too long: {} bytes (limit: {MAX_WORKER_NAME_BYTES})",
@@ -205,7 +204,9 @@ impl QueueApi {
             check_lease_duration(request.lease_ms, "lease_ms").map_err(invalid_argument)?;
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
-        Box::pin(self.check_worker_region(&id, &request.region, request.failed_over)).await?;
+        // `failed_over` reports a fallback without naming the first endpoint.
+        let fallback_from = fallback_from.as_deref().or_else(|| request.failed_over.then_some("unknown"));
+        Box::pin(self.check_worker_region(&id, &request.region, fallback_from)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         self.0.gateway().require_feature_level(FeatureLevel::ConsumerGroups).await?;
         self.0.gateway().observe_client(id.stream, ClientRole::Consumer);
@@ -237,7 +238,7 @@ impl QueueApi {
             )));
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
-        Box::pin(self.check_worker_region(&id, &request.region, false)).await?;
+        Box::pin(self.check_worker_region(&id, &request.region, None)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Settle(request)).await? {
             Answer::Settled(response) => Ok(response),
@@ -286,14 +287,16 @@ impl v1::queue_service_server::QueueService for QueueApi {
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.handle_put(request.into_inner()).await)
+        let fallback_from = fallback_source(request.metadata());
+        self.0.gateway().to_grpc_response(self.handle_put(request.into_inner(), fallback_from).await)
     }
 
     async fn receive(
         &self,
         request: Request<v1::ReceiveRequest>,
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.handle_receive(request.into_inner()).await)
+        let fallback_from = fallback_source(request.metadata());
+        self.0.gateway().to_grpc_response(self.handle_receive(request.into_inner(), fallback_from).await)
     }
 
     async fn settle(

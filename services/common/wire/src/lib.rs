@@ -44,6 +44,10 @@ pub const CLIENT_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/
 /// Metadata key for a node id. In a ClusterService request, it selects the node that must respond. In any response, it
 /// names the node that responded. Older nodes ignore the key.
 pub const NODE_METADATA_KEY: &str = "meridian-node";
+
+/// Metadata key with which a client reports that it may have left its preferred region. The value is the `host:port` of
+/// its first endpoint. Older nodes ignore the key.
+pub const FALLBACK_METADATA_KEY: &str = "meridian-fallback-from";
 /// Metadata key for the cluster that both nodes of a forwarded call belong to.
 pub const CLUSTER_METADATA_KEY: &str = "meridian-cluster";
 

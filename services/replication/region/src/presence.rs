@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
-use meridian_types::NodeId;
+use meridian_metadata::placement::majority_size;
+use meridian_types::{NodeId, ShardId};
 
 use crate::region::Region;
 
 /// Maximum time that two nodes are expected to need to connect to each other after one of them starts.
 const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time without heartbeats after which a node no longer counts towards a quorum. It is much longer than an election.
+const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The liveness of a node of the region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +59,28 @@ impl PeerObservation {
 }
 
 impl Region {
+    /// Whether this node has been out of contact with a majority of its region for several seconds. Use the result
+    /// only to redirect clients, never for safety.
+    pub fn has_lost_quorum(&self) -> bool {
+        let nodes: Vec<NodeId> = self.placement().nodes().map(|(node, _)| node).collect();
+        self.has_lost_majority_of(&nodes)
+    }
+
+    /// Whether both the region and the shard's replica set have lost their quorum. In a large region, some shards can
+    /// keep working without the region's quorum.
+    pub fn has_lost_quorum_for(&self, shard: ShardId) -> bool {
+        self.placement().shard(shard).is_some_and(|row| self.has_lost_majority_of(&row.members))
+            && self.has_lost_quorum()
+    }
+
+    fn has_lost_majority_of(&self, nodes: &[NodeId]) -> bool {
+        let is_lost = |node: NodeId| {
+            self.heartbeat_age(node).is_none_or(|age| age >= QUORUM_LOSS_TIMEOUT)
+                && self.compute_liveness(node) == NodeLiveness::Dead
+        };
+        !nodes.is_empty() && nodes.iter().filter(|node| !is_lost(**node)).count() < majority_size(nodes)
+    }
+
     /// Returns the liveness of a node of this region.
     pub fn compute_liveness(&self, node: NodeId) -> NodeLiveness {
         if node == self.0.identity.node {

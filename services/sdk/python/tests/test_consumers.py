@@ -20,7 +20,9 @@ from meridian_sdk import (
     group,
     proto,
 )
+from meridian_sdk._nodes import Node, Nodes
 from meridian_sdk._records import NO_PRODUCER, encode_batch, encode_record
+from meridian_sdk._settings import Endpoint
 from meridian_sdk.events import lane_message
 
 LANE = Lane(1, 1, 1, 0)
@@ -302,3 +304,20 @@ def test_handler_of_the_wrong_kind_is_refused(client):
         client.queue_worker("s", "q").run(handle)
     with pytest.raises(TypeError, match="invalid handler"):
         client.queue_worker("s", "q").run(None)
+
+
+def test_worker_gives_up_after_its_progress_timeout(client, intercept):
+    def fail(request, forward):
+        raise UnreachableError("the node is down")
+
+    intercept(proto.ReceiveRequest, fail)
+    with pytest.raises(UnreachableError, match=r"after retrying for \d\d?\.\d s"):
+        client.queue_worker("s", "q", progress_timeout=0.01).run(print)
+
+
+def test_only_calls_that_may_leave_the_first_region_report_a_fallback():
+    first, other = Node(Endpoint("a", 1, False), None), Node(Endpoint("b", 2, False), "eu")
+    nodes = Nodes([first, other])
+    for region, expected in ((None, "a:1"), ("us", "a:1"), ("eu", "")):
+        first.region = region
+        assert (nodes.fallback_source(first), nodes.fallback_source(other)) == ("", expected)

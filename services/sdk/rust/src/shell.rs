@@ -4,6 +4,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 
+/// Caps configured durations, so that adding them to an `Instant` cannot overflow.
+pub(crate) const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
+
 /// Returns the current time on Tokio's clock, which tests can advance.
 pub(crate) fn tokio_now() -> Instant {
     tokio::time::Instant::now().into_std()

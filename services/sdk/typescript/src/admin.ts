@@ -5,7 +5,7 @@ import { MeridianError, protocolError } from './errors.js';
 import { QueueService, type QueueSettingsSchema } from './gen/meridian/v1/queues_pb.js';
 import { type Stream, StreamService, StreamSettingsSchema } from './gen/meridian/v1/streams_pb.js';
 import type { RequestOf, ResponseOf } from './net/call.js';
-import type { CallOptions, Cluster } from './net/cluster.js';
+import { type CallOptions, type Cluster, type Node, RegionPin } from './net/cluster.js';
 import { keepAlive } from './time.js';
 
 const streams = StreamService.method;
@@ -71,11 +71,15 @@ export class Admin {
 
   /** Creates a work queue, or replaces its settings. */
   async putQueue(stream: string, queue: string, settings: QueueSettings, options?: CallOptions): Promise<void> {
-    await this.call(
-      QueueService.method.putQueue,
-      { stream: this.cluster.ref(stream), group: queue, settings },
-      options,
-    );
+    const request = { stream: this.cluster.ref(stream), group: queue, settings };
+    // After a fallback, the node redirects the call to the queue's region.
+    const pin = new RegionPin(this.cluster);
+    const attempt = (node: Node) =>
+      this.cluster.attempt(node, QueueService.method.putQueue, request, options?.signal).catch((error: unknown) => {
+        pin.onError(error);
+        throw error;
+      });
+    await keepAlive(this.cluster.retry(attempt, options?.signal, pin.pick));
   }
 
   /** Calls any unary RPC of the modules `@meridian/client/proto/*`, with retries and failover. */

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { test } from 'node:test';
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf';
+import { connectWith } from '../src/client.js';
 import { unreachable } from '../src/errors.js';
 import { SubscribeResponseSchema } from '../src/gen/meridian/v1/events_pb.js';
 import { SettleRequestSchema } from '../src/gen/meridian/v1/queues_pb.js';
@@ -266,4 +267,20 @@ test('an undecodable event is never skipped silently', async (t) => {
   const done = client.work('s', 'q', () => 0, { schema });
   await until(() => server.streams.get('s.q.dead')?.entries.length === 3);
   await Promise.all([client.close(), done]);
+});
+
+test('a client reports its fallback from the first endpoint, and accepts unlimited timeouts', async (t) => {
+  const inner = (await setUp(t)).server.transport();
+  const sources = new Set<string | undefined>();
+  const open: typeof inner.open = (endpoint, method, listener, fallbackFrom) => {
+    if (method.name === 'PutQueue') sources.add(fallbackFrom);
+    if (endpoint === 'memory') return inner.open(endpoint, method, listener);
+    queueMicrotask(() => listener.onEnd(unreachable('the node is down')));
+    return { send: () => undefined, cancel: () => undefined };
+  };
+  const client = await connectWith({ isRemote: false, open, close: () => inner.close() }, ['down:1', 'memory'], {});
+  t.after(() => client.close());
+  await client.admin.putQueue('s', 'q', {});
+  assert.deepEqual([...sources], ['down:1']);
+  await (await client.publisher('s', { progressTimeoutMs: Infinity })).publish({ value: 'a' });
 });

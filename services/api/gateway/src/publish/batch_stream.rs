@@ -31,6 +31,7 @@ use crate::publish::batch::{
 };
 use crate::publish::pending_responses::{BatchReplyCallback, PendingResponse, ResponseDeadlines};
 use crate::publish::route::HomeRoute;
+use crate::quorum::{NoQuorumAction, no_quorum_error};
 use crate::quotas::accounting::meter_publish;
 use crate::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_transport::byte_budget::BytePermit;
@@ -53,13 +54,15 @@ type ResponsePermit = mpsc::OwnedPermit<v1::PublishBatchesResponse>;
 type NextRequestResult = Result<Option<(v1::PublishBatchesRequest, BytePermit)>, Status>;
 
 /// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
+/// `no_quorum_action` is set if the region had no quorum when the call was opened.
 pub(crate) async fn serve_batch_stream(
     gateway: Gateway,
     requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
+    no_quorum_action: Option<NoQuorumAction>,
 ) {
     let (gateway, mut deadlines) = (Arc::new(gateway), ResponseDeadlines::default());
-    read_publish_requests(&gateway, requests, responses, &mut deadlines).await;
+    read_publish_requests(&gateway, requests, responses, &mut deadlines, no_quorum_action).await;
     // Drop this task's handle to the gateway before waiting for the deadlines, so that only pending responses keep the
     // gateway alive.
     drop(gateway);
@@ -71,6 +74,7 @@ async fn read_publish_requests(
     mut requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
     deadlines: &mut ResponseDeadlines<PendingResponse>,
+    no_quorum_action: Option<NoQuorumAction>,
 ) {
     let mut burst = RequestBurst::default();
     let mut queues = LeaderWaitQueues::default();
@@ -144,6 +148,14 @@ async fn read_publish_requests(
                 break error;
             }
             Err(error) => Err(EnqueueError::Rejected(error)),
+            Ok(batch) if no_quorum_action.is_some() && lacks_quorum(gateway, &batch) => {
+                let error = no_quorum_error();
+                if no_quorum_action == Some(NoQuorumAction::EndCall) {
+                    gateway.record_rejection(&error);
+                    break error;
+                }
+                Err(EnqueueError::Rejected(error))
+            }
             Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
             Ok(batch) => match burst.local_leader(gateway, &batch) {
                 Ok(Some(leader)) => {
@@ -175,6 +187,11 @@ async fn read_publish_requests(
         }
     };
     responses.end_with_error(final_error);
+}
+
+/// Whether a batch needs a quorum that this region has lost. A batch that is forwarded to its home needs none here.
+fn lacks_quorum(gateway: &Gateway, batch: &ValidatedBatch) -> bool {
+    !matches!(batch.route(gateway), HomeRoute::Remote(_)) && gateway.region().has_lost_quorum_for(batch.shard)
 }
 
 /// A run of requests that are handled without waiting for the client.

@@ -38,6 +38,7 @@ use crate::gateway::quota_table::account::ThrottleWait;
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::gateway::shared_readers::StreamResponseCache;
 use crate::gateway::subscriber_slots::SubscriberSlot;
+use crate::quorum::{IDLE_TIMEOUT_WITHOUT_QUORUM, no_quorum_error};
 use crate::quotas::accounting::charge_for_read;
 use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use crate::subscribe::credits::{CreditSource, request_status_to_api_error};
@@ -416,6 +417,14 @@ impl Subscription {
         self.last_caught_up_at.map_or_else(Instant::now, |at| at + MIN_MARK_INTERVAL)
     }
 
+    /// Whether the reader waits for events that cannot arrive on this node, and should try its other endpoints.
+    fn is_idle_without_quorum(&self) -> bool {
+        self.credit_bytes > 0
+            && self.last_sent_at.elapsed() >= IDLE_TIMEOUT_WITHOUT_QUORUM
+            && self.gateway.is_ready()
+            && self.gateway.region().has_lost_quorum()
+    }
+
     /// Applies the pending updates of all peer watches.
     fn apply_peer_lane_updates(&mut self) {
         let updates: Vec<(NodeId, LaneUpdates)> =
@@ -674,6 +683,12 @@ impl Subscription {
                     }
                     if let Err(error) = self.caller_quotas().admit_connection(gateway.caller().connection()) {
                         return error.into();
+                    }
+                    if matches!(credits, CreditSource::GrantedByClient(_)) && self.is_idle_without_quorum() {
+                        // The mark counts as progress, so a client that has no other node does not time out.
+                        let cursor_mark = self.build_mark();
+                        let result = self.send(out, cursor_mark).await;
+                        return result.err().unwrap_or_else(|| no_quorum_error().into());
                     }
                     self.resume_after_skipped_transactions();
                     if self.reported_stalled_transactions != self.stalled_transactions() {

@@ -118,7 +118,7 @@ class Cluster(Resource):
             if error := connecting.result() if connecting.done() else timed_out:
                 raise error
         assert node.connection
-        call: Call[M] = await node.connection.open(*proto.METHODS[type(request)])
+        call: Call[M] = await node.connection.open(*proto.METHODS[type(request)], self.nodes.fallback_source(node))
         timer = self.io.loop.call_at(deadline, call.end, timed_out)
         try:
             call.send(request, is_last=True)

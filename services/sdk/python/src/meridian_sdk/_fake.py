@@ -219,7 +219,7 @@ class FakeConnection:
         self._node = node
         self._calls: set[Call[Any]] = set()
 
-    async def open(self, path: str, response_type: type[M]) -> Call[M]:
+    async def open(self, path: str, response_type: type[M], fallback_from: str = "") -> Call[M]:
         def write(data: bytes, is_unary: bool) -> None:
             if path != SUBSCRIBE or call not in self._node.calls:
                 self._node.calls[call] = self._node.handle(_REQUEST_TYPES[path].FromString(data[5:])), is_unary

@@ -126,7 +126,7 @@ class Http2Connection(asyncio.BufferedProtocol):
         if self._error:
             raise self._error
 
-    async def open(self, path: str, response_type: type[M]) -> Call[M]:
+    async def open(self, path: str, response_type: type[M], fallback_from: str = "") -> Call[M]:
         # The limit is rarely reached, so polling is enough.
         while self.is_usable and len(self._streams) >= self._settings[_MAX_STREAMS]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
@@ -140,6 +140,8 @@ class Http2Connection(asyncio.BufferedProtocol):
         scheme = "https" if self._endpoint.is_tls else "http"
         headers = {":method": "POST", ":scheme": scheme, ":path": path, ":authority": self._endpoint.address}
         headers |= self._metadata.request_headers()
+        if fallback_from:
+            headers["meridian-fallback-from"] = fallback_from
         self._streams[stream_id] = _Stream(call, headers, self._settings[_INITIAL_WINDOW])
         fields = [(name, value, name == "authorization") for name, value in headers.items()]
         # An access token can be larger than a frame.

@@ -38,10 +38,12 @@ class WorkerConfig:
     max_handling: float = 300
     lease: float | None = None
     name: str | None = None
+    progress_timeout: float = PROGRESS_TIMEOUT
 
     def __post_init__(self) -> None:
         check_range("concurrency", self.concurrency, 1, 10_000)
         check_range("max_handling", self.max_handling, 0.001, float("inf"))
+        check_range("progress_timeout", self.progress_timeout, 0.001, float("inf"))
         check_range("lease", 1 if self.lease is None else self.lease, 1, 12 * 3600)
 
 
@@ -134,7 +136,7 @@ class Leases(Resource):
         return response
 
     async def _receive_all(self, launch: Launch) -> None:
-        retries, stalls = Retries(self._cluster, PROGRESS_TIMEOUT), set[str]()
+        retries, stalls = Retries(self._cluster, self._config.progress_timeout), set[str]()
         while not self.is_stopping:
             if (free := int(self._config.concurrency) - self._running) <= 0:
                 await self._can_receive.wait()
@@ -212,7 +214,7 @@ class Leases(Resource):
         return result
 
     async def _settle_all(self) -> None:
-        retries, base = Retries(self._cluster, PROGRESS_TIMEOUT), self._request
+        retries, base = Retries(self._cluster, self._config.progress_timeout), self._request
         while True:
             if not (due := self._unsent[:_MAX_EVENTS_PER_CALL]):
                 await self._can_settle.wait()

@@ -231,11 +231,13 @@ class Membership(Resource):
         if region == (nodes.all[0].region if owner is None else owner):
             return
         scope = await self._scope_in(node, "")
-        if scope == proto.GROUP_SCOPE_GLOBAL or (scope is not None and owner is None):
+        if scope == proto.GROUP_SCOPE_GLOBAL:
             return
         # The member may be starting while its first endpoint is down. The node's mirrors show the other regions.
         for other in (await self._cluster.topology(node)).regions if owner is None else ():
-            if other.name != region and nodes.may_reach(other.name):
+            # Only the group of the first endpoint's region takes precedence over an existing group here.
+            is_candidate = nodes.may_reach(other.name) if scope is None else other.name == nodes.all[0].region
+            if other.name != region and is_candidate:
                 if await self._scope_in(node, other.name) not in (None, proto.GROUP_SCOPE_GLOBAL):
                     owner = other.name
         if owner is not None:

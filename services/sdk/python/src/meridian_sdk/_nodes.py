@@ -40,6 +40,11 @@ class Nodes:
     def may_reach(self, region: str) -> bool:
         return any(node.region in (region, None) for node in self.all)
 
+    def fallback_source(self, node: Node) -> str:
+        """Returns the address of the first endpoint, unless the node is known to be in that endpoint's region."""
+        first = self.all[0]
+        return "" if node is first or (first.region and first.region == node.region) else first.endpoint.address
+
     def pick(self, region: str | None = None) -> Node:
         """Returns the same node until it fails. With a region, returns a node that is or may be in that region."""
         if region is None or not self.may_reach(region):

@@ -35,6 +35,8 @@ class WorkerOptions(TypedDict, total=False):
     """How long the events of a crashed worker wait until they are redelivered. Defaults to the queue's setting."""
     name: str | None
     """Shows operators who holds a lease. Defaults to the hostname."""
+    progress_timeout: float
+    """How long the worker retries while no node serves it. Defaults to 120."""
 
 
 class Retry(Exception):

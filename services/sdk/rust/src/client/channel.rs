@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use meridian_wire::FALLBACK_METADATA_KEY;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
@@ -17,6 +18,7 @@ pub(crate) struct Channel {
     connection: LazyConnection,
     authorization: Option<http::HeaderValue>,
     pinned_bootstrap_id: PinnedBootstrapId,
+    fallback_source: Option<http::HeaderValue>,
 }
 
 impl Channel {
@@ -25,7 +27,12 @@ impl Channel {
         authorization: Option<http::HeaderValue>,
         pinned_bootstrap_id: PinnedBootstrapId,
     ) -> Self {
-        Self { connection, authorization, pinned_bootstrap_id }
+        Self { connection, authorization, pinned_bootstrap_id, fallback_source: None }
+    }
+
+    /// Tells the node which endpoint the client has fallen back from.
+    pub(super) fn with_fallback_source(self, endpoint: Option<&str>) -> Self {
+        Self { fallback_source: endpoint.and_then(|text| http::HeaderValue::from_str(text).ok()), ..self }
     }
 
     /// Returns the `Authorization` header sent on this channel.
@@ -87,6 +94,9 @@ impl Service<http::Request<Body>> for Channel {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(http::header::AUTHORIZATION, authorization.clone());
+        }
+        if let Some(endpoint) = &self.fallback_source {
+            request.headers_mut().insert(FALLBACK_METADATA_KEY, endpoint.clone());
         }
         self.pinned_bootstrap_id.add_bootstrap_id_header(request.headers_mut());
         let result = self.connection.transport.call(request);

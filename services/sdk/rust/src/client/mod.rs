@@ -53,6 +53,7 @@ pub(crate) use self::stubs::{
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
 use crate::error::ambiguous_tenant_error;
 use crate::node_errors::NodeErrors;
+use crate::shell::MAX_CONFIGURED_DURATION;
 use crate::{
     Admin, ApiKey, ApiKeyError, CertificateError, ClientOptions, ConsumeError, Consumer, ConsumerOptions,
     PublishError, Publisher, PublisherOptions, SdkError, TlsOptions,
@@ -124,6 +125,7 @@ impl Client {
         }
         let endpoints: Vec<String> =
             endpoints.iter().flat_map(|text| text.split(',')).map(|text| text.trim().to_owned()).collect();
+        let options = ClientOptions { retry_for: options.retry_for.min(MAX_CONFIGURED_DURATION), ..options };
         let endpoint_list = endpoints.join(", ");
         let connections = endpoints
             .iter()
@@ -434,7 +436,13 @@ impl Client {
                 .get_or_insert_with(|| LazyConnection::new(endpoint, settings, connect_error))
                 .clone()
         };
-        self.authenticated_channel(connection)
+        self.authenticated_channel(connection).with_fallback_source(self.fallback_source(node))
+    }
+
+    /// Returns the `host:port` of the first endpoint, unless `node` is certain to be in that endpoint's region.
+    fn fallback_source(&self, node: NodeIndex) -> Option<&str> {
+        let (first, _) = self.endpoints().split_once(',').filter(|_| node != NodeIndex(0))?;
+        Some(first.split_once("://").map_or(first, |(_, authority)| authority).trim_end_matches('/'))
     }
 
     /// Returns the node to use for calls that any node can serve.

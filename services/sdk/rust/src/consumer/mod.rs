@@ -430,8 +430,8 @@ impl Consumer {
                 // A node may accept the connection and never respond, so the first response has a deadline.
                 let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
                 let attempt_timeout = self.client.options().attempt_timeout;
-                let deadline =
-                    (subscription.opened_at + attempt_timeout).min(failing_since + self.options.timeout);
+                let timeout = self.options.timeout.min(crate::shell::MAX_CONFIGURED_DURATION);
+                let deadline = (subscription.opened_at + attempt_timeout).min(failing_since + timeout);
                 let first_response = tokio::time::timeout_at(deadline, subscription.responses.next()).await;
                 first_response.unwrap_or_else(|_| {
                     // The overall timeout may have cut this attempt short, so prefer an earlier attempt's error.

@@ -320,7 +320,7 @@ impl GroupConsumer {
             let options = ConsumerOptions {
                 from: StartFrom::Cursor(start_cursor),
                 credit_bytes: self.options.credit_bytes,
-                ..ConsumerOptions::default()
+                timeout: ConsumerOptions::default().timeout.max(self.client.options().retry_for),
             };
             let reader = self
                 .client

@@ -46,23 +46,27 @@ impl MemberRegionTracker {
         }
         let topology = self.topology(node, channel.clone()).await?;
         let pinned_region = self.member_region.lock().clone();
-        let is_first_endpoint = |row: &v1::Node| {
-            row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first_endpoint)
-        };
+        let first_node =
+            topology.nodes.iter().find(|row| strip_scheme(&row.endpoint) == strip_scheme(first_endpoint));
+        let first_region = first_node.map(|row| &row.region);
         let is_member_region = match &pinned_region {
             Some(pinned_region) => *pinned_region == topology.region,
-            None => node == NodeIndex(0) || topology.nodes.iter().any(is_first_endpoint),
+            None => node == NodeIndex(0) || first_region == Some(&topology.region),
         };
         if is_member_region {
             return Ok(());
         }
         match (fetch_group_scope(channel.clone(), member, "").await?, pinned_region) {
-            (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
+            (Some(v1::GroupScope::Global), _) => Ok(()),
             (_, Some(pinned_region)) => Err(wrong_region_error(&member.group, &pinned_region)),
             // The member is starting and its first endpoint is down, so this node may be in the wrong region. Look for
             // the member's group in the other regions, to avoid creating a duplicate group in this region.
-            (None, None) => {
+            (local_scope, None) => {
                 for other_region in &topology.regions {
+                    // Only the group of the first endpoint's region takes precedence over an existing group here.
+                    if local_scope.is_some() && first_region != Some(&other_region.name) {
+                        continue;
+                    }
                     let scope = fetch_group_scope(channel.clone(), member, &other_region.name).await?;
                     if other_region.name != topology.region
                         && scope.is_some_and(|scope| scope != v1::GroupScope::Global)

@@ -21,10 +21,7 @@ use super::region::MemberRegionTracker;
 use super::{GroupError, GroupOptions, options};
 use crate::SdkError;
 use crate::client::{Channel, Client, NodeIndex, group_client};
-use crate::shell::{await_and_clear, hostname, to_wire_millis, tokio_now};
-
-/// Caps configured durations, so that adding them to an `Instant` cannot overflow.
-const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
+use crate::shell::{MAX_CONFIGURED_DURATION, await_and_clear, hostname, to_wire_millis, tokio_now};
 
 /// A handle that stops a [`GroupConsumer`](crate::GroupConsumer) or [`QueueWorker`](crate::QueueWorker) from another
 /// task or thread, such as a signal handler.

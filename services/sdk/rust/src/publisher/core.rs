@@ -408,7 +408,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
         // Wake the other connections, because this node's unanswered batches may now go to another node.
         self.should_wake_tasks = true;
         if let Some(fault) = fault {
-            self.node_errors.record_failure(node, fault);
+            self.on_transient_error(node, fault);
         }
     }
 
@@ -442,6 +442,9 @@ impl<W: BatchWaiters> PublisherCore<W> {
     /// Records an error that is being retried.
     pub(crate) fn on_transient_error(&mut self, node: NodeIndex, fault: &CallFailure) {
         self.node_errors.record_failure(node, fault);
+        if matches!(fault, CallFailure::Retryable { reason: Some(Reason::NotReady), .. }) {
+            self.region_health.on_node_not_ready();
+        }
     }
 
     /// Whether a node's requests have been unanswered for so long that it should be reconnected.

@@ -258,3 +258,13 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
         "{duplicates} came twice, and of {unknown_outcomes} nobody knows"
     );
 }
+
+#[test]
+fn call_that_ends_with_not_ready_marks_region_unavailable() {
+    for (reason, is_unavailable) in [(Reason::QuotaExceeded, false), (Reason::NotReady, true)] {
+        let mut fixture = Harness::new_connected();
+        let fault = meridian_wire::fault::classify_status(&ApiError::new(reason, "ended").into());
+        fixture.core.on_disconnected(NODE, Some(&fault));
+        assert_eq!(fixture.core.is_region_unavailable(), is_unavailable);
+    }
+}

@@ -135,7 +135,7 @@ impl Publisher {
             codec: options.codec,
             max_batch_bytes: options.batch_bytes,
             max_event_bytes: stream_info.max_event_bytes,
-            progress_timeout: options.progress_timeout,
+            progress_timeout: options.progress_timeout.min(crate::shell::MAX_CONFIGURED_DURATION),
             response_timeout: options.answer_timeout,
             session_idle_timeout: options.session_idle,
             min_backoff: client.options().min_backoff,

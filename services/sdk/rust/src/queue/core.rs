@@ -12,6 +12,8 @@ use bytes::Bytes;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::v1::{GiveBack, Settlement};
 
+use crate::shell::MAX_CONFIGURED_DURATION;
+
 /// The maximum number of events to receive, or of leases to settle (ack, nack or extend), in one call.
 const MAX_EVENTS_PER_CALL: usize = 1000;
 /// The shortest lease extension that a queue accepts. Shorter extensions are rounded up to this value. They can arise
@@ -22,8 +24,6 @@ const MAX_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long to wait after a stop for an in-flight receive, so that its events can be returned to the queue.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(500);
-/// Caps configured durations, so that adding them to an `Instant` cannot overflow.
-const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The sleep time when no deadline is pending.
 const IDLE_SLEEP_DURATION: Duration = Duration::from_secs(3600);
 

@@ -172,12 +172,13 @@ export class Membership {
       return new MeridianError('NOT_LEADER', message, { retryable: true, details: { region } });
     };
     const local = await scopeIn('');
-    if (local === GroupScope.GLOBAL || (local !== undefined && !home)) return;
+    if (local === GroupScope.GLOBAL) return;
     if (home) throw belongsTo(home);
-    // The member is starting while its first endpoint is down, and would create the group here.
+    // The member is starting while its first endpoint is down.
     for (const { name } of (await cluster.topology(node, signal)).regions) {
-      if (name !== region && cluster.mayReach(name) && (await scopeIn(name)) === GroupScope.REGION)
-        throw belongsTo(name);
+      // Only the group of the first endpoint's region takes precedence over an existing group here.
+      const isCandidate = local === undefined ? cluster.mayReach(name) : name === cluster.first.region;
+      if (name !== region && isCandidate && (await scopeIn(name)) === GroupScope.REGION) throw belongsTo(name);
     }
   }
 }

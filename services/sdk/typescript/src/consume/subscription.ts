@@ -7,9 +7,8 @@ import { Position } from '../format/position.js';
 import { decodeResponse, type Response } from '../format/response.js';
 import type { StalledTransaction } from '../gen/meridian/v1/common_pb.js';
 import { EventService, SubscribeStart_Format } from '../gen/meridian/v1/events_pb.js';
-import { type CallOptions, type Cluster, PROGRESS_TIMEOUT_MS, Retrier } from '../net/cluster.js';
+import { type CallOptions, type Cluster, outageTimeout, Retrier } from '../net/cluster.js';
 import { MAX_MESSAGE_BYTES } from '../net/http2.js';
-import { DAY_MS } from '../time.js';
 import { DecodeError, type Deserializer, type SchemaOptions } from '../typed/registry.js';
 
 /** Number of retries for which a stream may be missing: it may be about to be recreated, or the node may be lagging. */
@@ -39,7 +38,7 @@ export interface ReadOptions<V> extends SchemaOptions<V>, CallOptions {
   onUndecodable?: ((error: DecodeError) => void | Promise<void>) | undefined;
   /** Maximum size of the events that are fetched ahead. The default is 4 MiB. */
   prefetchBytes?: number | undefined;
-  /** Time to retry while no node is reachable. The default is 2 minutes. */
+  /** Time to retry while no node is reachable, or `Infinity`. The default is 2 minutes. */
   retryTimeoutMs?: number | undefined;
 }
 
@@ -94,7 +93,7 @@ export class Reader<V> {
     readonly deserializer: Deserializer<V> | undefined,
   ) {
     this.#creditBytes = BigInt(inRange('prefetchBytes', options.prefetchBytes ?? 4 << 20, 1, 1 << 30));
-    this.retryTimeoutMs = inRange('retryTimeoutMs', options.retryTimeoutMs ?? PROGRESS_TIMEOUT_MS, 1, 365 * DAY_MS);
+    this.retryTimeoutMs = outageTimeout('retryTimeoutMs', options.retryTimeoutMs);
     this.#stalls = new StallLog(cluster.logger);
   }
 

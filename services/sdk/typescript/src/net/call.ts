@@ -10,7 +10,7 @@ import {
 } from '@bufbuild/protobuf';
 import { type MeridianError, messageOf, protocolError, unreachable } from '../errors.js';
 import { Notifier, onAbort } from '../time.js';
-import type { RawCall, Transport } from './transport.js';
+import type { CallListener, RawCall, Transport } from './transport.js';
 
 /** The request of an RPC, as a plain object. */
 export type RequestOf<M extends DescMethod> = MessageInitShape<M['input']>;
@@ -30,10 +30,11 @@ export class Call<M extends DescMethod> {
     endpoint: string,
     private readonly method: M,
     signal?: AbortSignal,
+    fallbackFrom?: string,
   ) {
     signal?.throwIfAborted();
     const unsubscribe = onAbort(signal, () => this.cancel(signal?.reason));
-    this.#raw = transport.open(endpoint, method, {
+    const listener: CallListener = {
       onOpen: () => {
         this.#isOpen = true;
         this.#changed.notify();
@@ -47,7 +48,8 @@ export class Call<M extends DescMethod> {
         this.#end ??= { error };
         this.#changed.notify();
       },
-    });
+    };
+    this.#raw = transport.open(endpoint, method, listener, fallbackFrom);
   }
 
   get isEnded(): boolean {

@@ -4,6 +4,7 @@ import type { DescMethod } from '@bufbuild/protobuf';
 import {
   asMeridianError,
   closedError,
+  inRange,
   isLocal,
   type Logger,
   MeridianError,
@@ -11,7 +12,7 @@ import {
   unreachable,
 } from '../errors.js';
 import { ClusterService, type GetTopologyResponse } from '../gen/meridian/v1/cluster_pb.js';
-import { backoff, keepAlive, now, sleep, Timer } from '../time.js';
+import { backoff, DAY_MS, keepAlive, now, sleep, Timer } from '../time.js';
 import { Call, type RequestOf, type ResponseOf } from './call.js';
 import type { Transport } from './transport.js';
 
@@ -20,7 +21,11 @@ const TOPOLOGY_TIMEOUT_MS = 5000;
 const DISCOVERY_INTERVAL_MS = 60_000;
 const [MIN_NODE_BACKOFF_MS, MAX_NODE_BACKOFF_MS] = [250, 4000];
 /** Default time for which publishers, consumers and workers retry without progress. */
-export const PROGRESS_TIMEOUT_MS = 120_000;
+const PROGRESS_TIMEOUT_MS = 120_000;
+
+/** Validates the option that limits how long an outage may last. `Infinity` disables the limit. */
+export const outageTimeout = (name: string, ms: number | undefined): number =>
+  ms === Infinity ? ms : inRange(name, ms ?? PROGRESS_TIMEOUT_MS, 1, 365 * DAY_MS);
 
 export class Node {
   /** The region's name, or undefined until a node has reported it. */
@@ -111,7 +116,10 @@ export class Cluster {
 
   open<M extends DescMethod>(node: Node, method: M, signal?: AbortSignal): Call<M> {
     if (this.isClosed) throw closedError('client');
-    return new Call(this.transport, node.endpoint, method, signal);
+    const { first } = this;
+    const isInFirstRegion = node === first || (first.region !== undefined && first.region === node.region);
+    const fallbackFrom = isInFirstRegion ? undefined : addressOf(first.endpoint);
+    return new Call(this.transport, node.endpoint, method, signal, fallbackFrom);
   }
 
   /** Makes one attempt of a unary call. */

@@ -31,7 +31,7 @@ export class Http2Transport implements Transport {
     await this.credentials.tokens?.start();
   }
 
-  open(endpoint: string, method: DescMethod, listener: CallListener): RawCall {
+  open(endpoint: string, method: DescMethod, listener: CallListener, fallbackFrom?: string): RawCall {
     const isUnary = method.methodKind === 'unary';
     // Streams have their own connection, so that heartbeats never wait behind batches.
     const name = `${endpoint} ${String(isUnary)}`;
@@ -41,7 +41,7 @@ export class Http2Transport implements Transport {
       this.#current.set(name, created);
       this.#all.add(created);
     }
-    return connection.open(`/${method.parent.typeName}/${method.name}`, isUnary, listener);
+    return connection.open(`/${method.parent.typeName}/${method.name}`, isUnary, listener, fallbackFrom);
   }
 
   close(): void {
@@ -96,7 +96,7 @@ class Connection {
     this.onClose();
   }
 
-  open(path: string, isUnary: boolean, listener: CallListener): RawCall {
+  open(path: string, isUnary: boolean, listener: CallListener, fallbackFrom?: string): RawCall {
     const key = this.credentials.bearer();
     if (key instanceof MeridianError) {
       queueMicrotask(() => listener.onEnd(key));
@@ -109,6 +109,7 @@ class Connection {
       te: 'trailers',
       // A stream's list of clients shows this name.
       'user-agent': `${encodeURIComponent(basename(process.argv[1] ?? 'node'))} meridian-node/0.4.0`,
+      ...(fallbackFrom && { 'meridian-fallback-from': fallbackFrom.replace(/[^!-~]/g, '?') }),
       ...(key && { authorization: `Bearer ${key}` }),
     });
     const end = (error?: MeridianError) => {

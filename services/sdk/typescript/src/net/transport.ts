@@ -22,6 +22,7 @@ export interface Transport {
   readonly isRemote: boolean;
   /** Prepares the credentials for the first call. */
   start?(): Promise<void>;
-  open(endpoint: string, method: DescMethod, listener: CallListener): RawCall;
+  /** `fallbackFrom` is the address of the first endpoint, if the call may go to another region. */
+  open(endpoint: string, method: DescMethod, listener: CallListener, fallbackFrom?: string): RawCall;
   close(): void;
 }

@@ -14,7 +14,7 @@ import { type Bytes, type NewEvent, sizeOf, toRecord } from '../event.js';
 import { codecOf, type Compression } from '../format/batch.js';
 import { Durability_Level as Level } from '../gen/meridian/v1/common_pb.js';
 import type { Stream } from '../gen/meridian/v1/streams_pb.js';
-import { type CallOptions, type Cluster, PROGRESS_TIMEOUT_MS } from '../net/cluster.js';
+import { type CallOptions, type Cluster, outageTimeout } from '../net/cluster.js';
 import { DAY_MS, holdProcess, Notifier, onAbort, Timer, yieldIfBusy } from '../time.js';
 import { injectTrace } from '../tracing.js';
 import type { SerializerOptions } from '../typed/registry.js';
@@ -94,7 +94,7 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
     const batchBytes = inRange('batchBytes', options.batchBytes ?? MIB, 1, 6 * MIB);
     const withinMs = inRange('regionsWithinMs', options.regionsWithinMs ?? 30_000, 1, 30_000);
     this.#memoryBytes = inRange('memoryBytes', options.memoryBytes ?? 32 * MIB, 1, 2 ** 40);
-    this.#progressTimeoutMs = inRange('progressTimeoutMs', options.progressTimeoutMs ?? PROGRESS_TIMEOUT_MS, 1, DAY_MS);
+    this.#progressTimeoutMs = outageTimeout('progressTimeoutMs', options.progressTimeoutMs);
     this.#eventLimit = Math.min(
       Math.max(Number(row.settings?.labels['kafka.max.message.bytes']) || 0, MIB),
       MAX_EVENT_BYTES,

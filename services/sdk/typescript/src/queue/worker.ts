@@ -20,7 +20,7 @@ import {
 import { type ConsumedEvent, eventOf, laneOf } from '../event.js';
 import { type LeasedEvent, QueueService } from '../gen/meridian/v1/queues_pb.js';
 import type { RequestOf, ResponseOf } from '../net/call.js';
-import { type Cluster, type Node, PROGRESS_TIMEOUT_MS, RegionPin, Retrier } from '../net/cluster.js';
+import { type Cluster, type Node, outageTimeout, RegionPin, Retrier } from '../net/cluster.js';
 import { DAY_MS, measurePause, Notifier, now, sleep, Timer, yieldIfBusy } from '../time.js';
 import { withTrace } from '../tracing.js';
 import { DecodeError, Deserializer, type SchemaOptions } from '../typed/registry.js';
@@ -46,7 +46,7 @@ export interface WorkerOptions<V = Buffer> extends SchemaOptions<V> {
   leaseMs?: number | undefined;
   /** Name that shows operators which worker holds a lease. The default is the hostname. */
   name?: string | undefined;
-  /** Time to retry while no node is reachable. The default is 2 minutes. */
+  /** Time to retry while no node is reachable, or `Infinity`. The default is 2 minutes. */
   retryTimeoutMs?: number | undefined;
   /** Called when a handler throws. By default, the client logs a warning. */
   onError?: ((error: unknown, event: ConsumedEvent) => void) | undefined;
@@ -89,7 +89,7 @@ export class Worker<V> {
     if (typeof handler !== 'function') throw settingsError('invalid handler: expected a function');
     this.#concurrency = inRange('concurrency', options.concurrency ?? 10, 1, 10_000);
     this.#maxHandlingMs = inRange('maxHandlingMs', options.maxHandlingMs ?? 300_000, 1, 365 * DAY_MS);
-    this.#retryTimeoutMs = inRange('retryTimeoutMs', options.retryTimeoutMs ?? PROGRESS_TIMEOUT_MS, 1, 365 * DAY_MS);
+    this.#retryTimeoutMs = outageTimeout('retryTimeoutMs', options.retryTimeoutMs);
     this.#leaseMs = BigInt(
       options.leaseMs === undefined ? 0 : inRange('leaseMs', options.leaseMs, MIN_LEASE_MS, DAY_MS / 2),
     );

@@ -41,6 +41,11 @@ impl RegionHealth {
         Self { last_served_at, is_out_of_service: false, is_being_removed: false }
     }
 
+    /// Records that a node has rejected a whole call, as it does if it starts without a quorum.
+    pub(super) fn on_node_not_ready(&mut self) {
+        self.is_out_of_service = true;
+    }
+
     /// Updates the health from a response.
     pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out_of_service = match &response.result {

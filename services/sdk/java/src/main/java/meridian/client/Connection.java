@@ -20,6 +20,7 @@ final class Connection {
   static final long PROBE_MS = 5000;
   private static final Metadata.Key<String> AUTHORIZATION = Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
   private static final Metadata.Key<String> BOOTSTRAP_ID = Metadata.Key.of("meridian-founding", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> FALLBACK_FROM = Metadata.Key.of("meridian-fallback-from", Metadata.ASCII_STRING_MARSHALLER);
 
   private final Cluster cluster;
   private final Node node;
@@ -112,6 +113,10 @@ final class Connection {
       }
       if (cluster.bootstrapId != null) {
         headers.put(BOOTSTRAP_ID, cluster.bootstrapId);
+      }
+      Node first = cluster.nodes.first;
+      if (node != first && (first.region == null || !first.region.equals(node.region))) {
+        headers.put(FALLBACK_FROM, first.endpoint.host() + ":" + first.endpoint.port());
       }
       if (activeCalls.getAndIncrement() == 0) {
         lastActivityMs = Time.nowMs();

@@ -49,7 +49,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     onRevoked = builder.onRevoked;
     onLost = builder.onLost;
     onGap = builder.onGap;
-    member = new GroupMember(client.cluster, template, builder.maxHandlingMs, wakeup);
+    member = new GroupMember(client.cluster, template, builder.maxHandlingMs, builder.retryTimeoutMs, wakeup);
     state = member.state;
   }
 
@@ -216,7 +216,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
         subscription = new Subscription(client.cluster, SubscribeStart.newBuilder().setStream(template.getStream())
             .setCursor(state.readPosition().encode()).setCreditBytes(Subscription.DEFAULT_CREDIT_BYTES)
             .addAllOnlyPartitions(state.announced.keySet()).setAssignedStreamPartitions(state.streamPartitions).build(),
-            Cluster.OUTAGE_TIMEOUT_MS, false, wakeup);
+            member.retryTimeoutMs, false, wakeup);
         subscription.onSkipped = this::passSkipped;
       }
     }
@@ -298,6 +298,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     private final Client client;
     private final HeartbeatRequest.Builder template = HeartbeatRequest.newBuilder().setSessionTimeoutMs(10_000).setHost(QueueWorker.HOST);
     private long maxHandlingMs = 300_000;
+    private long retryTimeoutMs = Cluster.OUTAGE_TIMEOUT_MS;
     /** 0 disables auto-commit. */
     private long commitIntervalMs = 5000;
     private Consumer<List<Integer>> onAssigned = partitions -> {};
@@ -337,6 +338,12 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     /** Sets how long one event may take before the member loses its partitions. The default is 5 minutes. */
     public Builder maxHandling(Duration timeout) {
       maxHandlingMs = Arguments.timeout("maxHandling", timeout).toMillis();
+      return this;
+    }
+
+    /** Sets how long the joined member retries while no node serves it. The default is 2 minutes. */
+    public Builder retryTimeout(Duration timeout) {
+      retryTimeoutMs = Arguments.timeout("retryTimeout", timeout).toMillis();
       return this;
     }
 

@@ -32,6 +32,7 @@ final class GroupMember {
       Rpc.method("GroupService/ListGroups", ListGroupsRequest.getDefaultInstance(), ListGroupsResponse.getDefaultInstance());
 
   final GroupState state;
+  final long retryTimeoutMs;
   /** Completes when the heartbeats end, with their error. */
   final CompletableFuture<MeridianException> ended = new CompletableFuture<>();
   private final Cluster cluster;
@@ -43,9 +44,10 @@ final class GroupMember {
   /** The region that the last rejection named. */
   private volatile String redirect;
 
-  GroupMember(Cluster cluster, HeartbeatRequest template, long maxHandlingMs, Runnable onChange) {
+  GroupMember(Cluster cluster, HeartbeatRequest template, long maxHandlingMs, long retryTimeoutMs, Runnable onChange) {
     this.cluster = cluster;
     this.template = template;
+    this.retryTimeoutMs = retryTimeoutMs;
     this.state = new GroupState(template.getSessionTimeoutMs(), maxHandlingMs, () -> {
       wakeup.run();
       onChange.run();
@@ -71,7 +73,7 @@ final class GroupMember {
           long delayMs = retry.onFailure(e, Time.nowMs());
           // A member retries until its session expires, because a deleted stream may be recreated.
           boolean mayRecover = retry.failingMs() < state.sessionMs && (e.is("STREAM_NOT_FOUND") || e.is("STREAM_RECREATED"));
-          if (!e.isRetryable() && !mayRecover || retry.failingMs() >= Cluster.OUTAGE_TIMEOUT_MS) {
+          if (!e.isRetryable() && !mayRecover || retry.failingMs() >= retryTimeoutMs) {
             throw e.isRetryable() ? retry.timeout(e) : e;
           }
           wakeup.await(Math.min(delayMs, state.sessionMs / 3));
@@ -178,15 +180,17 @@ final class GroupMember {
       return node;
     }
     GroupSummary group = find(node, "");
-    if (group != null && (group.getScope() == GroupScope.GROUP_SCOPE_GLOBAL || joined == null)) {
+    if (group != null && group.getScope() == GroupScope.GROUP_SCOPE_GLOBAL) {
       return node;
     }
     if (joined != null) {
       throw belongsTo(joined);
     }
-    // The member is starting while its first endpoint is down, and would create the group here.
+    // The member is starting while its first endpoint is down. If the group exists here, only that endpoint's region takes precedence.
+    boolean existsHere = group != null;
     for (Topology.Region other : cluster.topology(node).getRegionsList()) {
-      group = other.getName().equals(region) || !cluster.nodes.mayReach(other.getName()) ? null : find(node, other.getName());
+      boolean isCandidate = existsHere ? other.getName().equals(cluster.nodes.first.region) : cluster.nodes.mayReach(other.getName());
+      group = other.getName().equals(region) || !isCandidate ? null : find(node, other.getName());
       if (group != null && group.getScope() != GroupScope.GROUP_SCOPE_GLOBAL) {
         throw belongsTo(other.getName());
       }

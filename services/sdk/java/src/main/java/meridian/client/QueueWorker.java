@@ -44,6 +44,7 @@ public final class QueueWorker implements AutoCloseable {
   private final ReceiveRequest template;
   private final int concurrency;
   private final long maxHandlingMs;
+  private final long retryTimeoutMs;
   private final Leases leases = new Leases();
   private final Signal wakeup = new Signal();
   private final AtomicBoolean isStarted = new AtomicBoolean();
@@ -62,12 +63,13 @@ public final class QueueWorker implements AutoCloseable {
     template = builder.template.setWorkerId(UUID.randomUUID().toString()).build();
     concurrency = builder.concurrency;
     maxHandlingMs = builder.maxHandlingMs;
+    retryTimeoutMs = builder.retryTimeoutMs;
     stopping.thenRun(wakeup);
   }
 
   /**
    * Starts calling the handler, on up to {@link Builder#concurrency} threads. The worker keeps the JVM alive until it stops. The future
-   * completes when the worker is closed, or exceptionally if the cluster rejects the worker or is unreachable for 2 minutes.
+   * completes when the worker is closed, or exceptionally if the cluster rejects the worker or {@link Builder#retryTimeout} expires.
    */
   public CompletableFuture<Void> start(EventHandler handler) {
     Objects.requireNonNull(handler, "handler");
@@ -205,7 +207,7 @@ public final class QueueWorker implements AutoCloseable {
     long delayMs = retry.onFailure(error, Time.nowMs());
     // Receive creates the queue, and a stream that existed may be recreated.
     boolean mayReappear = error.is("GROUP_NOT_FOUND") || !region.isEmpty() && (error.is("STREAM_NOT_FOUND") || error.is("STREAM_RECREATED"));
-    if (!error.isRetryable() && !mayReappear || retry.failingMs() >= Cluster.OUTAGE_TIMEOUT_MS) {
+    if (!error.isRetryable() && !mayReappear || retry.failingMs() >= (error.isRetryable() ? retryTimeoutMs : Cluster.OUTAGE_TIMEOUT_MS)) {
       throw error.isRetryable() ? retry.timeout(error) : error;
     }
     return delayMs;
@@ -241,6 +243,7 @@ public final class QueueWorker implements AutoCloseable {
     private final ReceiveRequest.Builder template = ReceiveRequest.newBuilder().setWaitMs(20_000).setWorker(HOST);
     private int concurrency = 10;
     private long maxHandlingMs = 300_000;
+    private long retryTimeoutMs = Cluster.OUTAGE_TIMEOUT_MS;
 
     Builder(Client client, StreamRef stream, String queue) {
       this.client = client;
@@ -262,6 +265,12 @@ public final class QueueWorker implements AutoCloseable {
     /** Sets how long the events of a crashed worker wait before they are delivered again. The default is the queue's setting. */
     public Builder lease(Duration duration) {
       template.setLeaseMs(Arguments.between("lease", duration, Duration.ofSeconds(1), Duration.ofHours(12)).toMillis());
+      return this;
+    }
+
+    /** Sets how long the worker retries while no node serves it. The default is 2 minutes. */
+    public Builder retryTimeout(Duration timeout) {
+      retryTimeoutMs = Arguments.timeout("retryTimeout", timeout).toMillis();
       return this;
     }
 

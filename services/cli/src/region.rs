@@ -9,7 +9,9 @@ use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::AddNodeRequest;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human;
-use meridian_topology::{region_add, region_failover, region_list, region_remove, region_restore};
+use meridian_topology::{
+    region_add, region_failback, region_failover, region_list, region_remove, region_restore,
+};
 
 /// Region commands.
 #[derive(Debug, Subcommand)]
@@ -26,6 +28,9 @@ pub enum Command {
     /// risk. Safe to repeat.
     #[command(long_about = region_failover::HELP)]
     Failover(region_failover::Args),
+    /// Return the homes, global consumer groups and global queues that failovers took from a region. Safe to repeat.
+    #[command(long_about = region_failback::HELP)]
+    Failback(region_failback::Args),
     /// Set a region's replication factor, for both its own shards and mirrored shards. Returns when the change is
     /// committed. Replica sets then change one node at a time; `shard list` shows the progress. Safe to repeat.
     #[command(visible_alias = "set-replication-factor")]
@@ -71,6 +76,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Add(args) => return region_add::run(args, read_added_node_config).await,
         Command::Remove(args) => return region_remove::run(args).await,
         Command::Failover(args) => return region_failover::run(args).await,
+        Command::Failback(args) => return region_failback::run(args).await,
         Command::SetReplication(args) => args,
         Command::Restore(args) => return region_restore::run(args).await,
     };

@@ -77,6 +77,7 @@ test('creates a home stream, moves its home, and fails over its region', async (
   }
 
   cluster.kill('ap');
+  await page.getByText('This stream cannot be written').waitFor();
   await page.goto(`${cluster.console}/regions/ap?do=failover`);
   await dialog.getByText('Dry run: 1 stream would move.').waitFor();
   await dialog.getByLabel('Type ap to confirm').fill('ap');
@@ -84,6 +85,9 @@ test('creates a home stream, moves its home, and fails over its region', async (
   await screenshot(page, 'failover');
   await submit('Fail over');
   await dialog.getByText('Moved 1 stream by force.').waitFor();
+
+  await page.goto(`${cluster.console}/regions/us?do=failback`);
+  await dialog.getByText('No home, group or queue has to return to us.').waitFor();
 
   await page.goto(streamPage);
   await page.getByRole('cell', { name: 'Ended by a forced move' }).waitFor();

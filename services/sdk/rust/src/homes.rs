@@ -92,6 +92,25 @@ impl Admin {
         call!(self.call_waiting_for_home_moves(FAILOVER_TIMEOUT), fail_over_region, request)
     }
 
+    /// Returns the homes, global groups and queues that failovers took from a region, with planned moves. Idempotent,
+    /// and can take minutes.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails. A failed move is not an error: check the result of each transfer.
+    pub async fn fail_back_region(
+        &self,
+        request: v1::FailBackRegionRequest,
+    ) -> Result<v1::FailBackRegionResponse, SdkError> {
+        let result = call!(self.call_waiting_for_home_moves(FAILOVER_TIMEOUT), fail_back_region, request);
+        result.map_err(|error| match error {
+            SdkError::Refused(error) if error.reason == Reason::VersionUnsupported => {
+                let message = "cannot fail back: a node runs a release older than 0.4.0; upgrade all nodes";
+                ApiError::new(Reason::VersionUnsupported, message).into()
+            }
+            error => error,
+        })
+    }
+
     /// Makes a call that waits for moves. An attempt may take `timeout`, even if that exceeds the client's `retry_for`.
     async fn call_waiting_for_home_moves<T, F>(
         &self,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use meridian_connect::target::ClusterConnectionFlags;
+use meridian_sdk::v1::left_behind::Kind;
 use meridian_sdk::{Admin, v1};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::TextPage;
@@ -20,14 +21,14 @@ const MAX_HOME_MOVES_IN_TABLE: usize = 50;
 
 pub const HELP: &str = "\
 Move the homes of all home streams and ordered streams, in all tenants, from one region to another, and then the global \
-consumer groups and queues that are active there. To fail back, swap the regions. Safe to repeat.
+consumer groups and queues that are active there. To undo it, use `region failback`. Safe to repeat. Interrupting the command does not cancel the failover.
 
 If the region is reachable, the moves are planned: publishers pause briefly, and no event is at risk. Otherwise they are \
 forced: a home stream's events that the new home does not have are appended when the old home returns, with the header `meridian-late`. \
 No move changes the order of an ordered stream. A failover needs a majority of the catalog's voters, so a cluster with two regions needs a witness.
 
 A group that still has members in the old region is pending: it follows its consumers once those members are gone. \
-Regional groups and streams without a home do not move. The exit code is 3 if any stream or group cannot be moved.";
+Streams without a home need no move. Regional groups and queues stay behind and are listed, as are the open transactions of a planned failover. The exit code is 3 if any stream or group cannot be moved.";
 
 /// Arguments for `region failover`.
 #[derive(Debug, clap::Args)]
@@ -41,7 +42,7 @@ pub struct Args {
     /// Force the moves even if the old home is reachable.
     #[arg(long)]
     force: bool,
-    /// Only report the streams and groups that would be moved, and the data at risk.
+    /// Only report the streams and groups that would be moved, what would stay behind, and the data at risk.
     #[arg(long)]
     dry_run: bool,
     /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
@@ -87,8 +88,9 @@ impl DataAtRisk {
     }
 }
 
-/// The result of a failover or of a dry run.
-struct FailoverReport {
+/// The result or dry run of a failover, or of a failback from one region.
+pub(crate) struct FailoverReport {
+    is_failback: bool,
     request: v1::FailOverRegionRequest,
     response: v1::FailOverRegionResponse,
     /// The data at risk, as estimated before the failover. `None` if it is unknown.
@@ -125,21 +127,30 @@ async fn fail_over(admin: &Admin, args: &Args, dry_run: bool) -> Result<Failover
     let data_at_risk = overview.and_then(|overview| DataAtRisk::from_overview(&overview, &from, &to));
     let request = v1::FailOverRegionRequest { from, to, force: args.force, dry_run };
     let response = Box::pin(admin.fail_over_region(request.clone())).await?;
-    Ok(FailoverReport { request, response, data_at_risk })
+    Ok(FailoverReport { is_failback: false, request, response, data_at_risk })
 }
 
 impl FailoverReport {
-    fn render(&self) -> TextPage {
+    pub(crate) fn of_failback(transfer: v1::RegionTransfer, to: &str, dry_run: bool) -> Self {
+        let request =
+            v1::FailOverRegionRequest { from: transfer.from, to: to.to_owned(), force: false, dry_run };
+        Self { is_failback: true, request, response: transfer.result.unwrap_or_default(), data_at_risk: None }
+    }
+
+    pub(crate) fn render(&self) -> TextPage {
         let v1::FailOverRegionRequest { from, to, dry_run, .. } = &self.request;
         let (response, mut page) = (&self.response, TextPage::default());
         let verb = if *dry_run { "would move" } else { "moved" };
         let stream_count = response.moved_count + response.failed_count;
-        if stream_count == 0 {
+        if stream_count == 0 && self.is_failback {
+            page.append_line(format_args!("No home has to return from {from} to {to}."));
+        } else if stream_count == 0 {
             page.append_line(format_args!("Region {from} is not the home of any stream."));
         } else {
             page.append_line(format_args!(
-                "{} failover from {from} to {to}: {verb} {} of {}.",
+                "{} {} from {from} to {to}: {verb} {} of {}.",
                 if response.forced { "Forced" } else { "Planned" },
+                if self.is_failback { "failback" } else { "failover" },
                 human::format_count(response.moved_count),
                 human::format_count_with_noun(stream_count, "stream")
             ));
@@ -148,7 +159,9 @@ impl FailoverReport {
         }
         let group_count =
             response.moved_group_count + response.pending_group_count + response.failed_group_count;
-        if group_count == 0 {
+        if group_count == 0 && self.is_failback {
+            page.append_line(format_args!("No group or queue has to return from {from} to {to}."));
+        } else if group_count == 0 {
             page.append_line(format_args!(
                 "No global consumer group or queue is known to be active in {from}."
             ));
@@ -166,7 +179,38 @@ impl FailoverReport {
                  group follows when its old members have left or timed out."
             ));
         }
+        self.append_left_behind(&mut page);
+        for warning in &response.warnings {
+            page.append_line(format_args!("Warning: {warning}"));
+        }
         page
+    }
+
+    fn append_left_behind(&self, page: &mut TextPage) {
+        let v1::FailOverRegionRequest { from, to, .. } = &self.request;
+        let entries = &self.response.left_behind;
+        if entries.is_empty() {
+            return;
+        }
+        page.append_line(format_args!("These stay behind in {from}:"));
+        let rows = entries.iter().map(|entry| {
+            let v1::LeftBehind { tenant, stream, name, .. } = entry;
+            match entry.kind() {
+                Kind::Transaction => vec![
+                    format!("{tenant}/{name}"),
+                    format!("open transaction; it can still commit in {from}"),
+                ],
+                kind => vec![
+                    format!("{tenant}/{stream}/{name}"),
+                    format!("regional {}; its progress does not apply in {to}", left_behind_noun(kind)),
+                ],
+            }
+        });
+        append_table(page, &[Text("name"), Text("reason")], rows);
+        let hidden_count = self.response.left_behind_count.saturating_sub(entries.len() as u64);
+        if hidden_count > 0 {
+            page.append_line(format_args!("and {} more", human::format_count(hidden_count)));
+        }
     }
 
     fn describe_data_at_risk(&self) -> String {
@@ -200,7 +244,7 @@ impl FailoverReport {
         )
     }
 
-    fn to_json(&self) -> serde_json::Value {
+    pub(crate) fn to_json(&self) -> serde_json::Value {
         let move_to_json = |entry: &v1::HomeMove| {
             let name = entry.stream.clone().unwrap_or_default();
             let error = (!entry.error.is_empty()).then_some(&entry.error);
@@ -211,6 +255,11 @@ impl FailoverReport {
             }
             row
         };
+        let left_behind = self.response.left_behind.iter().map(|entry| {
+            let (kind, stream) =
+                (left_behind_noun(entry.kind()), (!entry.stream.is_empty()).then_some(&entry.stream));
+            json!({ "kind": kind, "tenant": entry.tenant, "stream": stream, "name": entry.name })
+        });
         let no_risk = DataAtRisk { event_count: 0, is_estimate_complete: true, status_report_age_ms: None };
         let at_risk = if self.response.forced { self.data_at_risk } else { Some(no_risk) };
         json!({
@@ -225,6 +274,9 @@ impl FailoverReport {
             "pending_groups": self.response.pending_group_count,
             "failed_groups": self.response.failed_group_count,
             "groups": self.response.group_moves.iter().map(move_to_json).collect::<Vec<_>>(),
+            "left_behind_count": self.response.left_behind_count,
+            "left_behind": left_behind.collect::<Vec<_>>(),
+            "warnings": self.response.warnings,
             "at_risk": {
                 "estimated_events": at_risk.map(|at_risk| at_risk.event_count),
                 "complete": at_risk.is_some_and(|at_risk| at_risk.is_estimate_complete),
@@ -233,7 +285,7 @@ impl FailoverReport {
         })
     }
 
-    fn outcome(&self) -> CommandOutcome {
+    pub(crate) fn outcome(&self) -> CommandOutcome {
         let counts = [(self.response.failed_count, "stream"), (self.response.failed_group_count, "group")];
         let failures = counts.into_iter().filter(|(count, _)| *count > 0);
         let failures: Vec<String> =
@@ -242,13 +294,22 @@ impl FailoverReport {
             return Ok(CommandExitCode::Ok);
         }
         let message = format!(
-            "cannot move {} from region {} to {}; fix the reported causes and run the command again, or choose \
-             another region",
+            "cannot move {} from region {} to {}; fix the reported causes and run the command again{}",
             failures.join(" and "),
             self.request.from,
-            self.request.to
+            self.request.to,
+            if self.is_failback { "" } else { ", or choose another region" }
         );
         Err(CommandFailure { exit_code: CommandExitCode::Rejected, message })
+    }
+}
+
+fn left_behind_noun(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Group => "group",
+        Kind::Queue => "queue",
+        Kind::Transaction => "transaction",
+        Kind::Unspecified => "object",
     }
 }
 
@@ -296,6 +357,7 @@ mod tests {
         };
         let moves = vec![entry("carts", "not stored in eu"), entry("orders", "")];
         FailoverReport {
+            is_failback: false,
             request: v1::FailOverRegionRequest { from: "us".into(), to: "eu".into(), ..Default::default() },
             response: v1::FailOverRegionResponse {
                 forced,
@@ -307,6 +369,7 @@ mod tests {
                 failed_group_count: 0,
                 pending_group_count: 0,
                 group_moves: vec![v1::HomeMove { group: "billing".into(), ..entry("orders", "") }],
+                ..Default::default()
             },
             data_at_risk,
         }
@@ -331,6 +394,17 @@ shop/orders/billing  moved
         assert_eq!(json["streams"][1], json!({ "tenant": "shop", "stream": "orders", "error": null }));
         assert_eq!(json["at_risk"]["estimated_events"], 0);
         assert_eq!(json["groups"][0]["group"], "billing");
+    }
+
+    #[test]
+    fn names_what_stays_behind_without_failing() {
+        let mut report = report(false, None);
+        (report.response.failed_count, report.response.left_behind_count) = (0, 1);
+        let (tenant, stream, name) = ("shop".into(), "orders".into(), "jobs".into());
+        report.response.left_behind = vec![v1::LeftBehind { kind: Kind::Queue.into(), tenant, stream, name }];
+        assert!(report.render().as_str().contains("shop/orders/jobs  regional queue"));
+        assert_eq!(report.to_json()["left_behind"][0]["kind"], "queue");
+        assert!(report.outcome().is_ok());
     }
 
     #[test]

@@ -4,7 +4,8 @@ use meridian_wire::v1;
 use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
-use super::home_moves::{fail_over_region, move_home};
+use super::failover::{fail_back_region, fail_over_region};
+use super::home_moves::move_home;
 use super::joining::list_regions;
 use super::remove_region::{get_region_removal, remove_region};
 use super::shard_count::set_shard_count;
@@ -54,6 +55,13 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         request: Request<v1::FailOverRegionRequest>,
     ) -> Result<Response<v1::FailOverRegionResponse>, Status> {
         self.0.gateway().to_grpc_response(Box::pin(fail_over_region(&self.0, request.into_inner())).await)
+    }
+
+    async fn fail_back_region(
+        &self,
+        request: Request<v1::FailBackRegionRequest>,
+    ) -> Result<Response<v1::FailBackRegionResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(fail_back_region(&self.0, request.into_inner())).await)
     }
 
     async fn list_regions(

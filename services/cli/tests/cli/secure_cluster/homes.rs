@@ -24,14 +24,19 @@ fn homes_are_created_moved_and_failed_over() {
     assert!(run_ok("stream list --region eu").contains("  HOME\n"));
 
     run_ok("stream create carts --partitions 1 --home eu --regions eu");
+    run_ok("group create carts billing --scope global --region eu");
     let preview = user.run(&on_cluster("region failover eu --to us --dry-run"));
     let stdout = String::from_utf8_lossy(&preview.stdout);
     assert_eq!(preview.status.code(), Some(3), "{stdout}");
     assert!(stdout.contains("default/carts   cannot be moved"), "{stdout}");
+    assert!(stdout.contains("the home of stream carts stays in region eu"), "{stdout}");
     run_ok("stream delete carts --yes --region eu");
     let report = run_json("region failover eu --to us --json");
     assert_eq!((&report["forced"], &report["moved"]), (&json!(false), &json!(1)));
     assert!(run_ok("stream get orders --region us").contains("home:        us (term "));
+    let transfer = &run_json("region failback eu --dry-run --json")["transfers"][0];
+    assert_eq!((&transfer["from"], &transfer["moved"]), (&json!("us"), &json!(1)));
+    assert!(run_ok("region failback us --yes").starts_with("No home, group or queue has to return"));
 
     run_ok("tenant create shop");
     run_ok("tenant update shop --kafka-topics home");

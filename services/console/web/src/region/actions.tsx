@@ -9,6 +9,7 @@ import { ChoiceField } from '../ui/choice-field';
 import { Dialog } from '../ui/dialog';
 import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
+import { FailbackDialog } from './failback-dialog';
 import { FailoverDialog } from './failover-dialog';
 import {
   type Forecast,
@@ -46,6 +47,7 @@ export function RegionActionDialog({ action, node, shard, ...props }: RegionActi
   const [nodeExists] = useState(() => props.state.nodes.some(({ id }) => id === node));
   if (action === 'restore') return <RestoreDialog {...props} />;
   if (action === 'failover') return <FailoverDialog {...props} />;
+  if (action === 'failback') return <FailbackDialog {...props} />;
   if (action === 'remove-region') return <RemoveRegionDialog {...props} />;
   if (action === 'replicas') return <ReplicasDialog {...props} />;
   if (action === 'move') return <MoveDialog {...props} name={shard} />;

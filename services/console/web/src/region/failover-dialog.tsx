@@ -14,10 +14,10 @@ import { FormDialog } from '../ui/form-dialog';
 import { ResultFooter } from '../ui/result-footer';
 import { StatusBadge } from '../ui/status-badge';
 import type { ActionProps } from './actions';
-import { describeMoved, describePending } from './failover';
+import { describeLeftBehind, describeMoved, describePending } from './failover';
 
 /** The server waits for nodes that are down, and for every move. */
-const CALL_OPTIONS = { timeoutMs: 120_000 };
+export const CALL_OPTIONS = { timeoutMs: 120_000 };
 const MAX_TABLE_ROWS = 20;
 
 /** Shows a dry run of the failover, and then its result. */
@@ -109,7 +109,7 @@ export function FailoverDialog({ region, onClose }: ActionProps) {
   );
 }
 
-function MoveTables({
+export function MoveTables({
   response,
   from,
   success,
@@ -137,6 +137,31 @@ function MoveTables({
         failed={failedGroupCount}
         success={success}
       />
+      <LeftBehindList response={response} from={from} />
+      {response.warnings.map((warning) => (
+        <p key={warning} className="notice">
+          Warning: {warning}
+        </p>
+      ))}
+    </>
+  );
+}
+
+function LeftBehindList({ response, from }: { response: FailOverRegionResponse; from: string }) {
+  const items = response.leftBehind.slice(0, MAX_TABLE_ROWS).map(describeLeftBehind);
+  if (items.length === 0) return null;
+  const omitted = Number(response.leftBehindCount) - items.length;
+  return (
+    <>
+      <p>
+        <strong>These stay behind in {from}:</strong>
+      </p>
+      <ul>
+        {items.map((item) => (
+          <li key={item}>{item}</li>
+        ))}
+      </ul>
+      {omitted > 0 && <p className="muted">The list omits {pluralise(omitted, 'more item')}.</p>}
     </>
   );
 }

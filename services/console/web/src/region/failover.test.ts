@@ -1,9 +1,17 @@
 import { expect, test } from 'vitest';
-import { describeMoved, describePending } from './failover';
+import { LeftBehind_Kind } from '../gen/meridian/v1/topology_pb';
+import { describeLeftBehind, describeMoved, describePending } from './failover';
 
 test('mentions groups only if some move', () => {
   expect(describeMoved({ movedCount: 1n, movedGroupCount: 0n })).toBe('1 stream');
   expect(describeMoved({ movedCount: 0n, movedGroupCount: 2n })).toBe('0 streams and 2 groups');
+});
+
+test('names what stays behind', () => {
+  const text = (kind: LeftBehind_Kind) =>
+    describeLeftBehind({ kind, tenant: 'shop', stream: 'orders', name: 'a' });
+  expect(text(LeftBehind_Kind.QUEUE)).toMatch('Regional queue a of shop/orders:');
+  expect(text(LeftBehind_Kind.TRANSACTION)).toMatch('Open transaction a of shop:');
 });
 
 test('says where pending groups still have members', () => {

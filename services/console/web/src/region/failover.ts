@@ -1,6 +1,10 @@
 // Summarises the result or the dry run of a region failover.
 
-import type { FailOverRegionResponse } from '../gen/meridian/v1/topology_pb';
+import {
+  type FailOverRegionResponse,
+  type LeftBehind,
+  LeftBehind_Kind,
+} from '../gen/meridian/v1/topology_pb';
 import { pluralise } from '../text/format';
 
 /** Returns, for example, `2 streams and 1 group`. Queues count as groups. */
@@ -10,6 +14,19 @@ export function describeMoved({
 }: Pick<FailOverRegionResponse, 'movedCount' | 'movedGroupCount'>): string {
   const streams = pluralise(movedCount, 'stream');
   return movedGroupCount === 0n ? streams : `${streams} and ${pluralise(movedGroupCount, 'group')}`;
+}
+
+/** Names a group, queue or transaction that does not move, and the consequence. */
+export function describeLeftBehind({
+  kind,
+  tenant,
+  stream,
+  name,
+}: Pick<LeftBehind, 'kind' | 'tenant' | 'stream' | 'name'>): string {
+  if (kind === LeftBehind_Kind.TRANSACTION)
+    return `Open transaction ${name} of ${tenant}: it can still commit.`;
+  const noun = kind === LeftBehind_Kind.QUEUE ? 'queue' : 'group';
+  return `Regional ${noun} ${name} of ${tenant}/${stream}: its progress does not apply in other regions.`;
 }
 
 /** Explains the groups that neither moved nor failed, because they still have members in region `from`. */

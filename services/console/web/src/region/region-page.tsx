@@ -86,6 +86,7 @@ export function RegionPage() {
             <span className="row">
               {isReachable && region.nodes.length > 1 && button('replicas', 'Replication factor…')}
               {hasOtherRegions && button('failover', 'Fail over…')}
+              {hasOtherRegions && isReachable && button('failback', 'Fail back…')}
               {(!isReachable || mayNeedRestore(state)) && button('restore', 'Restore…')}
               {hasOtherRegions && button('remove-region', 'Remove region…')}
             </span>

@@ -10,6 +10,7 @@ export const ACTIONS = [
   'remove',
   'restore',
   'failover',
+  'failback',
   'replicas',
   'remove-region',
 ] as const;

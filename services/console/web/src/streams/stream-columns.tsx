@@ -17,12 +17,14 @@ import {
 import { formatLocalDate } from '../text/timestamps';
 import type { Column } from '../ui/data-table';
 import { Sparkline } from '../ui/sparkline';
+import { StatusBadge } from '../ui/status-badge';
 import { escapeInvisible } from './events/text';
 import { kindOf } from './home';
 import { activeRegions } from './placement';
 import { formatRetention } from './retention';
 import { labelsText } from './settings';
 import styles from './streams.module.css';
+import { IfUnwritable } from './unwritable';
 
 /** The height of `.lines` and the row's border, in pixels. */
 export const ROW_HEIGHT = 49;
@@ -35,6 +37,15 @@ export const COLUMNS: readonly (Column<StreamStats> & { sortKey?: Sort })[] = [
     serverSort: 'ascending',
     cell: ({ stream }) => (
       <Lines note={escapeInvisible(labelsText(stream?.settings?.labels ?? {}).replaceAll('\n', ', '))}>
+        <IfUnwritable stream={stream}>
+          {(home) => (
+            <>
+              <StatusBadge tone="bad" title={`Home region ${home} is unavailable`}>
+                Not writable
+              </StatusBadge>{' '}
+            </>
+          )}
+        </IfUnwritable>
         <StreamLink stream={stream} />
       </Lines>
     ),

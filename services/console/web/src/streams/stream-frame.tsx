@@ -21,6 +21,7 @@ import { activeRegions, isStoredIn } from './placement';
 import type { StreamAction } from './search';
 import { SYSTEM_TENANT } from './tenants';
 import { TrimDialog } from './trim/trim-dialog';
+import { IfUnwritable } from './unwritable';
 
 const EXACT_MATCH = { exact: true, includeSearch: false };
 
@@ -103,6 +104,17 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
         </Link>
       </nav>
       <StaleDataNotice query={query} />
+      <IfUnwritable stream={stream}>
+        {(home) => (
+          <p className="notice" role="status">
+            This stream cannot be written, because its home region is unavailable. Move the home, or{' '}
+            <Link to="/regions/$region" params={{ region: home }}>
+              fail over region {home}
+            </Link>
+            .
+          </p>
+        )}
+      </IfUnwritable>
       {query.apiError?.reason === 'STREAM_NOT_FOUND' && <DeletionAuditLink resource={resource} />}
       {stream !== undefined && region !== undefined && !isStoredHere && (
         <p className="notice" role="status">

@@ -1,0 +1,93 @@
+//! Lists the groups, queues and unfinished transactions of one region, from this region's copy of its logs. Tenants
+//! that this region does not store are omitted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::try_join_all;
+use meridian_coordination::stored::{GroupId, all_groups_key_prefix};
+use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX};
+use meridian_reads::residency::stores_tenant;
+use meridian_reads::state_rows::StateRowQuery;
+use meridian_types::{Origin, RegionId, ShardId, TenantId};
+use meridian_wire::v1::stored_transaction::State;
+use meridian_wire::{ApiError, Message as _, v1};
+
+use crate::lookup::GroupRecord;
+use crate::manager::GroupManager;
+use crate::protection::scan_groups;
+use crate::region_failover::ActiveGlobalGroup;
+
+const TRANSACTION_ROWS_PER_PAGE: usize = 100;
+
+impl ActiveGlobalGroup {
+    /// Returns the key under which the catalog records the group's failovers.
+    pub fn catalog_key(&self) -> v1::CatalogGroupKey {
+        let created_ms = self.record.stored_group.created_ms;
+        v1::CatalogGroupKey { stream_id: self.id.stream.0, name: self.id.name.clone(), created_ms }
+    }
+}
+
+fn locally_stored_tenants(manager: &GroupManager) -> BTreeSet<TenantId> {
+    let (catalog, local_region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
+    let mut tenants: BTreeSet<TenantId> = catalog.streams().map(|stream| stream.tenant).collect();
+    tenants.retain(|tenant| stores_tenant(&catalog, local_region, *tenant));
+    tenants
+}
+
+/// Returns the latest record that `region` has of each group and queue. A global one may since have left the region.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if a shard that may store a group cannot be read.
+pub async fn list_stored_groups(
+    manager: &GroupManager,
+    region: RegionId,
+) -> Result<BTreeMap<GroupId, v1::StoredGroup>, ApiError> {
+    let (catalog, tenants) = (manager.catalog().state(), locally_stored_tenants(manager));
+    let shards: BTreeSet<ShardId> =
+        tenants.into_iter().flat_map(|tenant| catalog.group_state_shards(region, tenant)).collect();
+    let scans: Vec<_> =
+        shards.into_iter().map(|shard| scan_groups(manager, all_groups_key_prefix(), shard)).collect();
+    let mut records: Vec<(GroupId, GroupRecord)> = try_join_all(scans).await?.into_iter().flatten().collect();
+    records.sort_by_key(|(_, record)| record.precedence());
+    let mut groups: BTreeMap<GroupId, v1::StoredGroup> = BTreeMap::new();
+    groups.extend(records.into_iter().map(|(id, record)| (id, record.stored_group)));
+    groups.retain(|_, group| !group.deleted);
+    Ok(groups)
+}
+
+/// Returns the transactions of `origin` that are open, or whose outcome has not reached all their lanes and groups.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if a shard that may store a transaction cannot be read.
+pub async fn list_unfinished_transactions(
+    manager: &GroupManager,
+    origin: Origin,
+) -> Result<Vec<(TenantId, v1::StoredTransaction)>, ApiError> {
+    let catalog = manager.catalog().state();
+    let shards: BTreeSet<ShardId> = locally_stored_tenants(manager)
+        .into_iter()
+        .filter_map(|tenant| catalog.shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME))
+        .collect();
+    let mut transactions = Vec::new();
+    for shard in shards {
+        let mut query = StateRowQuery {
+            key_prefix: TRANSACTION_KEY_PREFIX.to_vec(),
+            after_key: None,
+            max_rows_per_shard: TRANSACTION_ROWS_PER_PAGE,
+        };
+        loop {
+            let page = manager.reads().read_rows_from_leaders([shard].into(), &query).await?.pop();
+            let (_, rows) = page.ok_or_else(|| manager.reads().shard_unreachable_error(shard))?;
+            transactions.extend(rows.iter().filter_map(|row| {
+                let tenant = u32::from_be_bytes(*row.key.get(TRANSACTION_KEY_PREFIX.len()..)?.first_chunk()?);
+                let stored = v1::StoredTransaction::decode(&row.value[..]).ok()?;
+                let is_unfinished =
+                    matches!(stored.state(), State::Open | State::Committing | State::Aborting);
+                is_unfinished.then_some((TenantId(tenant), stored))
+            }));
+            let Some(last_row) = rows.get(TRANSACTION_ROWS_PER_PAGE - 1) else { break };
+            query.after_key = Some(last_row.key.to_vec());
+        }
+    }
+    Ok(transactions)
+}

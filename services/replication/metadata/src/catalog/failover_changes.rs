@@ -1,0 +1,114 @@
+//! Applies the commands for region failovers and failbacks.
+//!
+//! Every move of a home counts as a failover, unless `AssignHome` began it. The command that finishes the move also
+//! updates the home's path, so no crash can separate the two.
+
+use meridian_types::feature_level::FeatureLevel;
+use meridian_types::home::StreamHome;
+use meridian_types::{StreamId, Timestamp};
+use meridian_wire::v1;
+
+use super::command::{FailoverChange, HomeChange};
+use super::error::{CatalogError, malformed_error};
+use super::failovers::{FailoverOperation, StoredFailover, StreamFailoverPaths, parse_region_id};
+use super::home_changes::{change_homes, require_stream_home};
+use super::reply::{CommandOutcome, Reply};
+use super::state::Catalog;
+
+pub(super) fn change_failovers(
+    catalog: &mut Catalog,
+    change: Option<FailoverChange>,
+    now: Timestamp,
+) -> Reply {
+    match change.ok_or_else(|| malformed_error("the command contains no change of a failover"))? {
+        FailoverChange::Begin(wire) => begin_operation(catalog, FailoverOperation::from_wire(wire)?, now),
+        FailoverChange::Renew(wire) => match find_operation(catalog, FailoverOperation::from_wire(wire)?) {
+            Some(stored) if !stored.has_expired(now) => stored.renewed_at = now,
+            _ => return Ok(CommandOutcome::HomesChanged(false)),
+        },
+        FailoverChange::End(wire) => match find_operation(catalog, FailoverOperation::from_wire(wire)?) {
+            Some(stored) if stored.operation.is_forced == wire.forced => stored.has_ended = true,
+            _ => return Ok(CommandOutcome::HomesChanged(false)),
+        },
+        FailoverChange::AssignHome(begin) => assign_home(catalog, begin, now)?,
+        FailoverChange::LocateGroups(locations) => locate_groups(catalog, locations)?,
+    }
+    Ok(CommandOutcome::HomesChanged(true))
+}
+
+fn begin_operation(catalog: &mut Catalog, operation: FailoverOperation, now: Timestamp) {
+    let operations = &mut catalog.failovers.operations;
+    for earlier in operations.values_mut() {
+        // If it were resumed, an earlier operation in the opposite direction would undo this one.
+        earlier.has_ended |= earlier.operation.region == operation.to
+            || (earlier.operation.to == operation.region && !operation.is_failback());
+    }
+    operations.insert(operation.region, StoredFailover { operation, renewed_at: now, has_ended: false });
+}
+
+/// Finds the stored operation with the same regions. A repeated request shares it with the first one.
+fn find_operation(catalog: &mut Catalog, operation: FailoverOperation) -> Option<&mut StoredFailover> {
+    catalog
+        .failovers
+        .operations
+        .get_mut(&operation.region)
+        .filter(|stored| stored.operation.to == operation.to)
+}
+
+fn assign_home(
+    catalog: &mut Catalog,
+    begin: v1::CatalogBeginMove,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
+    let (stream, to) = (StreamId(begin.stream_id), parse_region_id(begin.region)?);
+    let (_, home) = require_stream_home(catalog, stream)?;
+    if home.origin.region == to && home.pending_move.is_none_or(|pending_move| pending_move.to == to) {
+        catalog.failovers.update_paths(stream, StreamFailoverPaths::keep_home);
+    } else {
+        change_homes(catalog, Some(HomeChange::BeginMove(begin)), now)?;
+        let revision = catalog.homes.home_of_any_stream(stream).map(|home| home.revision);
+        catalog.failovers.update_paths(stream, |paths| paths.assigned_revision = revision);
+    }
+    Ok(())
+}
+
+fn locate_groups(
+    catalog: &mut Catalog,
+    mut locations: v1::CatalogGroupLocations,
+) -> Result<(), CatalogError> {
+    let region = parse_region_id(locations.region)?;
+    let moving_to = locations.moving_to.map(parse_region_id).transpose()?;
+    locations.groups.retain(|group| catalog.stream(StreamId(group.stream_id)).is_some());
+    for group in locations.groups {
+        let key = (group.name, group.created_ms);
+        catalog.failovers.update_paths(StreamId(group.stream_id), |paths| {
+            let mut path = paths.groups.get(&key).cloned().unwrap_or_default();
+            path.locate(region, moving_to);
+            if path.is_empty() {
+                paths.groups.remove_mut(&key);
+            } else {
+                paths.groups.insert_mut(key, path);
+            }
+        });
+    }
+    Ok(())
+}
+
+impl Catalog {
+    /// Updates the failover path of a stream whose move has ended. Must be called before `new_home` is stored.
+    pub(super) fn record_ended_move(&mut self, stream: StreamId, new_home: &StreamHome) {
+        let Some(old_home) = self.homes.home_of_any_stream(stream) else { return };
+        if !self.has_feature_level(FeatureLevel::V0_4) {
+            return;
+        }
+        self.failovers.update_paths(stream, |paths| {
+            let was_assigned = paths.assigned_revision.take() == Some(old_home.revision);
+            if was_assigned && new_home.term > old_home.term {
+                paths.keep_home();
+            } else {
+                paths.home.locate(old_home.origin.region, Some(new_home.origin.region));
+                paths.home.locate(new_home.origin.region, None);
+            }
+        });
+    }
+}

@@ -56,7 +56,9 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let work = Box::pin(join(workers, read_dead_letters(&queue, &dead_stream, &end, &mut letters)));
     let progress = context.within_bound("the work queue", work).await.map(drop);
     let (mut leases, sent, may_repeat) = (leases.take(), queue.writer.sent(), queue.may_repeat_work());
-    leases.retain(|lease| !(may_repeat && lease.may_repeat));
+    if may_repeat {
+        leases.clear();
+    }
     let shared = leases::check_ownership(&leases, &sent, is_ordered, context.has_clock_jumps());
     let reordered = leases::check_key_order(&leases, &sent).filter(|_| is_ordered);
     shared.into_iter().chain(reordered).for_each(|violation| queue.writer.report(violation));

@@ -5,11 +5,13 @@
 mod colocation;
 mod commit;
 mod failover;
+mod handover;
 mod inherit;
 mod protection;
 mod queue;
 mod reset_and_delete;
 mod scope;
+mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_setting
 use meridian_coordination::stored::GroupId;
 use meridian_region::LeaderLocation;
 use meridian_shard::ShardHandle;
-use meridian_types::{Cursor, Hlc, Partition, ShardId, StreamName};
+use meridian_types::{Cursor, Hlc, Partition, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
@@ -31,7 +33,7 @@ use super::errors::{
     CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, invalid_argument, not_a_queue_error,
     not_consumer_group_error, not_leader_error,
 };
-use super::lookup::wait_until_commits_applied;
+use super::lookup::{RowSource, wait_until_commits_applied};
 use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
 use crate::kafka_membership::read_or_replace_kafka_membership;
@@ -96,7 +98,9 @@ impl GroupManager {
         let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation > 0);
         let is_leaving =
             matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
-        let is_read_only = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
+        let is_read_only =
+            matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_) | Ask::ConfirmActive(_)));
+        let is_move = matches!(request.ask, Some(Ask::HandOver(_) | Ask::MoveGroup(_)));
         if coordinator.row_writer.is_backlogged() && !is_known_member && !is_read_only {
             return Err(commit_error_to_api(CommitError::TimedOut));
         }
@@ -144,7 +148,7 @@ impl GroupManager {
         call.group_cell.state.get_or_try_init(|| call.load_group_state(&leader)).await?;
         // A leaving member neither waits for unreachable regions nor triggers a takeover.
         if !is_leaving && !call.restart_takeover_timeout(request.works_in)? {
-            call.check_failover(is_read_only).await?;
+            Box::pin(call.check_failover(!is_read_only && !is_move)).await?;
         }
         let operation = request.ask.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "the request does not specify an operation")
@@ -203,6 +207,9 @@ impl GroupManager {
             Ask::RestoreQueue(state) => {
                 Box::pin(call.queue_handle()?.restore(&state)).await.map(Answer::QueueRestored)
             }
+            Ask::HandOver(request) => Box::pin(call.hand_over(request)).await.map(Answer::Handover),
+            Ask::MoveGroup(request) => Box::pin(call.move_group(request)).await.map(Answer::GroupMove),
+            Ask::ConfirmActive(_) => call.confirm_active().await.map(Answer::Active),
         }
     }
 }
@@ -217,7 +224,7 @@ impl GroupRequestContext<'_> {
         let Some(group_record) = group_record else {
             return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local)));
         };
-        let (term, region) = (group_record.term(), group_record.shard.origin.region);
+        let (term, region) = (group_record.term(), group_record.active_region(local_region));
         if region != local_region {
             let active_region = if group_record.stored_group.deleted {
                 ActiveRegion::Local
@@ -247,7 +254,7 @@ impl GroupRequestContext<'_> {
             return Err(ApiError::new(Reason::Internal, message));
         }
         let queue_state = match &group {
-            Some(group) => self.load_queue(group, group_record.shard).await?,
+            Some(group) => self.load_queue(group, group_record.shard.into()).await?,
             None => None,
         };
         let mut state = GroupState::new(group, term, ActiveRegion::Local);
@@ -257,46 +264,48 @@ impl GroupRequestContext<'_> {
             group.on_region_votes(&region_votes, TimeAndPartitionHlcs { now, last_hlc: &last_hlc });
             self.apply_partition_increase(group);
             group.start_new_generation(self.partition_count, now);
-            // Write the group's main record last, because once this shard's log has the main record, the group's other
-            // records are looked up only in this log.
-            self.coordinator.persist_queue(&self.id, &mut state);
+            if group.home_term == 0 {
+                self.record_home_term(group);
+            }
             if group_record.shard == leader.id {
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             } else {
-                self.persist_group_and_positions(&mut state);
+                self.persist_all_rows(&mut state);
             }
         }
         Ok(Mutex::new(state))
     }
 
     /// Loads the group's work queue, or returns `None` for a plain consumer group.
-    async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<QueueState>, ApiError> {
+    async fn load_queue(&self, group: &Group, source: RowSource) -> Result<Option<QueueState>, ApiError> {
         let Some(settings) = group.queue_settings.clone() else { return Ok(None) };
         let initial_state = (settings, group.term, group.start_cursor.clone());
         let mut queue = load_queue_from_log(
             self.manager,
             initial_state,
             &self.id,
-            shard,
+            source,
             &self.coordinator.memory_budget,
         )
         .await?;
-        if shard != self.manager.shard_of_group(&self.id) {
+        if source.shard != self.manager.shard_of_group(&self.id) {
             queue.mark_all_dirty();
         }
         Ok(Some(QueueState::new(queue)))
     }
 
-    /// Writes the group and all its positions to this shard's log. Used when the group was loaded from another shard's
-    /// log.
-    fn persist_group_and_positions(&self, state: &mut GroupState) {
+    /// Writes a group that was loaded from another log, or has a new term, to this shard's log as one change.
+    fn persist_all_rows(&self, state: &mut GroupState) {
         let Some(group) = &state.group else { return };
-        let positions = group
-            .committed_positions
-            .keys()
-            .filter_map(|partition| group.positions_row(&self.id, *partition));
-        let positions: Vec<_> = positions.collect();
-        self.coordinator.row_writer.enqueue(positions);
+        let partitions = group.committed_positions.keys();
+        let mut rows: Vec<_> =
+            partitions.filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
+        if let Some(queue_state) = &mut state.queue_state {
+            rows.extend(queue_state.queue.take_changed_rows(&self.id));
+        }
+        // The main row comes last, because the group's other rows are looked up in the log that has the main row.
+        rows.push(group.encode_row(&self.id));
+        self.coordinator.row_writer.enqueue(rows);
         self.coordinator.persist_group(&self.id, state, &self.group_cell);
     }
 
@@ -362,6 +371,9 @@ impl GroupRequestContext<'_> {
         let group =
             state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start_cursor.clone()));
         self.apply_partition_increase(group);
+        if !group_existed {
+            self.record_home_term(group);
+        }
         if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
             let scope_name = |is_global| if is_global { "global" } else { "region" };
             let remedy = match is_global {
@@ -599,7 +611,7 @@ impl GroupRequestContext<'_> {
             deletion_protection: stored.deletion_protection,
             ..group
         };
-        match self.load_queue(&stored, group_record.shard).await {
+        match self.load_queue(&stored, group_record.shard.into()).await {
             Ok(Some(queue_state)) => with_queue_details(group, &queue_state.queue, self.manager),
             _ => v1::Group { queue: group_record.stored_group.queue, ..group },
         }

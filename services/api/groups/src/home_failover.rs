@@ -1,46 +1,29 @@
-//! Moves a stream's global consumer groups to this region after the stream's home was moved here by force.
+//! Moves a stream's global groups and queues to this region after the stream's home was moved here by force.
 //!
 //! The old home's transactions after the cut count as aborted. Their offset commits must be discarded too, or the
 //! application would never repeat the aborted work. Taking over a group discards every commit that has not been
 //! mirrored yet.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
-use meridian_coordination::stored::GroupId;
+use futures::StreamExt as _;
+use futures::future::try_join_all;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::home::SegmentKind;
 use meridian_types::{RegionId, StreamId};
-use meridian_wire::v1::ask_group_request::Ask;
-use meridian_wire::v1::ask_group_response::Answer;
 use meridian_wire::{ApiError, v1};
-use tokio::time::Instant;
 
 use crate::manager::GroupManager;
 use crate::protection::groups_in_shard;
+use crate::region_failover::{
+    ActiveGlobalGroup, GroupMoveOutcome, MAX_CONCURRENT_GROUP_MOVES, list_active_groups,
+};
 
-/// For how long after a forced move this region takes over the old home's groups without waiting for their members.
-const IMMEDIATE_TAKEOVER_PERIOD: Duration = Duration::from_secs(10);
-const TAKEOVER_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const HOME_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether a stream's home has just been forced from `region` to this region.
-pub(crate) fn was_home_just_force_moved_from(
-    manager: &GroupManager,
-    stream: StreamId,
-    region: RegionId,
-) -> bool {
-    let (catalog, now) = (manager.catalog().state(), manager.clock().now());
-    let home = catalog.homes().get(stream).filter(|home| home.origin == manager.shard_host().local_origin());
-    let last_move =
-        home.and_then(|home| home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced));
-    last_move.is_some_and(|segment| {
-        segment.origin.region == region
-            && u128::from(now.0.abs_diff(segment.ended_at.0)) < IMMEDIATE_TAKEOVER_PERIOD.as_millis()
-    })
-}
-
-/// Takes over the stream's global consumer groups that are active in `old_home`.
+/// Takes over the stream's global groups and queues that are active in `old_home`, without waiting for
+/// [`run_home_follower`].
 ///
 /// # Errors
 /// The groups cannot be listed.
@@ -49,44 +32,73 @@ pub async fn take_over_groups(
     stream: &StreamRow,
     old_home: RegionId,
 ) -> Result<(), ApiError> {
-    let catalog = manager.catalog().state();
-    let Some(old_home_name) = catalog.region(old_home).map(|region| region.name.as_str()) else {
-        return Ok(());
-    };
-    let shards = catalog.group_state_shards(old_home, stream.tenant).into_iter();
+    let shards = manager.catalog().state().group_state_shards(old_home, stream.tenant).into_iter();
     let records = try_join_all(shards.map(|shard| groups_in_shard(manager, stream, shard))).await?;
-    let is_global_group = |group: &v1::StoredGroup| {
-        group.scope() == v1::GroupScope::Global && group.queue.is_none() && !group.deleted
-    };
-    let groups: BTreeSet<GroupId> = records
+    let groups: Vec<_> = records
         .into_iter()
         .flatten()
-        .filter(|(_, record)| is_global_group(&record.stored_group))
-        .map(|(id, _)| id)
+        .filter(|(_, record)| {
+            record.stored_group.scope() == v1::GroupScope::Global && !record.stored_group.deleted
+        })
+        .map(|(id, record)| ActiveGlobalGroup { id, record })
         .collect();
-    join_all(groups.iter().map(|id| take_over_group(manager, id, old_home_name))).await;
+    move_groups_here(manager, &groups, old_home).await;
     Ok(())
 }
 
-async fn take_over_group(manager: &GroupManager, id: &GroupId, old_home: &str) {
-    let deadline = Instant::now() + IMMEDIATE_TAKEOVER_PERIOD;
-    while Instant::now() < deadline {
-        match manager.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
-            Ok(Answer::Group(response))
-                if response.group.as_ref().is_none_or(|group| group.active_region != old_home) =>
-            {
-                return;
+/// Takes over the groups and queues that a forced move has left in an old home. Every node does this when it starts and
+/// after each move, until it succeeds. Never returns.
+pub async fn run_home_follower(manager: GroupManager) {
+    let mut finished: BTreeMap<RegionId, BTreeMap<StreamId, u64>> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(HOME_POLL_INTERVAL).await;
+        for (old_home, revisions) in forced_moves_by_old_home(&manager) {
+            if finished.get(&old_home) == Some(&revisions) {
+                continue;
             }
-            Err(error) if !error.reason.is_passing() => return,
-            // An empty update changes nothing, but like any write, it makes the coordinator consider a takeover.
-            _ => drop(
-                manager
-                    .call_coordinator(id, Vec::new(), Ask::Update(v1::UpdateGroupRequest::default()))
-                    .await,
-            ),
+            let Ok(mut groups) = Box::pin(list_active_groups(&manager, old_home)).await else { continue };
+            groups.retain(|group| {
+                revisions.contains_key(&group.id.stream) && group.follows_home_here(&manager, old_home)
+            });
+            if move_groups_here(&manager, &groups, old_home).await {
+                finished.insert(old_home, revisions);
+            }
         }
-        tokio::time::sleep(TAKEOVER_RETRY_INTERVAL).await;
     }
-    tracing::warn!(group = %id.name, old_home, "failed to take over a consumer group after its stream's home was moved by force; \
-     start the group's consumers in this region before the old home returns");
+}
+
+/// Returns this region's home streams that were ever moved by force, each with the revision of its home.
+fn forced_moves_by_old_home(manager: &GroupManager) -> BTreeMap<RegionId, BTreeMap<StreamId, u64>> {
+    let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
+    let mut moves: BTreeMap<RegionId, BTreeMap<StreamId, u64>> = BTreeMap::new();
+    for (stream, home) in
+        catalog.homes().iter().filter(|(_, home)| home.origin == origin && !home.is_ordered())
+    {
+        for segment in &home.segments {
+            if segment.kind == SegmentKind::Forced && segment.origin.region != origin.region {
+                moves.entry(segment.origin.region).or_default().insert(stream, home.revision);
+            }
+        }
+    }
+    moves.values_mut().for_each(|streams| streams.retain(|stream, _| catalog.stream(*stream).is_some()));
+    moves
+}
+
+/// Returns whether all groups have moved.
+async fn move_groups_here(manager: &GroupManager, groups: &[ActiveGlobalGroup], old_home: RegionId) -> bool {
+    let local_region = manager.shard_host().local_origin().region;
+    let mut moves = Vec::new();
+    for group in groups {
+        moves.push(async move {
+            let result = Box::pin(group.move_to(manager, (old_home, local_region), true)).await;
+            if let Err(error) = &result {
+                tracing::warn!(group = %group.id.name, %old_home, %error, "failed to take over a group or queue after its stream's \
+                 home was moved by force");
+            }
+            result == Ok(GroupMoveOutcome::Moved)
+        });
+    }
+    let results: Vec<bool> =
+        futures::stream::iter(moves).buffer_unordered(MAX_CONCURRENT_GROUP_MOVES).collect().await;
+    !results.contains(&false)
 }

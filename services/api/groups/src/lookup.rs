@@ -7,11 +7,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
+use meridian_types::home::{SegmentKind, StreamHome};
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{Origin, RegionId, ShardId, ShardNo};
+use meridian_types::{NodeId, Origin, RegionId, ShardId, ShardNo, StreamId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use super::errors::invalid_argument;
@@ -23,6 +26,22 @@ use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
 /// Number of state rows per page. Small enough that a full page of a work queue's rows always fits into one message.
 const STATE_ROWS_PER_PAGE: usize = 100;
+/// For how long after a forced move a group follows its stream's home, if the group has no `home_term`.
+const FOLLOW_HOME_PERIOD_MS: u64 = 10_000;
+
+/// The copy of a log from which a group's rows are read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RowSource {
+    pub shard: ShardId,
+    /// The node of this region to read from, or `None` for any replica.
+    pub node: Option<NodeId>,
+}
+
+impl From<ShardId> for RowSource {
+    fn from(shard: ShardId) -> Self {
+        Self { shard, node: None }
+    }
+}
 
 /// A stored group and the shard whose log it was read from.
 #[derive(Clone, Debug)]
@@ -42,6 +61,45 @@ impl GroupRecord {
     /// several logs have one.
     pub fn term(&self) -> u64 {
         self.stored_group.term.max(self.stored_group.min_term)
+    }
+
+    pub fn handed_over_to(&self) -> Option<RegionId> {
+        u16::try_from(self.stored_group.handover?.region).ok().map(RegionId)
+    }
+
+    /// Returns the region that has the group, as `observer` sees it. The target of a handover stays on standby for the
+    /// old region until it has loaded the group.
+    pub fn active_region(&self, observer: RegionId) -> RegionId {
+        self.handed_over_to().filter(|region| *region != observer).unwrap_or(self.shard.origin.region)
+    }
+
+    /// Returns the lowest term that the group can have while it is active in `region`.
+    pub fn min_term_in(&self, region: RegionId) -> u64 {
+        self.term() + u64::from(self.handed_over_to() == Some(region))
+    }
+
+    /// Whether this region must take the group from `old_home` at once, because the stream's home was forced away from
+    /// there and is now here.
+    pub fn follows_home_here(&self, manager: &GroupManager, stream: StreamId, old_home: RegionId) -> bool {
+        let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
+        let home = catalog.homes().get(stream).filter(|home| home.origin == origin);
+        self.shard.origin.region == old_home
+            && home.is_some_and(|home| self.precedes_forced_move(home, manager.clock().now()))
+    }
+
+    /// Whether the group was already active in its region when that region lost the home by force.
+    fn precedes_forced_move(&self, home: &StreamHome, now: Timestamp) -> bool {
+        let region = self.shard.origin.region;
+        let last = home
+            .segments
+            .iter()
+            .rfind(|segment| segment.origin.region == region && segment.kind != SegmentKind::Late);
+        let Some(segment) = last.filter(|segment| segment.kind == SegmentKind::Forced) else { return false };
+        match self.stored_group.home_term {
+            _ if home.is_ordered() && self.stored_group.queue.is_some() => false,
+            0 => now.0.abs_diff(segment.ended_at.0) < FOLLOW_HOME_PERIOD_MS,
+            home_term => home_term <= u32::from(segment.term),
+        }
     }
 }
 
@@ -202,6 +260,28 @@ impl GroupManager {
         }
     }
 
+    /// Like [`GroupManager::scan_state_rows`], but can read from a specific replica.
+    pub(crate) fn scan_rows_of(
+        &self,
+        source: RowSource,
+        prefix: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<StateRow>, ApiError>> {
+        match source.node {
+            Some(node) => self.reads().scan_rows_on(node, source.shard, prefix).boxed(),
+            None => self.scan_state_rows(prefix, source.shard).boxed(),
+        }
+    }
+
+    /// Returns the group's record in one log.
+    pub(crate) async fn read_group_record(
+        &self,
+        id: &GroupId,
+        source: RowSource,
+    ) -> Result<Option<GroupRecord>, ApiError> {
+        let rows = self.scan_rows_of(source, id.group_key()).await?;
+        Ok(parse_group_records(vec![(source.shard, rows)]).next())
+    }
+
     /// Returns the rows that store a group's positions, or no rows if the shard is unreachable.
     pub(crate) async fn position_rows(
         &self,
@@ -230,8 +310,55 @@ impl GroupManager {
 
 #[cfg(test)]
 mod tests {
+    use meridian_types::home::Segment;
+
     use super::super::routing::{RegionUnreachable, RemoteGroupStatus};
     use super::*;
+
+    const US: RegionId = RegionId(1);
+    const EU: RegionId = RegionId(2);
+
+    fn record_in_us(stored_group: v1::StoredGroup) -> GroupRecord {
+        GroupRecord { shard: ShardId { origin: Origin::first(US), no: ShardNo(0) }, stored_group }
+    }
+
+    #[test]
+    fn handover_makes_every_region_a_standby_until_the_target_starts_its_term() {
+        let handover = Some(v1::GroupHandover { region: 2, ..Default::default() });
+        let record = record_in_us(v1::StoredGroup { term: 4, handover, ..Default::default() });
+        assert_eq!([US, EU, RegionId(3)].map(|observer| record.active_region(observer)), [EU, US, EU]);
+        assert_eq!([US, EU].map(|region| record.min_term_in(region)), [4, 5]);
+    }
+
+    #[test]
+    fn group_follows_a_forced_move_at_any_time_unless_it_arrived_later() {
+        use SegmentKind::{Forced, Late, Planned};
+        for (kinds, home_term, now_ms, follows) in [
+            ([Forced, Late], 1, 3_600_000, true),
+            ([Forced, Late], 2, 0, false),
+            ([Forced, Planned], 1, 0, false),
+            ([Forced, Late], 0, 9_000, true),
+            ([Forced, Late], 0, 11_000, false),
+        ] {
+            let segment = |kind| Segment {
+                origin: Origin::first(US),
+                term: 1,
+                kind,
+                ends: Vec::new(),
+                ended_at: Timestamp(0),
+            };
+            let home = StreamHome {
+                segments: kinds.map(segment).into(),
+                ..StreamHome::new(Origin::first(EU), false)
+            };
+            let record = record_in_us(v1::StoredGroup { home_term, ..Default::default() });
+            assert_eq!(
+                record.precedes_forced_move(&home, Timestamp(now_ms)),
+                follows,
+                "{kinds:?} {home_term} {now_ms}"
+            );
+        }
+    }
 
     #[test]
     fn highest_term_includes_unmirrored_deletion() {

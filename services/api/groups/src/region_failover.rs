@@ -1,36 +1,39 @@
-//! Lists the global consumer groups and queues that are active in a region, and moves them to this region for
-//! `FailOverRegion`. A move is an ordinary takeover that does not wait for a client to connect here.
+//! Lists the global consumer groups and queues that are active in a region, and moves them to another region without
+//! waiting for a client to connect there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::try_join_all;
 use meridian_coordination::group::Group;
 use meridian_coordination::stored::{GroupId, all_groups_key_prefix, decode_group};
 use meridian_metadata::catalog::RegionRow;
 use meridian_reads::residency::stores_tenant;
 use meridian_reads::state_rows::StateRowQuery;
-use meridian_types::{Cursor, RegionId, ShardId, TenantId};
+use meridian_types::{Cursor, Origin, RegionId, ShardId, TenantId};
 use meridian_wire::v1::ask_group_request::Ask;
 use meridian_wire::v1::ask_group_response::Answer;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::group_service::unexpected_response_error;
-use crate::home_failover::was_home_just_force_moved_from;
 use crate::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use crate::protection::{is_group_record_superseded, scan_groups};
+use crate::routing::build_coordinator_request;
 
+/// Maximum number of groups that are moved concurrently. It is high because a move mostly waits for another region.
+pub const MAX_CONCURRENT_GROUP_MOVES: usize = 256;
 const GROUP_MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 const MOVE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a planned move waits after a queue's last worker request, so that the last acknowledgements are mirrored.
+/// Below feature level 14, how long a planned move waits after a queue's last worker request.
 const MIN_QUEUE_IDLE_MS_BEFORE_MOVE: u64 = 3000;
 
 /// A global consumer group or queue, with its stored record from the region in which it is active.
 pub struct ActiveGlobalGroup {
     pub id: GroupId,
-    record: GroupRecord,
+    pub(crate) record: GroupRecord,
 }
 
 /// The result of a group's move.
@@ -42,13 +45,12 @@ pub enum GroupMoveOutcome {
     Pending,
 }
 
-enum MoveAttempt {
-    Finished(GroupMoveOutcome),
-    /// The reason why the move is unfinished.
-    RetryWithReason(String),
+fn blocked_by(obstacle: String) -> v1::MoveGroupResponse {
+    v1::MoveGroupResponse { pending: false, obstacle }
 }
 
-/// Returns the global groups and queues that are active in `region`, according to this region's logs and mirrors.
+/// Returns the global groups and queues that are active in `region`, according to this region's logs and mirrors. A
+/// group whose handover is unfinished counts for both its regions.
 ///
 /// # Errors
 /// SHARD_UNREACHABLE if a shard that may store a group cannot be read.
@@ -72,7 +74,7 @@ pub async fn list_active_groups(
     }
     let active_groups = groups.into_iter().filter_map(|(id, records)| {
         let record = records.iter().find(|record| {
-            record.shard.origin.region == region
+            (record.shard.origin.region == region || record.handed_over_to() == Some(region))
                 && record.stored_group.scope() == v1::GroupScope::Global
                 && !record.stored_group.deleted
                 && !is_group_record_superseded(record, &records)
@@ -83,100 +85,178 @@ pub async fn list_active_groups(
 }
 
 impl ActiveGlobalGroup {
-    /// Predicts the result of moving the group to this region without force.
+    /// Predicts the result of moving the group without force.
     pub async fn preview_move(&self, manager: &GroupManager, from: &RegionRow) -> GroupMoveOutcome {
-        match manager.group_status_in(from.id, &self.id).await {
-            Some(status) if !status.group.members.is_empty() => GroupMoveOutcome::Pending,
+        let group = if from.id == manager.shard_host().local_origin().region {
+            manager.local_group_status(&self.id).await.ok()
+        } else {
+            manager.group_status_in(from.id, &self.id).await.map(|status| status.group)
+        };
+        match group {
+            Some(group) if !group.members.is_empty() => GroupMoveOutcome::Pending,
             _ => GroupMoveOutcome::Moved,
         }
     }
 
-    /// Makes this region take over the group from `from`. Also succeeds if the group has meanwhile been deleted or
-    /// taken over by a third region. A forced move does not wait for the group's last commits to be mirrored.
+    pub(crate) fn follows_home_here(&self, manager: &GroupManager, old_home: RegionId) -> bool {
+        self.record.follows_home_here(manager, self.id.stream, old_home)
+    }
+
+    /// Moves the group between any two regions. Also succeeds if the group has meanwhile been deleted or taken over by a
+    /// third region. A forced move does not wait for the group's last commits to be mirrored.
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED if the takeover does not happen in time.
-    pub async fn move_here(
+    pub async fn move_to(
         &self,
         manager: &GroupManager,
-        from: &RegionRow,
+        (from, to): (RegionId, RegionId),
         is_forced: bool,
     ) -> Result<GroupMoveOutcome, ApiError> {
-        let (deadline, mut obstacle) = (Instant::now() + GROUP_MOVE_TIMEOUT, String::new());
-        while Instant::now() < deadline {
-            obstacle = match self.try_move_here(manager, from, is_forced).await {
-                Ok(MoveAttempt::Finished(result)) => return Ok(result),
-                Ok(MoveAttempt::RetryWithReason(obstacle)) => obstacle,
-                Err(error) if error.reason == Reason::GroupNotFound => return Ok(GroupMoveOutcome::Moved),
-                Err(error) if error.reason.is_passing() => error.message,
-                Err(error) => return Err(error),
-            };
+        let origin = self.record.shard.origin;
+        let request = v1::MoveGroupRequest {
+            from: Some(if origin.region == from { origin } else { Origin::first(from) }.into()),
+            min_term: self.record.min_term_in(from),
+            force: is_forced,
+        };
+        let deadline = Instant::now() + GROUP_MOVE_TIMEOUT;
+        loop {
+            let response = Box::pin(self.attempt_move(manager, to, request)).await;
+            let has_time = Instant::now() < deadline;
+            if response.pending {
+                // The coordinator may learn of a forced move of the home later than this node.
+                if !has_time || !self.follows_home_here(manager, from) {
+                    return Ok(GroupMoveOutcome::Pending);
+                }
+            } else if response.obstacle.is_empty() {
+                return Ok(GroupMoveOutcome::Moved);
+            } else if !has_time {
+                let message = format!("the move timed out: {}", response.obstacle);
+                return Err(ApiError::new(Reason::DeadlineExceeded, message));
+            }
             tokio::time::sleep(MOVE_RETRY_INTERVAL).await;
         }
-        Err(ApiError::new(Reason::DeadlineExceeded, format!("the move timed out: {obstacle}")))
     }
 
-    async fn try_move_here(
+    async fn attempt_move(
         &self,
         manager: &GroupManager,
-        from: &RegionRow,
-        is_forced: bool,
-    ) -> Result<MoveAttempt, ApiError> {
-        if self.has_left_region(manager, from).await? {
-            return Ok(MoveAttempt::Finished(GroupMoveOutcome::Moved));
+        to: RegionId,
+        request: v1::MoveGroupRequest,
+    ) -> v1::MoveGroupResponse {
+        if to == manager.shard_host().local_origin().region {
+            return manager.attempt_move_here(&self.id, request).await;
         }
+        let nodes = manager.reads().nodes_in(|region| region == to);
+        let request = build_coordinator_request(&self.id, Ask::MoveGroup(request));
+        match manager.query_nodes_until_answered(nodes, request).await {
+            Some(Answer::GroupMove(response)) => response,
+            _ => blocked_by(
+                "the new region is unreachable or runs an older release; connect to it and repeat the failover".to_owned(),
+            ),
+        }
+    }
+}
+
+impl GroupManager {
+    /// Makes one attempt to move a group to this region.
+    pub(crate) async fn attempt_move_here(
+        &self,
+        id: &GroupId,
+        request: v1::MoveGroupRequest,
+    ) -> v1::MoveGroupResponse {
+        let result = if self.supports_handovers() {
+            self.call_coordinator(id, Vec::new(), Ask::MoveGroup(request)).boxed().await
+        } else {
+            self.move_without_handover(id, request).boxed().await.map(Answer::GroupMove)
+        };
+        match result {
+            Ok(Answer::GroupMove(response)) => response,
+            Ok(other) => blocked_by(unexpected_response_error(&other).message),
+            Err(error) if error.reason == Reason::GroupNotFound => v1::MoveGroupResponse::default(),
+            Err(error) => blocked_by(error.message),
+        }
+    }
+
+    async fn local_group_status(&self, id: &GroupId) -> Result<v1::Group, ApiError> {
+        match self.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
+            Answer::Group(response) => Ok(response.group.unwrap_or_default()),
+            other => Err(unexpected_response_error(&other)),
+        }
+    }
+
+    /// Attempts a move below feature level 14, where either coordinator may run release 0.3.0.
+    async fn move_without_handover(
+        &self,
+        id: &GroupId,
+        request: v1::MoveGroupRequest,
+    ) -> Result<v1::MoveGroupResponse, ApiError> {
+        let (catalog, origin) = (self.catalog().state(), meridian_wire::parse_origin(request.from.as_ref())?);
+        let (Some(from), Some(shard)) =
+            (catalog.region(origin.region), catalog.shard_of_group(origin, id.tenant, &id.name))
+        else {
+            return Err(self.not_ready_error());
+        };
         let name = &from.name;
-        let follows_home = self.record.stored_group.queue.is_none()
-            && was_home_just_force_moved_from(manager, self.id.stream, from.id);
-        match manager.group_status_in(from.id, &self.id).await {
+        let not_mirrored = blocked_by(format!(
+            "its last commits in region {name} have not been mirrored; check `meridian lag`, or use --force to \
+             process those events again"
+        ));
+        let record = self.read_group_record(id, shard.into()).await?;
+        let Some(record) = record.filter(|record| record.term() >= request.min_term) else {
+            return Ok(not_mirrored);
+        };
+        if self.has_left_region(id, &record, from).await? {
+            return Ok(v1::MoveGroupResponse::default());
+        }
+        match self.group_status_in(from.id, id).await {
             // Leave the group in the old region while it has members there, because they would take it back within
             // seconds.
-            Some(status) if !status.group.members.is_empty() && !follows_home => {
-                return Ok(MoveAttempt::Finished(GroupMoveOutcome::Pending));
+            Some(status)
+                if !status.group.members.is_empty()
+                    && !record.follows_home_here(self, id.stream, from.id) =>
+            {
+                return Ok(v1::MoveGroupResponse { pending: true, obstacle: String::new() });
             }
-            _ if is_forced => {}
+            _ if request.force => {}
             Some(status) => {
-                if !self.are_commits_mirrored(manager, &status.group).await? {
-                    return Ok(MoveAttempt::RetryWithReason(format!(
-                        "its last commits in region {name} have not been mirrored; check `meridian lag`, or \
-                         use --force to process those events again"
-                    )));
+                if !self.are_commits_mirrored(id, &record, &status.group).await? {
+                    return Ok(not_mirrored);
                 }
             }
             None => {
-                return Ok(MoveAttempt::RetryWithReason(format!(
+                return Ok(blocked_by(format!(
                     "its coordinator in region {name} does not respond; try again, or use --force"
                 )));
             }
         }
         // An empty update changes nothing, but like any write, it makes the coordinator consider a takeover.
-        manager
-            .call_coordinator(&self.id, Vec::new(), Ask::Update(v1::UpdateGroupRequest::default()))
-            .await?;
-        Ok(if self.has_left_region(manager, from).await? {
-            MoveAttempt::Finished(GroupMoveOutcome::Moved)
+        self.call_coordinator(id, Vec::new(), Ask::Update(v1::UpdateGroupRequest::default())).await?;
+        Ok(if self.has_left_region(id, &record, from).await? {
+            v1::MoveGroupResponse::default()
         } else {
-            MoveAttempt::RetryWithReason(format!("it is still active in region {name}; try again"))
+            blocked_by(format!("it is still active in region {name}; try again"))
         })
     }
 
-    /// Returns whether the group is no longer active in `from`.
-    async fn has_left_region(&self, manager: &GroupManager, from: &RegionRow) -> Result<bool, ApiError> {
-        let answer = manager.call_coordinator(&self.id, Vec::new(), Ask::Get(v1::GetGroupRequest::default()));
-        let active_region = match answer.await? {
-            Answer::Group(response) => response.group.unwrap_or_default().active_region,
-            other => return Err(unexpected_response_error(&other)),
-        };
-        if active_region != manager.local_node().region.as_str() {
+    /// Returns whether the group is no longer active in `from`, whose log has `record`.
+    async fn has_left_region(
+        &self,
+        id: &GroupId,
+        record: &GroupRecord,
+        from: &RegionRow,
+    ) -> Result<bool, ApiError> {
+        let active_region = self.local_group_status(id).await?.active_region;
+        if active_region != self.local_node().region.as_str() {
             return Ok(active_region != from.name.as_str());
         }
         // Check the log too, because the coordinator may not have noticed yet that `from` took the group from it.
-        let shard = manager.shard_of_group(&self.id);
-        let query = StateRowQuery { key_prefix: self.id.group_key(), after_key: None, max_rows_per_shard: 1 };
-        let rows = manager.reads().read_rows_from_leaders([shard].into(), &query).await?;
+        let shard = self.shard_of_group(id);
+        let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
+        let rows = self.reads().read_rows_from_leaders([shard].into(), &query).await?;
         let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
         let local_record = stored_group.map(|stored_group| GroupRecord { shard, stored_group });
-        Ok(local_record.is_some_and(|record| record.precedence() > self.record.precedence()))
+        Ok(local_record.is_some_and(|local_record| local_record.precedence() > record.precedence()))
     }
 
     /// Returns whether this region has mirrored the commits listed in `report`, the group's status in its active
@@ -184,19 +264,15 @@ impl ActiveGlobalGroup {
     /// idle for `MIN_QUEUE_IDLE_MS_BEFORE_MOVE`, or if its idle time is unknown (zero).
     async fn are_commits_mirrored(
         &self,
-        manager: &GroupManager,
+        id: &GroupId,
+        record: &GroupRecord,
         report: &v1::Group,
     ) -> Result<bool, ApiError> {
         if report.queue.is_some() {
             return Ok(!(1..MIN_QUEUE_IDLE_MS_BEFORE_MOVE).contains(&report.queue_idle_ms));
         }
-        let shard = self.record.shard;
-        let query = StateRowQuery { key_prefix: self.id.group_key(), after_key: None, max_rows_per_shard: 1 };
-        let rows = manager.reads().read_rows([shard], &query).await?;
-        let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
-        let positions = manager.scan_state_rows(self.id.positions_key_prefix(), shard).await?;
-        let mirrored =
-            stored_group.and_then(|stored| Group::from_rows(&stored, &positions, std::time::Instant::now()));
+        let positions = self.scan_state_rows(id.positions_key_prefix(), record.shard).await?;
+        let mirrored = Group::from_rows(&record.stored_group, &positions, std::time::Instant::now());
         let (Some(mirrored), Ok(reported)) = (mirrored, Cursor::from_bytes(&report.cursor)) else {
             return Ok(false);
         };

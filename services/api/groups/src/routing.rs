@@ -118,11 +118,14 @@ impl GroupManager {
                 Err(ApiError::new(Reason::BadName, "invalid group name"))
             }
             _ if is_same_region => self.handle_as_coordinator(id, request).await,
-            Some(Ask::Get(_)) => self.send_to_coordinator(&id, request).await,
+            Some(Ask::Get(_) | Ask::HandOver(_)) => self.send_to_coordinator(&id, request).await,
+            Some(Ask::MoveGroup(request)) => {
+                Ok(Answer::GroupMove(Box::pin(self.attempt_move_here(&id, *request)).await))
+            }
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
                 "cannot change the group: the request came from a node in another region, and such nodes \
-                 have read-only access to the group",
+                 can only read or move the group",
             )),
         };
         let response = response.unwrap_or_else(|error| Answer::Error(error.into()));
@@ -191,26 +194,8 @@ impl GroupManager {
         let operation = Ask::Get(v1::GetGroupRequest::default());
         let request =
             v1::AskGroupRequest { works_in: active_region_id, ..build_coordinator_request(id, operation) };
-        let direct_query = self.query_nodes_until_answered(
-            self.reads().nodes_in(|other_region| other_region == region),
-            request.clone(),
-        );
-        let relayed_query = async move {
-            tokio::time::sleep(DELAY_BEFORE_RELAY).await;
-            let local_region = self.shard_host().local_origin().region;
-            let relay_nodes =
-                self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
-            self.query_nodes_until_answered(
-                relay_nodes,
-                v1::AskGroupRequest { in_region: region.0.into(), ..request },
-            )
+        match Box::pin(self.ask_region(region, request, REMOTE_QUERY_TIMEOUT))
             .await
-        };
-        let response = first_some([direct_query.boxed(), relayed_query.boxed()].into_iter().collect());
-        match tokio::time::timeout(REMOTE_QUERY_TIMEOUT, response)
-            .await
-            .ok()
-            .flatten()
             .ok_or(RegionUnreachable)?
         {
             Answer::Group(v1::CreateGroupResponse { group: Some(group), .. }) => {
@@ -232,9 +217,35 @@ impl GroupManager {
         }
     }
 
+    /// Sends an idempotent request to another region, directly and through relays. Returns the first definitive answer.
+    pub(crate) async fn ask_region(
+        &self,
+        region: RegionId,
+        request: v1::AskGroupRequest,
+        timeout: Duration,
+    ) -> Option<Answer> {
+        let direct_query = self.query_nodes_until_answered(
+            self.reads().nodes_in(|other_region| other_region == region),
+            request.clone(),
+        );
+        let relayed_query = async move {
+            tokio::time::sleep(DELAY_BEFORE_RELAY).await;
+            let local_region = self.shard_host().local_origin().region;
+            let relay_nodes =
+                self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
+            self.query_nodes_until_answered(
+                relay_nodes,
+                v1::AskGroupRequest { in_region: region.0.into(), ..request },
+            )
+            .await
+        };
+        let response = first_some([direct_query.boxed(), relayed_query.boxed()].into_iter().collect());
+        tokio::time::timeout(timeout, response).await.ok().flatten()
+    }
+
     /// Sends `request` to all `nodes` concurrently. Returns the first answer that is definitive and concerns the region
     /// in `request.in_region`, or `None` if there is no such answer.
-    async fn query_nodes_until_answered(
+    pub(crate) async fn query_nodes_until_answered(
         &self,
         nodes: Vec<NodeId>,
         request: v1::AskGroupRequest,
@@ -263,11 +274,10 @@ async fn first_some<T>(mut pending: FuturesUnordered<impl Future<Output = Option
     None
 }
 
-/// Whether the response tells for certain whether the group exists: it is either the group or GROUP_NOT_FOUND. Any
-/// other response means that the responding node does not know.
+/// Whether the response is a result or GROUP_NOT_FOUND. After any other response, another node may still succeed.
 fn is_definitive_group_answer(response: &Answer) -> bool {
     match response {
-        Answer::Group(_) => true,
+        Answer::Group(_) | Answer::Handover(_) | Answer::GroupMove(_) => true,
         Answer::Error(error) => ApiError::from_message(error).reason == Reason::GroupNotFound,
         _ => false,
     }

@@ -72,12 +72,16 @@ impl ProtocolSession {
         let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();
         let is_privileged = gateway.can_see(&Resource::Tenant(tenant_name));
         let groups = self.0.group_manager.with_gateway(gateway.clone());
-        groups
-            .call_transaction_coordinator(
-                tenant,
-                v1::TransactionRequest { principal, is_privileged, ..request },
-            )
-            .await
+        let positions = match &request.ask {
+            Some(Ask::Add(add)) => add.positions.clone(),
+            _ => Vec::new(),
+        };
+        let request = v1::TransactionRequest { principal, is_privileged, ..request };
+        let response = groups.call_transaction_coordinator(tenant, request).await?;
+        if response.refusal() == v1::transaction_response::Refusal::Unspecified {
+            groups.confirm_groups_active(tenant, &positions).await?;
+        }
+        Ok(response)
     }
 
     /// Returns whether the client may publish to a stream.

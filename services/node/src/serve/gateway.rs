@@ -18,6 +18,7 @@ use meridian_gateway::admission::key_usage::run_key_usage_writer;
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_gateway::{EnvironmentBadge, Gateway, GatewayConfig};
 use meridian_groups::compaction::run_group_compaction;
+use meridian_groups::home_failover::run_home_follower;
 use meridian_groups::manager::GroupManager;
 use meridian_groups::queue::resume::run_queue_resumer;
 use meridian_metering::billing::gauges::run_billing_gauge_updates;
@@ -135,6 +136,7 @@ impl ClientServers {
         tasks.spawn(gateway.clone().run_audit_tasks());
         tasks.spawn(groups.clone().run_transaction_monitor());
         tasks.spawn(run_queue_resumer(groups.clone()));
+        tasks.spawn(run_home_follower(groups.clone()));
         tasks.spawn(run_group_compaction(groups.clone()));
         tasks.spawn(run_quota_sync(billing.metering_service().clone()));
         tasks.spawn(billing.metering_service().clone().run_metering());
@@ -147,6 +149,7 @@ impl ClientServers {
         tasks.spawn(meridian_admin::homes::mover::run_late_event_appender(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_voter_changes(admin_api.clone()));
         tasks.spawn(gateway.clone().run_sequencer());
+        tasks.spawn(meridian_reads::lane_index::run_producer_lookups(gateway.reads().clone()));
         tasks.spawn(meridian_admin::homes::automatic_failover::run_automatic_failover(admin_api.clone()));
         tasks.spawn(admin_api.clone().poll_regions_storing_gaps());
         tasks.spawn(admin_api.clone().watch_stalled_transactions());

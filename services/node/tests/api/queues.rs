@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 
 use crate::support::*;
 
+mod handover;
 mod order;
 mod regions;
 mod retention;

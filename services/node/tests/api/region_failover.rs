@@ -52,9 +52,8 @@ async fn moves_global_groups_and_queues_that_have_no_members() {
     })
     .await;
 
-    let response = fail_over(&us, false).await;
-    assert_eq!(summary(&response), (0, 3, false));
-    assert!(response.group_moves[0].error.contains("connect to region eu"), "{response:?}");
+    let response = fail_over(&us, true).await;
+    assert_eq!((summary(&response), response.pending_group_count), ((2, 0, false), 1), "{response:?}");
 
     let commit = v1::CommitRequest {
         stream: stream.clone(),
@@ -64,7 +63,8 @@ async fn moves_global_groups_and_queues_that_have_no_members() {
         ..Default::default()
     };
     groups.commit(commit).await.unwrap();
-    let response = fail_over(&eu, false).await;
+    // The old region forwards the moves.
+    let response = fail_over(&us, false).await;
     assert_eq!((summary(&response), response.pending_group_count), ((2, 0, true), 1), "{response:?}");
     let names: Vec<&str> = response.group_moves.iter().map(|entry| entry.group.as_str()).collect();
     assert_eq!(names, ["busy", "idle", "jobs"]);

@@ -19,7 +19,7 @@ const EVENTS_PER_SECOND: usize = 3;
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const TAKEOVER_WARNING: &str = "a global group is failing over to this region";
+const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 
 /// One member or worker, from its start until it stops.
 #[derive(Clone, Copy)]
@@ -158,7 +158,8 @@ impl<'a> Deployment<'a> {
         requested_at: Instant,
     ) {
         self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
-        let may_repeat = self.writer.context.may_have_forced_failover();
+        let is_repeat = self.history.borrow().confirmations.contains_key(&position);
+        let may_repeat = is_repeat && self.may_repeat_work();
         self.history.borrow_mut().deliveries.push(Delivery {
             number,
             position,
@@ -193,28 +194,22 @@ impl<'a> Deployment<'a> {
         request
     }
 
-    /// Reads the nodes' logs, because a group can move away and back without delivering an event in between.
-    fn has_changed_region(&self) -> bool {
+    /// Whether the group or queue has changed region without a handover so far. Reads the nodes' logs, because a group
+    /// can move away and back without delivering an event in between.
+    pub fn may_repeat_work(&self) -> bool {
         self.is_global
             && self.writer.context.cluster.nodes.iter().any(|node| {
                 let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
-                log.lines().any(|line| line.contains(TAKEOVER_WARNING) && line.contains(self.name.as_str()))
+                log.lines()
+                    .any(|line| line.contains(INEXACT_TAKEOVER_WARNING) && line.contains(self.name.as_str()))
             })
-    }
-
-    /// Whether the group or queue changed region, possibly by force. Call this when the instances have stopped.
-    pub fn may_repeat_work(&self) -> bool {
-        self.writer.context.may_have_forced_failover() && self.has_changed_region()
     }
 
     /// Checks the history, and returns the first violation of each invariant.
     pub fn finish(&self, progress: Result<(), Violation>) -> Vec<Violation> {
-        let violations = self.history.borrow().check(&self.writer.sent(), self.may_repeat_work());
+        let violations = self.history.borrow().check(&self.writer.sent());
         if violations.iter().any(|violation| violation.invariant == Invariant::LossesAreReported) {
             self.writer.context.observe(Circumstance::EventSkipped);
-        }
-        if self.has_changed_region() {
-            self.writer.context.observe(Circumstance::ConsumersChangedRegion);
         }
         self.writer.finish(violations.into_iter().chain(progress.err()))
     }

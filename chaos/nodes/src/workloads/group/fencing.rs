@@ -21,8 +21,6 @@ pub struct Assignment {
     epoch: u64,
     requested_at: Instant,
     received_at: Instant,
-    /// Whether a failover may have been forced before the assignment.
-    may_repeat: bool,
     was_committed_after_leaving: bool,
 }
 
@@ -60,7 +58,6 @@ pub async fn run_member(
             epoch,
             requested_at,
             received_at: Instant::now(),
-            may_repeat: group.writer.context.may_have_forced_failover(),
             was_committed_after_leaving: false,
         });
     }
@@ -93,7 +90,7 @@ pub fn check(assignments: &[Assignment], may_repeat: bool) -> Option<Violation> 
         if new.was_committed_after_leaving {
             return Some(format!("a member that had left committed partition {partition} in epoch {epoch}"));
         }
-        if may_repeat && new.may_repeat {
+        if may_repeat {
             return None;
         }
         let old = assignments[..index].iter().find(|old| {
@@ -128,7 +125,6 @@ mod tests {
                 epoch,
                 requested_at: start + Duration::from_secs(second),
                 received_at: start + Duration::from_secs(second + 2),
-                may_repeat,
                 was_committed_after_leaving,
             });
             assert_eq!(

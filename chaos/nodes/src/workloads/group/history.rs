@@ -13,7 +13,7 @@ pub struct Delivery {
     pub region: &'static str,
     /// When the member began to join, or the worker sent its request.
     pub requested_at: Instant,
-    /// Whether the group or queue may have been forced to another region before the delivery.
+    /// Whether an earlier inexact takeover excuses the delivery of a finished event.
     pub may_repeat: bool,
 }
 
@@ -68,8 +68,7 @@ impl History {
         })
     }
 
-    /// `may_repeat` is false if no failover turned out to be forced, which is unknown while a failover is running.
-    pub fn check(&self, sent: &[SentEvent], may_repeat: bool) -> Vec<Violation> {
+    pub fn check(&self, sent: &[SentEvent]) -> Vec<Violation> {
         let skipped = self.skipped_events(sent).first().map(|&(number, position)| {
             let count = self.deliveries.iter().filter(|delivery| delivery.number == number).count();
             let detail = format!("event {number} at {position} was skipped after {count} deliveries");
@@ -78,7 +77,7 @@ impl History {
         let repeated = self.deliveries.iter().find_map(|delivery| {
             let &Delivery { number, position, region, requested_at, .. } = delivery;
             let &(confirmed_at, confirmed_in) = self.confirmations.get(&position)?;
-            (requested_at > confirmed_at && !(may_repeat && delivery.may_repeat)).then(|| {
+            (requested_at > confirmed_at && !delivery.may_repeat).then(|| {
                 Invariant::FinishedWorkStaysFinished.violated(format!(
                     "event {number} at {position} was finished in {confirmed_in}, and {region} delivered it to a \
                      request made {:.1?} later",
@@ -137,8 +136,7 @@ mod tests {
                 });
                 history.handled.insert(number);
             }
-            let found: Vec<_> =
-                history.check(&sent, may_repeat).iter().map(|violation| violation.invariant).collect();
+            let found: Vec<_> = history.check(&sent).iter().map(|violation| violation.invariant).collect();
             assert_eq!(found, Vec::from_iter(expected), "{deliveries:?}");
         }
     }

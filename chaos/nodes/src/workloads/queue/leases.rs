@@ -14,8 +14,6 @@ pub struct Lease {
     pub received_at: Instant,
     /// The earliest time at which the lease may have expired or been settled.
     pub held_until: Instant,
-    /// Whether a failover may have been forced before the lease.
-    pub may_repeat: bool,
 }
 
 /// Returns the first violation. `leases` are in the order of their arrival.
@@ -75,7 +73,7 @@ mod tests {
             let [requested_at, received_at, held_until] =
                 [second, second + 2, second + 6].map(|at| start + Duration::from_secs(at));
             let position = Position::at(number as u64);
-            Lease { number, position, attempt, requested_at, received_at, held_until, may_repeat: false }
+            Lease { number, position, attempt, requested_at, received_at, held_until }
         })
     }
 

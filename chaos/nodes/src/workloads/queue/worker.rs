@@ -69,7 +69,6 @@ pub async fn run(
                 requested_at,
                 received_at: Instant::now(),
                 held_until: earliest_expiry(requested_at, job.lease_ms),
-                may_repeat: context.may_have_forced_failover(),
             });
         }
         if !settlements.is_empty() {

@@ -1,16 +1,12 @@
 //! Moves global consumer groups and work queues to another region during a region failover (`FailOverRegion`).
 
 use futures::StreamExt as _;
-use meridian_groups::region_failover::{ActiveGlobalGroup, GroupMoveOutcome};
+use meridian_groups::region_failover::{ActiveGlobalGroup, GroupMoveOutcome, MAX_CONCURRENT_GROUP_MOVES};
 use meridian_metadata::catalog::RegionRow;
 use meridian_reads::residency::stores_stream;
 use meridian_wire::v1;
 
 use crate::admin::Admin;
-
-/// Maximum number of groups that are moved concurrently. Higher than the limit for home moves, because a group takeover
-/// mostly waits for a timeout.
-const MAX_CONCURRENT_GROUP_MOVES: usize = 256;
 
 /// Moves `groups` from `from` to `to`, and returns the result for each group whose stream still exists.
 pub(super) async fn move_groups(
@@ -30,22 +26,14 @@ pub(super) async fn move_groups(
                     "region {} does not store stream {}; choose another region",
                     to.name, stream.name
                 ))
-            } else if admin.shard_host().local_origin().region != to.id {
-                // Only a node in the target region can move the group, because nodes of other regions have read-only
-                // access to that region's groups.
-                Err(format!(
-                    "only a node in region {} can move it, but the request reached region {}; connect to \
-                     region {} and repeat the failover",
-                    to.name,
-                    admin.local_node().region,
-                    to.name
-                ))
             } else if dry_run && is_forced {
                 Ok(GroupMoveOutcome::Moved)
             } else if dry_run {
                 Ok(Box::pin(group.preview_move(manager, from)).await)
             } else {
-                Box::pin(group.move_here(manager, from, is_forced)).await.map_err(|error| error.message)
+                Box::pin(group.move_to(manager, (from.id, to.id), is_forced))
+                    .await
+                    .map_err(|error| error.message)
             };
             let tenant =
                 catalog.tenant(stream.tenant).map(|tenant| tenant.name.to_string()).unwrap_or_default();

@@ -10,21 +10,18 @@ use std::time::{Duration, Instant};
 
 use meridian_coordination::group::{Group, TimeAndPartitionHlcs, VoteOnActiveRegion};
 use meridian_coordination::stored::GroupId;
-use meridian_metadata::catalog::RegionState;
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::errors::not_leader_error;
-use super::super::lookup::highest_group_term;
+use super::super::lookup::{GroupRecord, highest_group_term};
 use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
 use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT};
-use crate::home_failover::was_home_just_force_moved_from;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
 
 /// A standby region takes over after a global group has had no active members for this long. An active region that is
 /// cut off notices before the takeover, because it queries the other regions every second, with a one-second timeout.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the active region of a global group queries the other regions.
 const REGION_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -32,7 +29,7 @@ impl GroupRequestContext<'_> {
     /// Checks whether another region has taken over a global (or not yet created) group, or whether this region should
     /// take over. A read-only request never triggers a takeover, so the group stays in its region while all its members
     /// restart.
-    pub(super) async fn check_failover(&self, is_read_only: bool) -> Result<(), ApiError> {
+    pub(super) async fn check_failover(&self, may_take_over: bool) -> Result<(), ApiError> {
         self.spawn_region_query()?;
         let active_region = {
             let mut state = self.state()?;
@@ -42,24 +39,32 @@ impl GroupRequestContext<'_> {
             if is_regional && is_local || was_just_checked && !self.is_active_region_removed(&state) {
                 return Ok(());
             }
-            if !is_local && !is_read_only {
+            if !is_local && may_take_over {
                 state.mirrored_rows_checked_at = Instant::now();
             }
             state.active_region
         };
-        let result = self.check_mirrored_rows(active_region, is_read_only).await;
+        let result = self.check_mirrored_rows(active_region).await;
         if active_region == ActiveRegion::Local {
             // Concurrent requests must not rely on an unfinished check, which may yet find a takeover.
             self.state()?.mirrored_rows_checked_at = Instant::now();
         }
-        result
+        let (record, current) = (result?, self.state()?.active_region);
+        match (record, active_region, current) {
+            (Some(record), ActiveRegion::Remote(previous, _), ActiveRegion::Remote(region, _))
+                if may_take_over && region == previous =>
+            {
+                self.take_over_for_client(&record, region).await
+            }
+            _ => Ok(()),
+        }
     }
 
-    async fn check_mirrored_rows(
+    /// Updates the group's active region from the logs, and returns the group's newest record.
+    pub(super) async fn check_mirrored_rows(
         &self,
         active_region: ActiveRegion,
-        is_read_only: bool,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<GroupRecord>, ApiError> {
         let group_record = self.manager.find_group(&self.id).await?;
         let is_deleted_or_missing =
             group_record.as_ref().is_none_or(|group_record| group_record.stored_group.deleted);
@@ -73,16 +78,16 @@ impl GroupRequestContext<'_> {
             };
             if status.is_none_or(|status| !status.is_active) {
                 let mut state = self.state()?;
-                state.term = state.term.max(group_record.map_or(0, |group_record| group_record.term()));
+                state.term = state.term.max(group_record.as_ref().map_or(0, GroupRecord::term));
                 state.active_region = ActiveRegion::Local;
             }
-            return Ok(());
+            return Ok(group_record);
         }
-        let Some(group_record) = group_record else { return Ok(()) };
-        let (local_region, region) =
-            (self.manager.shard_host().local_origin().region, group_record.shard.origin.region);
+        let Some(group_record) = group_record else { return Ok(None) };
+        let local_region = self.manager.shard_host().local_origin().region;
+        let region = group_record.active_region(local_region);
         match active_region {
-            ActiveRegion::Local if region != local_region => {
+            ActiveRegion::Local if group_record.shard.origin.region != local_region => {
                 let mut state = self.state()?;
                 if group_record.stored_group.deleted && state.group.is_none() {
                     // Another region deleted the group. Remember that group's term (ownership generation), so that a
@@ -90,77 +95,57 @@ impl GroupRequestContext<'_> {
                     state.term = state.term.max(group_record.term());
                 } else if group_record.term() >= state.term {
                     tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
-                    (state.group, state.term, state.active_region) =
-                        (None, group_record.term(), ActiveRegion::Remote(region, Instant::now()));
-                    state.queue_state = None;
-                    self.group_cell.membership_changed.send_replace(());
+                    state.term = group_record.term();
+                    self.become_standby(&mut state, region);
                 }
             }
-            ActiveRegion::Local => {}
-            ActiveRegion::Remote(previous_region, _) => {
-                // If the newest stored state of the group was written by this region, then the active region's state
-                // has not been mirrored here yet. In that case, keep the previously known active region.
-                let region = if region == local_region { previous_region } else { region };
-                if region != previous_region {
-                    self.record_remote_activity(region, Instant::now())?;
-                }
-                if is_read_only || region != previous_region {
-                    return Ok(());
-                }
-                let is_forced = group_record.stored_group.queue.is_none()
-                    && was_home_just_force_moved_from(self.manager, self.id.stream, region);
-                let may_take_over = |state: &GroupState| {
-                    self.may_take_over(state)
-                        || (is_forced
-                            && matches!(state.active_region, ActiveRegion::Remote(active, _) if active == region))
-                };
-                let status =
-                    if is_forced { None } else { self.manager.group_status_in(region, &self.id).await };
-                if let Some(active_at) = status
-                    .filter(|status| status.is_active)
-                    .and_then(|status| group_last_active_at(&status.group))
-                {
-                    self.record_remote_activity(region, active_at)?;
-                }
-                if !may_take_over(&*self.state()?) {
-                    return Ok(());
-                }
-                let positions =
-                    self.manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
-                let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now())
-                    .ok_or_else(not_leader_error)?;
-                let mut queue_state = Box::pin(self.load_queue(&group, group_record.shard)).await?;
-                let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
-                self.apply_partition_increase(&mut group);
-                group.take_over(
-                    region,
-                    self.partition_count,
-                    TimeAndPartitionHlcs { now, last_hlc: &last_hlc },
-                );
-                if let Some(queue_state) = &mut queue_state {
-                    queue_state.queue.take_over_from_other_region(group.term);
-                }
-                let mut state = self.state()?;
-                // Check again, because the active region may have renewed its claim on the group since the first
-                // check.
-                if may_take_over(&state) {
-                    tracing::warn!(group = %self.id.name, from = %region, "a global group is failing over to this region, because the group has no active \
-                     members in the region where it was running, or its stream's home was forced away from there");
-                    (state.group, state.active_region, state.active_region_queried_at) =
-                        (Some(group), ActiveRegion::Local, Instant::now());
-                    state.queue_state = queue_state;
-                    // Write the group's main record last, because the group's other records are looked up in whichever
-                    // log has the main record.
-                    self.coordinator.persist_queue(&self.id, &mut state);
-                    self.persist_group_and_positions(&mut state);
-                }
+            // If the newest record names this region, then the active region's state has not been mirrored here yet.
+            ActiveRegion::Remote(previous_region, _)
+                if region != previous_region && region != local_region =>
+            {
+                self.record_remote_activity(region, Instant::now())?;
             }
+            _ => {}
         }
-        Ok(())
+        Ok(Some(group_record))
+    }
+
+    /// Stops serving the group, which is now active in `region`.
+    pub(super) fn become_standby(&self, state: &mut GroupState, region: RegionId) {
+        (state.group, state.queue_state) = (None, None);
+        state.active_region = ActiveRegion::Remote(region, Instant::now());
+        self.group_cell.membership_changed.send_replace(());
+    }
+
+    /// Records the home's current term in a global group, so that only later forced moves take the group along.
+    pub(super) fn record_home_term(&self, group: &mut Group) {
+        let catalog = self.manager.catalog().state();
+        if let Some(home) = catalog.homes().get(self.id.stream)
+            && group.is_global
+            && !home.is_ordered()
+            && self.manager.supports_handovers()
+        {
+            group.home_term = group.home_term.max(u32::from(home.term));
+        }
+    }
+
+    /// Asks the active region when the group was last in use. Returns whether the region reported the group.
+    pub(super) async fn poll_active_region(&self, region: RegionId) -> Result<bool, ApiError> {
+        let Some(status) = Box::pin(self.manager.group_status_in(region, &self.id)).await else {
+            return Ok(false);
+        };
+        if let Some(active_at) = group_last_active_at(&status.group).filter(|_| status.is_active) {
+            self.record_remote_activity(region, active_at)?;
+        }
+        Ok(true)
     }
 
     /// Records when the group was active in `region`, unless a concurrent request has taken the group over.
-    fn record_remote_activity(&self, region: RegionId, active_at: Instant) -> Result<(), ApiError> {
+    pub(super) fn record_remote_activity(
+        &self,
+        region: RegionId,
+        active_at: Instant,
+    ) -> Result<(), ApiError> {
         let mut state = self.state()?;
         if state.active_region != ActiveRegion::Local {
             state.active_region = ActiveRegion::Remote(region, active_at);
@@ -168,18 +153,7 @@ impl GroupRequestContext<'_> {
         Ok(())
     }
 
-    fn may_take_over(&self, state: &GroupState) -> bool {
-        // A joining region never takes over, because it may have mirrored only the group's oldest commits.
-        let local_region = self.manager.shard_host().local_origin().region;
-        if self
-            .manager
-            .catalog()
-            .state()
-            .region(local_region)
-            .is_some_and(|row| row.state == RegionState::Joining)
-        {
-            return false;
-        }
+    pub(super) fn has_takeover_timeout_expired(&self, state: &GroupState) -> bool {
         matches!(state.active_region, ActiveRegion::Remote(_, active_at) if active_at.elapsed() >= TAKEOVER_TIMEOUT)
             || self.is_active_region_removed(state)
     }

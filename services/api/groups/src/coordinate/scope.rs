@@ -66,6 +66,7 @@ impl GroupRequestContext<'_> {
             let mut state = self.state()?;
             let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
             group.make_global(highest_group_term(&mirrored_records, &statuses));
+            self.record_home_term(group);
             self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         }
         apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);

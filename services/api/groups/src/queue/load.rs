@@ -8,10 +8,11 @@ use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
 use meridian_storage::StateRow;
+use meridian_types::Cursor;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Cursor, ShardId};
 use meridian_wire::ApiError;
 
+use crate::lookup::RowSource;
 use crate::manager::GroupManager;
 use crate::runtime::memory::{GroupMemoryBudget, MemoryReservation};
 use meridian_reads::state_rows::StateRowQuery;
@@ -24,15 +25,15 @@ const LARGE_QUEUE_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// Pages through the rows of a shard whose keys share a prefix.
 struct RowPager {
-    shard: ShardId,
+    source: RowSource,
     key_prefix: Vec<u8>,
     last_key: Option<Vec<u8>>,
     is_done: bool,
 }
 
 impl RowPager {
-    fn new(shard: ShardId, key_prefix: Vec<u8>) -> Self {
-        Self { shard, key_prefix, last_key: None, is_done: false }
+    fn new(source: RowSource, key_prefix: Vec<u8>) -> Self {
+        Self { source, key_prefix, last_key: None, is_done: false }
     }
 
     /// Returns the next page, or `None` after the last.
@@ -40,7 +41,11 @@ impl RowPager {
         if self.is_done {
             return Ok(None);
         }
-        let shard = self.shard;
+        if self.source.node.is_some() {
+            self.is_done = true;
+            return manager.scan_rows_of(self.source, self.key_prefix.clone()).await.map(Some);
+        }
+        let shard = self.source.shard;
         let query = StateRowQuery {
             key_prefix: self.key_prefix.clone(),
             after_key: self.last_key.take(),
@@ -69,13 +74,13 @@ pub(crate) async fn load_queue_from_log(
     manager: &GroupManager,
     initial_state: (QueueSettings, u64, Cursor),
     id: &GroupId,
-    shard: ShardId,
+    source: RowSource,
     memory: &Arc<GroupMemoryBudget>,
 ) -> Result<Queue, ApiError> {
     let (mut loader, mut reservation) =
         (QueueLoader::new(initial_state, id, manager.now()), MemoryReservation::new(memory));
     for prefix in loader.row_key_prefixes.clone() {
-        let mut pager = RowPager::new(shard, prefix);
+        let mut pager = RowPager::new(source, prefix);
         while let Some(page) = pager.next_page(manager).await? {
             page.iter().for_each(|row| loader.load_row(row));
             reservation.resize(loader.memory_bytes());

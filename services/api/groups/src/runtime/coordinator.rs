@@ -13,7 +13,7 @@ use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TransactionTable;
 use meridian_shard::ShardHandle;
-use meridian_types::{Clock, LeaderEpoch, RegionId, ShardId};
+use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -82,6 +82,10 @@ pub struct GroupState {
     pub active_region_queried_at: Instant,
     /// Identifies the group's most recent log write, so that callers can wait for its commit.
     pub last_write_ticket: WriteTicket,
+    /// The group's last write when it was offered to another region, and a seq that covers that write.
+    pub offered_seq: Option<(WriteTicket, Seq)>,
+    /// The times of the first and the latest attempt at a handover that this region's clients are waiting for.
+    pub handover_blocked: Option<(Instant, Instant)>,
     /// The stream's last known partition count.
     pub partition_count: u32,
     last_used_at: Instant,
@@ -101,6 +105,8 @@ impl GroupState {
             mirrored_rows_checked_at: now,
             active_region_queried_at: now,
             last_write_ticket,
+            offered_seq: None,
+            handover_blocked: None,
             partition_count: 0,
             last_used_at: now,
             memory_reservation: None,
@@ -121,6 +127,10 @@ pub struct GroupCell {
     pub maintenance_due: Notify,
     /// Number of workers waiting for events.
     pub waiting_worker_count: AtomicUsize,
+    /// Held while the coordinator handles another region's request for the group.
+    pub handover_lock: tokio::sync::Mutex<()>,
+    /// Held during an attempt to activate the group in this region.
+    pub takeover_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Default for GroupCell {
@@ -133,6 +143,8 @@ impl Default for GroupCell {
             prefetch_consumed,
             maintenance_due,
             waiting_worker_count,
+            handover_lock: tokio::sync::Mutex::default(),
+            takeover_lock: Arc::default(),
         }
     }
 }

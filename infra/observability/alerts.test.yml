@@ -217,6 +217,15 @@ tests:
       - {expr: *firing, eval_time: 1m, exp_samples: []}
       - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="MeridianSkippedTransactionCommitted"}', value: 1}]}
 
+  - name: MeridianCommitsExcluded
+    interval: 1m
+    input_series:
+      - {series: 'meridian_excluded_commits{instance="eu-1"}', values: '0 0 3 0'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="MeridianCommitsExcluded"}', value: 1}]}
+      - {expr: *firing, eval_time: 3m, exp_samples: []}
+
   - name: MeridianDropsEarly
     interval: 1m
     input_series:

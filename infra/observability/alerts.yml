@@ -169,6 +169,13 @@ groups:
           summary: "{{ $value }} skipped transaction(s) of region {{ $labels.source }} were committed: consumers may have missed their events"
           runbook_url: docs/operate/runbook.md#meridianskippedtransactioncommitted
 
+      - alert: MeridianCommitsExcluded
+        expr: meridian_excluded_commits > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A forced move excluded {{ $value }} committed transaction(s); the log of {{ $labels.instance }} names their streams"
+          runbook_url: docs/operate/runbook.md#meridiancommitsexcluded
+
       - alert: MeridianDropsEarly
         expr: increase(meridian_dropped_early_events_total[1h]) > 0
         labels: {severity: warning}

@@ -25,7 +25,10 @@ pub enum Invariant {
     FailedJobsBecomeDeadLetters,
     /// Readers receive all events of a transaction, or none.
     TransactionsAreWhole,
+    /// With min-regions 1, a forced move may instead exclude the commit, which `transaction excluded` must then list.
     ConfirmedCommitsSurvive,
+    /// `transaction excluded` lists only commits that readers do not receive, each once and with all of its events.
+    ExcludedCommitsAreRecoverable,
     AbortedEventsStayHidden,
     /// Input whose offset is committed in a transaction takes effect once.
     InputIsProcessedOnce,

@@ -25,7 +25,7 @@ const TRANSACTION_TIMEOUT_MS: i32 = 15_000;
 /// After an error, abort the transaction if the error allows it, and create a new producer.
 pub struct Producer<'a> {
     client: Client<'a>,
-    pub transactional_id: TransactionalId,
+    transactional_id: TransactionalId,
     id: ProducerId,
     epoch: i16,
     next_sequences: BTreeMap<TopicPartition, i32>,

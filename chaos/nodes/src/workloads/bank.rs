@@ -8,13 +8,13 @@ mod history;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::join_all;
 use kafka_protocol::ResponseError;
 use tokio::time::{sleep, timeout};
 
-use self::history::{History, Ledger, Outcome, Transfer};
+use self::history::{Entry, History, Ledger, Outcome, Transfer};
 use crate::context::Context;
 use crate::kafka::{Client, Error, Member, Producer, RETRY_BACKOFF, TopicPartition};
 use crate::plan::StreamKind;
@@ -25,6 +25,7 @@ use crate::violation::{Invariant, Violation};
 const REQUEST_COUNT: usize = 150;
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(60);
 const HOME_READ_TIMEOUT: Duration = Duration::from_secs(20);
+const LISTING_RETRY_DELAY: Duration = Duration::from_secs(2);
 const END_MARKER_PREFIX: &str = "end ";
 const PROCESSOR: &str = "processor";
 
@@ -78,15 +79,16 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         .within_bound("the restarted processor", Box::pin(bank.run_processor(region, input_end)))
         .await?;
     let ledgers = context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region))).await?;
-    let history = bank.history.take();
-    let violations = history.check(&ledgers);
-    if !violations.is_empty() {
-        let moves = context.forced_moves(&bank.debits).await;
-        for (id, circumstance) in history.explain_losses(&ledgers[0], &moves) {
-            context.log(format!("transfer {id} is lost: {circumstance:?}"));
-            context.observe(circumstance);
-        }
+    let mut listed = Ok(());
+    if bank.is_home() {
+        bank.history.borrow_mut().may_exclude_commits = context.cluster.plan.min_regions == 1;
+        let listing = Box::pin(bank.wait_for_excluded_commits(&ledgers[0]));
+        listed = context.within_bound("listing the excluded commits", listing).await;
     }
+    let history = bank.history.take();
+    history.excluded.iter().for_each(|_| context.count("bank: commit excluded by a forced move"));
+    let mut violations = history.check(&ledgers);
+    violations.extend(listed.err());
     Ok(violations)
 }
 
@@ -186,7 +188,7 @@ impl<'a> Bank<'a> {
             }
             let client = Client::new(self.context, producer.region());
             let mut member = Member::join(client, &self.context.name(PROCESSOR), self.input.clone()).await?;
-            if producer.region() != self.context.regions()[0] {
+            if self.context.kind() == StreamKind::Ordered && producer.region() != self.context.regions()[0] {
                 self.context.observe(Circumstance::ConsumersChangedRegion);
             }
             while member.position < input_end {
@@ -226,15 +228,12 @@ impl<'a> Bank<'a> {
         self.context.log(format!("transfer {id} starts in {region}: {entries:?}, for {requests:?}"));
         self.history.borrow_mut().transfers.push(Transfer {
             region,
-            producer: producer.transactional_id.to_string(),
             entries,
             requests,
             outcome: Outcome::Abandoned,
-            confirmed_at: None,
-            was_behind_open: false,
         });
         let record = |outcome: Outcome, step: &str| {
-            self.history.borrow_mut().set_outcome(id, outcome, SystemTime::now());
+            self.history.borrow_mut().transfers[id].outcome = outcome;
             self.context.log(format!("transfer {id}: {step}"));
             self.context.count(&format!("bank: {step}"));
             outcome
@@ -305,6 +304,42 @@ impl<'a> Bank<'a> {
         let producers = self.producers.take().into_iter();
         join_all(producers.map(|(name, region)| self.run_sessions(name, region, false, async |_| Ok(true))))
             .await;
+    }
+
+    /// Lists the excluded commits until they explain what `ledger` lacks. They appear with the old home's late events.
+    async fn wait_for_excluded_commits(&self, ledger: &Ledger) {
+        let command = format!("transaction excluded {} --events", self.debits);
+        loop {
+            let result = self.context.command(self.context.random_region(), &command).await;
+            self.context.log(format!("{command}: {result:?}"));
+            if let Ok(output) = result {
+                let commits = output.lines().map(|line| self.parse_excluded_commit(line));
+                let is_transfer = |entries: &Vec<Entry>| {
+                    !entries.iter().any(|(_, value)| value.starts_with(END_MARKER_PREFIX))
+                };
+                let mut history = self.history.borrow_mut();
+                history.excluded = commits.filter(is_transfer).collect();
+                if !history.may_exclude_commits
+                    || !history.transfers.iter().any(|transfer| history.is_lost(transfer, ledger))
+                {
+                    return;
+                }
+            }
+            sleep(LISTING_RETRY_DELAY).await;
+        }
+    }
+
+    fn parse_excluded_commit(&self, line: &str) -> Vec<Entry> {
+        let commit: serde_json::Value = serde_json::from_str(line).expect("the command prints JSON lines");
+        let mut entries = Vec::new();
+        for topic in [&self.debits, &self.credits] {
+            for event in commit["events"][topic.as_str()].as_array().into_iter().flatten() {
+                let index = event["partition"].as_i64().unwrap_or(-1) as i32;
+                let value = event["value"].as_str().unwrap_or_default().to_owned();
+                entries.push((TopicPartition { topic: topic.clone(), index }, value));
+            }
+        }
+        entries
     }
 
     /// Writes an end marker behind all transfers, and reads every region up to the markers.

@@ -1,10 +1,8 @@
 //! Records and checks the transfers that the bank's clients saw.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use crate::kafka::TopicPartition;
-use crate::report::Circumstance;
 use crate::violation::Invariant::{self, *};
 use crate::violation::Violation;
 
@@ -16,22 +14,24 @@ pub enum Outcome {
     /// No commit was requested, and no abort was confirmed.
     Abandoned,
     Aborted,
-    /// A commit was requested, but not confirmed.
+    /// A commit was requested, but the request failed or got no response.
     Unknown,
     Committed,
 }
 
 pub struct Transfer {
     pub region: &'static str,
-    pub producer: String,
     /// The debit and the credit.
     pub entries: [Entry; 2],
     /// The input whose offset the transaction commits.
     pub requests: Vec<String>,
     pub outcome: Outcome,
-    pub confirmed_at: Option<SystemTime>,
-    /// Whether an earlier transaction was still open in one of its partitions when it was confirmed.
-    pub was_behind_open: bool,
+}
+
+impl Transfer {
+    fn may_commit(&self) -> bool {
+        matches!(self.outcome, Outcome::Unknown | Outcome::Committed)
+    }
 }
 
 /// The committed entries of one region and their offsets, after all transactions have ended.
@@ -46,44 +46,29 @@ pub struct History {
     pub transfers: Vec<Transfer>,
     /// The entries that a `read_committed` consumer received during the faults.
     pub audited: BTreeSet<Entry>,
+    /// Whether a forced move may exclude a confirmed commit.
+    pub may_exclude_commits: bool,
+    /// The entries of each commit that `transaction excluded` lists, debits first.
+    pub excluded: Vec<Vec<Entry>>,
 }
 
 impl History {
-    pub fn set_outcome(&mut self, id: usize, outcome: Outcome, now: SystemTime) {
-        let own = &self.transfers[id];
-        let in_region = self.transfers.iter().enumerate().filter(|(_, other)| other.region == own.region);
-        let latest: BTreeMap<_, _> = in_region.map(|(id, other)| (&other.producer, (id, other))).collect();
-        let was_behind_open = latest.into_values().any(|(other_id, other)| {
-            other_id < id
-                && other.outcome == Outcome::Abandoned
-                && other.entries.iter().zip(&own.entries).any(|(a, b)| a.0 == b.0)
-        });
-        let own = &mut self.transfers[id];
-        (own.outcome, own.was_behind_open) = (outcome, was_behind_open);
-        own.confirmed_at = (outcome == Outcome::Committed).then_some(now);
+    fn was_audited(&self, transfer: &Transfer) -> bool {
+        transfer.entries.iter().any(|entry| self.audited.contains(entry))
     }
 
-    /// Relates each lost commit to the forced move of its region that is closest in time.
-    pub fn explain_losses(
-        &self,
-        ledger: &Ledger,
-        moves: &[(String, SystemTime)],
-    ) -> Vec<(usize, Circumstance)> {
-        let explain = |transfer: &Transfer| {
-            let confirmed_at = transfer.confirmed_at?;
-            let own_moves = moves.iter().filter(|(region, _)| region == transfer.region).map(|&(_, at)| at);
-            let moved_at =
-                own_moves.min_by_key(|&at| at.max(confirmed_at).duration_since(at.min(confirmed_at)).ok())?;
-            Some(match (confirmed_at > moved_at, transfer.was_behind_open) {
-                (true, _) => Circumstance::CommitAfterMove,
-                (false, true) => Circumstance::CommitBehindOpenTransaction,
-                (false, false) => Circumstance::CommitBeforeMove,
-            })
-        };
-        let is_stored = |entry| ledger.entries.iter().any(|(_, stored)| stored == entry);
-        let lost =
-            self.transfers.iter().enumerate().filter(|(_, transfer)| !transfer.entries.iter().all(is_stored));
-        lost.filter_map(|(id, transfer)| Some((id, explain(transfer)?))).collect()
+    fn is_excluded(&self, transfer: &Transfer) -> bool {
+        self.excluded.iter().any(|entries| *entries == transfer.entries)
+    }
+
+    /// Whether `ledger` lacks an entry of a commit that had to survive.
+    pub fn is_lost(&self, transfer: &Transfer, ledger: &Ledger) -> bool {
+        // Delivery to a `read_committed` consumer also confirms a commit.
+        let is_confirmed =
+            transfer.outcome == Outcome::Committed || (transfer.may_commit() && self.was_audited(transfer));
+        let may_be_absent = self.may_exclude_commits && self.is_excluded(transfer);
+        let is_stored = |entry: &Entry| ledger.entries.iter().any(|(_, stored)| stored == entry);
+        is_confirmed && !may_be_absent && !transfer.entries.iter().all(is_stored)
     }
 
     /// Returns the first violation of each invariant.
@@ -102,15 +87,39 @@ impl History {
         if let Some(request) = processed.find(|request| !self.requests.contains(request)) {
             report(EventsAreGenuine, format!("the processor received {request:?}, which no producer wrote"));
         }
+        for (index, entries) in self.excluded.iter().enumerate() {
+            let is_commit =
+                self.transfers.iter().any(|transfer| transfer.may_commit() && *entries == transfer.entries);
+            if !is_commit || self.excluded[..index].contains(entries) {
+                let detail = format!(
+                    "the excluded commit {entries:?} is listed twice, or is not a whole committed transfer"
+                );
+                report(ExcludedCommitsAreRecoverable, detail);
+            }
+        }
+        let have_same_entries = ledgers.iter().all(|ledger| {
+            ledger
+                .entries
+                .iter()
+                .map(|(_, entry)| entry)
+                .eq(ledgers[0].entries.iter().map(|(_, entry)| entry))
+        });
         for ledger in ledgers {
             self.check_ledger(ledger, &mut report);
             let first = &ledgers[0];
-            let common = first.entries.iter().zip(&ledger.entries).take_while(|(a, b)| a == b).count();
+            let pairs = first.entries.iter().zip(&ledger.entries);
+            let common =
+                pairs.take_while(|(a, b)| if have_same_entries { a.0 == b.0 } else { a.1 == b.1 }).count();
             let (expected, actual) = (first.entries.get(common), ledger.entries.get(common));
             if expected != actual {
+                let kind =
+                    if have_same_entries { "the same entries at other offsets" } else { "different entries" };
                 report(
                     ReadersAgree,
-                    format!("{} has {expected:?} where {} has {actual:?}", first.region, ledger.region),
+                    format!(
+                        "{kind}: {} has {expected:?} where {} has {actual:?}",
+                        first.region, ledger.region
+                    ),
                 );
             }
         }
@@ -124,17 +133,15 @@ impl History {
                 .entries
                 .each_ref()
                 .map(|entry| ledger.entries.iter().filter(|(_, stored)| stored == entry).count());
-            let was_audited = transfer.entries.iter().any(|entry| self.audited.contains(entry));
+            let was_audited = self.was_audited(transfer);
             let (is_visible, is_whole) = (debits + credits > 0, debits > 0 && credits > 0);
-            let may_commit = matches!(transfer.outcome, Outcome::Unknown | Outcome::Committed);
-            // Delivery to a `read_committed` consumer also confirms a commit.
-            let is_confirmed = transfer.outcome == Outcome::Committed || (may_commit && was_audited);
             let name = format!("transfer {id} ({:?} in {})", transfer.outcome, transfer.region);
             for (invariant, is_violated) in [
                 (RetriesAreStoredOnce, debits > 1 || credits > 1),
                 (TransactionsAreWhole, is_visible && !is_whole),
-                (ConfirmedCommitsSurvive, is_confirmed && !is_whole),
-                (AbortedEventsStayHidden, !may_commit && (is_visible || was_audited)),
+                (ConfirmedCommitsSurvive, self.is_lost(transfer, ledger)),
+                (ExcludedCommitsAreRecoverable, is_visible && self.is_excluded(transfer)),
+                (AbortedEventsStayHidden, !transfer.may_commit() && (is_visible || was_audited)),
             ] {
                 if is_violated {
                     let audit = if was_audited { ", and was read during the faults" } else { "" };
@@ -172,7 +179,7 @@ mod tests {
     }
 
     /// `d0` and `c0` are the debit and the credit of transfer 0. Transfers 1 and 2 settle the same request.
-    fn violated(regions: [&str; 2], audited: &str) -> Vec<Invariant> {
+    fn history(audited: &str) -> History {
         let requests = vec!["request".to_owned()];
         let outcomes = [Committed, Unknown, Unknown, Aborted, Abandoned].into_iter().enumerate();
         let transfers = outcomes.map(|(id, outcome)| Transfer {
@@ -180,19 +187,17 @@ mod tests {
             entries: ["d", "c"].map(|side| entry(&format!("{side}{id}"))),
             requests: if outcome == Unknown { requests.clone() } else { Vec::new() },
             outcome,
-            producer: id.to_string(),
-            confirmed_at: None,
-            was_behind_open: false,
         });
-        let history = History {
-            transfers: transfers.collect(),
-            requests,
-            audited: audited.split_whitespace().map(entry).collect(),
-        };
-        let ledgers = regions.map(|values| Ledger {
-            region: "us",
-            entries: (0..).zip(values.split(' ').map(entry)).collect(),
-        });
+        let audited = audited.split_whitespace().map(entry).collect();
+        History { transfers: transfers.collect(), requests, audited, ..History::default() }
+    }
+
+    fn ledger(first_offset: i64, values: &str) -> Ledger {
+        Ledger { region: "us", entries: (first_offset..).zip(values.split(' ').map(entry)).collect() }
+    }
+
+    fn violated(regions: [&str; 2], history: &History) -> Vec<Invariant> {
+        let ledgers = regions.map(|values| ledger(0, values));
         history.check(&ledgers).into_iter().map(|violation| violation.invariant).collect()
     }
 
@@ -212,8 +217,33 @@ mod tests {
             ("d0 d0 c0 d1 c1", "", vec![RetriesAreStoredOnce]),
             ("d0 c0 d1 c1 d9", "", vec![EventsAreGenuine]),
         ] {
-            assert_eq!(violated([ledger; 2], audited), expected, "{ledger}, audited: {audited}");
+            assert_eq!(violated([ledger; 2], &history(audited)), expected, "{ledger}, audited: {audited}");
         }
-        assert_eq!(violated(["d0 d1 c0 c1", "d1 d0 c0 c1"], ""), [ReadersAgree]);
+        assert_eq!(violated(["d0 d1 c0 c1", "d1 d0 c0 c1"], &history("")), [ReadersAgree]);
+    }
+
+    #[test]
+    fn a_commit_may_be_absent_only_if_it_is_listed_whole() {
+        for (values, may_exclude_commits, listed, expected) in [
+            ("d1 c1", true, "d0 c0", vec![]),
+            ("d1 c1", false, "d0 c0", vec![ConfirmedCommitsSurvive]),
+            ("d1 c1", true, "d2 c2", vec![ConfirmedCommitsSurvive]),
+            ("d1 c1", true, "d0,c0", vec![ConfirmedCommitsSurvive, ExcludedCommitsAreRecoverable]),
+            ("d1 c1", true, "d0 c0,d0 c0", vec![ExcludedCommitsAreRecoverable]),
+            ("d1 c1", true, "d0 c0,d3 c3", vec![ExcludedCommitsAreRecoverable]),
+            ("d0 c0 d1 c1", true, "d0 c0", vec![ExcludedCommitsAreRecoverable]),
+        ] {
+            let excluded = listed.split(',').map(|commit| commit.split(' ').map(entry).collect()).collect();
+            let history = History { may_exclude_commits, excluded, ..history("d0 c0") };
+            assert_eq!(violated([values; 2], &history), expected, "{values}, listed: {listed}");
+        }
+    }
+
+    #[test]
+    fn other_offsets_do_not_hide_different_entries() {
+        for (third, expected) in [("d0 c0 d1 c1", true), ("d0 c0 d2 c2", false)] {
+            let ledgers = [ledger(0, "d0 c0 d1 c1"), ledger(5, "d0 c0 d1 c1"), ledger(0, third)];
+            assert_eq!(history("").check(&ledgers)[0].detail.contains("at other offsets"), expected);
+        }
     }
 }

@@ -194,6 +194,10 @@ if [[ $release:$component == 0.3.0:kafka-failover ]]; then
     # A corrected result: after a forced move, the test expects a new event at the offset of an acknowledged one.
     edit 's/(end_offset\("eu", topic\) ==) 7/\1 2 * 10**11 + 7/
         s/\(1, "second"\), \(7, "third"\)/(10**11 + 1, "second"), (2 * 10**11 + 7, "third")/' "$kafka/clients/python/test_failover.py"
+    # A corrected result: the test expects the cut before an open transaction, which lost the commits behind it.
+    edit 's/"before", "after", "open", "unmirrored"/"before", "open", "after", "unmirrored"/' "$kafka/clients/python/test_failover.py"
+    # This expected failure now passes.
+    edit 's/pytest.param\(False, marks=UNKNOWN_GROUP\)/False/' "$kafka/clients/python/test_failover_applications.py"
 fi
 # Go's test cache does not notice a new server binary.
 GOFLAGS="$(go env GOFLAGS 2>/dev/null || true) -count=1"

@@ -31,7 +31,12 @@ SERVER = [
     *(f"services/{folder}/src/*" for folder in ("api/*", "billing/*", "common/*", "schemas/*", "node")),
 ]
 COMMAND = ["services/cli/*", "services/tools/*/src/*"]
-FAILOVER_FILES = ["services/api/admin/src/homes/*", "services/api/sequencer/*", "services/api/groups/*"]
+FAILOVER_FILES = [
+    "services/api/admin/src/homes/*",
+    "services/api/admin/src/operate/failover/*",
+    "services/api/sequencer/*",
+    "services/api/groups/*",
+]
 KAFKA_FILES = ["services/api/kafka/*", "services/api/sessions/*", "services/api/coordination/*"]
 NODE_SIMULATION_FILES = ["chaos/hosts/*", "chaos/nodes/*", *SERVER]
 SIMULATED_FILES = [*DATA_PATH, "chaos/sim/*"]
@@ -81,6 +86,7 @@ CHAOS_PARTS = {
     ],
     "smoke": ["stored::", "kills::"],
     "failover": ["one_order::"],
+    "upgrade": ["upgrade::"],
     "machines": ["cluster::", "disks::", "network::", "short::", "partitions_and_clocks::"],
     "storage": ["damage::", "full_disk::", "gaps::", "identity::", "restored::", "settling_kills::"],
     "other": ["."],
@@ -100,8 +106,8 @@ def tests_of_part(parts: dict[str, list[str]], part: str) -> str:
 # Kinds of scenario
 
 
-def chaos(part: str, *covers: str) -> Step:
-    command = nextest(f"{CHAOS_TESTS} & {tests_of_part(CHAOS_PARTS, part)}")
+def chaos(part: str, *covers: str, setup: str = "") -> Step:
+    command = setup + nextest(f"{CHAOS_TESTS} & {tests_of_part(CHAOS_PARTS, part)}")
     return replace(
         rust_tests(f"chaos:{part}", command, covers=["chaos/src/*", "chaos/tests/*", *covers]), random_seed=True
     )
@@ -205,6 +211,12 @@ ROTATION = [
 ON_DEMAND = [
     chaos("long", *SERVER, *COMMAND),
     chaos("failover", *FAILOVER_FILES),
+    chaos(
+        "upgrade",
+        *SERVER,
+        setup="MERIDIAN_PREVIOUS_BIN=${MERIDIAN_PREVIOUS_BIN:-$(chaos/released/build-previous.sh)}\n"
+        "export MERIDIAN_PREVIOUS_BIN\n",
+    ),
     # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
     model("ordered-3"),
     kafka_clients("connect"),

@@ -36,8 +36,6 @@ pub struct Cluster {
     pub possible_forced_failovers: Cell<u32>,
     /// The tenant, name and partition count of each stream that may grow.
     pub growing_streams: RefCell<Vec<(&'static str, String, u32)>>,
-    /// The groups and queues that planned failovers reported as moved.
-    pub groups_moved_as_planned: RefCell<Vec<serde_json::Value>>,
     started_at: Instant,
     command_count: Cell<u32>,
 }
@@ -65,7 +63,6 @@ impl Cluster {
             is_last_block_damaged: Cell::default(),
             possible_forced_failovers: Cell::default(),
             growing_streams: RefCell::default(),
-            groups_moved_as_planned: RefCell::default(),
             started_at: Instant::now(),
             command_count: Cell::default(),
         }

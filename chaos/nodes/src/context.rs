@@ -105,10 +105,6 @@ impl Context {
     /// Call this once, when the workload has ended.
     pub async fn circumstances(&self) -> BTreeSet<Circumstance> {
         for stream in self.initial_partitions.take().into_keys() {
-            let is_own = |group: &Value| group["tenant"] == self.tenant && group["stream"] == stream;
-            if self.cluster.groups_moved_as_planned.borrow().iter().any(is_own) {
-                self.observe(Circumstance::ConsumersMovedAsPlanned);
-            }
             for (region, at) in self.forced_moves(&stream).await {
                 let seconds = at.elapsed().unwrap_or_default().as_secs_f64();
                 self.cluster.add_to_timeline(format_args!(

@@ -18,53 +18,16 @@ struct KnownFailure {
 
 const FAILOVER: &[KnownFailure] = &[
     KnownFailure {
-        name: "a forced move drops commits that follow an open transaction",
-        invariants: &[ConfirmedCommitsSurvive],
-        trigger: |_, failure| {
-            failure.workload == Some((Bank, Home)) && failure.follows(CommitBehindOpenTransaction)
-        },
-    },
-    KnownFailure {
-        name: "a commit succeeds in one region, although its stream requires two",
-        invariants: &[ConfirmedCommitsSurvive],
-        trigger: |plan, failure| {
-            failure.workload == Some((Bank, Home))
-                && failure.follows(CommitBeforeMove)
-                && plan.min_regions > 1
-        },
-    },
-    KnownFailure {
-        name: "a replaced home confirms commits",
-        invariants: &[ConfirmedCommitsSurvive],
-        trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(CommitAfterMove),
-    },
-    KnownFailure {
-        name: "a forced move cuts each stream and group separately, and does not report excluded commits",
-        invariants: &[TransactionsAreWhole, ConfirmedCommitsSurvive, InputIsProcessedOnce],
-        trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
-    },
-    KnownFailure {
-        name: "regions disagree on Kafka offsets after a forced move",
+        name: "a region whose catalog lags behind its mirrors shows events at other Kafka offsets",
         invariants: &[ReadersAgree],
-        trigger: |_, failure| failure.workload == Some((Bank, Home)) && failure.follows(ForcedMove),
+        trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("at other offsets"),
     },
     KnownFailure {
-        name: "a retry across a forced move is stored twice",
+        name: "a retry across a forced move is delivered twice if it changed partition or was deleted",
         invariants: &[RetriesAreStoredOnce],
-        trigger: |_, failure| matches!(failure.workload, Some((_, Home))) && failure.follows(ForcedMove),
-    },
-    KnownFailure {
-        name: "latest-by-key readers and other readers order late events differently",
-        invariants: &[TablesAreCurrent],
-        trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
-    },
-    KnownFailure {
-        name: "latest-by-key readers order the events of successive homes by their clocks",
-        invariants: &[TablesAreCurrent],
         trigger: |plan, failure| {
-            failure.workload == Some((Events, Home))
-                && plan.has(ClockJump)
-                && (plan.has(PlannedFailover) || failure.follows(ForcedMove))
+            failure.follows(ForcedMove)
+                && matches!(failure.workload, Some((workload, Home)) if workload == Retention || plan.has(AddPartitions))
         },
     },
     KnownFailure {
@@ -76,24 +39,9 @@ const FAILOVER: &[KnownFailure] = &[
         },
     },
     KnownFailure {
-        name: "a planned failover repeats finished jobs",
-        invariants: &[FinishedWorkStaysFinished],
-        trigger: |_, failure| {
-            matches!(failure.workload, Some((Queue, _))) && failure.follows(ConsumersMovedAsPlanned)
-        },
-    },
-    KnownFailure {
-        name: "a global group or queue changes region without its latest state",
-        invariants: &[
-            FinishedWorkStaysFinished,
-            OneOwnerAtATime,
-            KeysStayInOrder,
-            InputIsProcessedOnce,
-            FailedJobsBecomeDeadLetters,
-        ],
-        trigger: |_, failure| {
-            failure.follows(ConsumersChangedRegion) && !failure.violation.detail.contains("no dead letter")
-        },
+        name: "a transactional consumer group changes region without its latest offsets",
+        invariants: &[InputIsProcessedOnce],
+        trigger: |_, failure| failure.follows(ConsumersChangedRegion),
     },
 ];
 

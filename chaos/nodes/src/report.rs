@@ -30,16 +30,8 @@ pub struct Failure {
 pub enum Circumstance {
     /// The home of one of its streams was moved without a handover.
     ForcedMove,
-    /// A lost commit was confirmed by a home that had already been replaced.
-    CommitAfterMove,
-    /// A lost commit was confirmed before a forced move, while an earlier transaction was open.
-    CommitBehindOpenTransaction,
-    /// A lost commit was confirmed before a forced move, and no earlier transaction was open.
-    CommitBeforeMove,
     /// Another region took over its global group or queue.
     ConsumersChangedRegion,
-    /// A planned failover reported that it had moved its global group or queue.
-    ConsumersMovedAsPlanned,
     /// Its group or queue passed over an event, for which the workload then waits in vain.
     EventSkipped,
     LastBlockDamaged,

@@ -41,9 +41,6 @@ pub async fn run(cluster: &Cluster, step: &Step) {
                     .await;
             let result: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
             if result["forced"] == false {
-                let groups = result["groups"].as_array().into_iter().flatten();
-                let moved = groups.filter(|group| group["error"].is_null() && group["pending"] == false);
-                cluster.groups_moved_as_planned.borrow_mut().extend(moved.cloned());
                 cluster.possible_forced_failovers.update(|count| count - 1);
             }
         }

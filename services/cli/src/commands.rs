@@ -61,7 +61,7 @@ pub enum Command {
     /// List gaps: events that were deleted everywhere before a region could mirror them.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Gap(gap::Command),
-    /// List and skip stalled Kafka transactions, which block readers while the producer's region is unreachable.
+    /// List and skip stalled Kafka transactions, and recover those that a forced move excluded.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Transaction(transaction::Command),
     /// Show a live view of all regions: nodes, links and data at risk (RPO).
@@ -319,6 +319,7 @@ mod tests {
             "meridian region remove eu --no-wait --discard-history --yes --cluster c.json",
             "meridian region remove eu --force --dry-run --json --endpoint a:1",
             "meridian region failover us --to eu --force --dry-run --json --cluster c.json",
+            "meridian region failback us --dry-run --yes --json --cluster c.json",
             "meridian region restore us --lost 1,2 --dry-run --cluster c.json",
             "meridian region set-replication 5 --cluster c.json --region us",
             "meridian verify flights --json --cluster c.json",
@@ -331,6 +332,7 @@ mod tests {
             "meridian gap list flights --endpoint a:1",
             "meridian transaction list flights --json --cluster c.json",
             "meridian transaction skip flights --origin us --partition 3 --yes --cluster c.json --region eu",
+            "meridian transaction excluded flights --events --allow-incomplete --endpoint a:1",
             "meridian top --cluster c.json",
             "meridian top --once --endpoint a:1",
             "meridian check --skip access,quorum --json --cluster c.json",

@@ -1,6 +1,8 @@
 //! Implements `meridian transaction`, which lists and skips stalled Kafka transactions. Such a transaction blocks
 //! readers because the region that started it is unreachable.
 
+mod excluded;
+
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -27,6 +29,9 @@ pub enum Command {
     /// skipped events, even if the transactions were committed. Meridian clients are notified of the gap; Kafka
     /// consumers receive one error.
     Skip(SkipTransactionsArgs),
+    /// List the Kafka transactions that a stream's old home committed, but that a forced move excluded. Readers treat
+    /// them as aborted. With --events, print their events so that you can publish them again.
+    Excluded(excluded::Args),
 }
 
 /// Arguments for `transaction list`.
@@ -145,6 +150,7 @@ pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::List(args) => list_transactions(args).await,
         Command::Skip(args) => skip_transactions(args).await,
+        Command::Excluded(args) => Box::pin(excluded::run(args)).await,
     }
 }
 

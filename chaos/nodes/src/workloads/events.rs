@@ -158,6 +158,7 @@ async fn subscribe(
     }
     while !should_stop(reading) {
         let item = timeout(POLL_INTERVAL, consumer.next()).await.ok().transpose()?;
+        reading.may_have_hidden_retries = may_have_late_events(writer.context);
         if let Some(cursor) = consumer.cursor() {
             reading.cursor = Some(cursor.clone());
         }

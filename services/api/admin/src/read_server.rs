@@ -378,6 +378,11 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadLogEndsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        if !request.shards.is_empty() {
+            let shards =
+                admin.reads().local_applied_ends(&parse_shards(&request.shards)?.into_iter().collect()).await;
+            return Ok(Response::new(v1::ReadLogEndsResponse { shards, ..Default::default() }));
+        }
         let region = request.lanes_of_region.and_then(|id| u16::try_from(id).ok());
         let lanes_of = region.map(meridian_types::RegionId);
         Ok(Response::new(crate::operate::drain::local_log_ends(&admin, lanes_of).await?))

@@ -130,12 +130,35 @@ impl PartitionOwnership {
 }
 
 /// The committed positions of one partition, by origin.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PartitionPositions {
     pub next_offsets: BTreeMap<Origin, Offset>,
     pub committed_at: Timestamp,
     /// Opaque metadata that members commit with the positions.
     pub offset_metadata: BTreeMap<Origin, String>,
+    pub history: Option<meridian_wire::v1::PositionHistory>,
+}
+
+// The message contains no floating-point numbers.
+impl Eq for PartitionPositions {}
+
+impl PartitionPositions {
+    /// Returns the length of the metadata that it replaces.
+    pub(crate) fn set(&mut self, origin: Origin, next: Offset, metadata: &str) -> usize {
+        self.next_offsets.insert(origin, next);
+        let replaced = match metadata {
+            "" => self.offset_metadata.remove(&origin),
+            _ => self.offset_metadata.insert(origin, metadata.to_owned()),
+        };
+        replaced.map_or(0, |replaced| replaced.len())
+    }
+
+    /// Records that the positions no longer depend on the outcome of a transaction.
+    pub(crate) fn end_transactional_commits(&mut self) {
+        if let Some(history) = &mut self.history {
+            (history.base_number, history.base) = (history.last.unwrap_or_default().number, Vec::new());
+        }
+    }
 }
 
 /// A member's request to commit positions.
@@ -179,6 +202,8 @@ pub struct Group {
     /// A lower bound for [`Group::effective_term`], set when a regional group becomes global. The term is the ownership
     /// generation, which decides which region's copy of the group is newest.
     pub min_term: u64,
+    /// The term of the stream's home when this global group became active in its region, or 0 if unknown.
+    pub home_term: u32,
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
@@ -213,6 +238,7 @@ impl Group {
         Self {
             term,
             min_term: 0,
+            home_term: 0,
             deletion_protection: false,
             is_global,
             created_at,
@@ -500,15 +526,10 @@ impl Group {
             if current_offset != Some(next_offset)
                 || positions.offset_metadata.get(&origin) != offset_metadata
             {
-                positions.next_offsets.insert(origin, next_offset);
-                let old_metadata = match offset_metadata {
-                    Some(offset_metadata) => {
-                        positions.offset_metadata.insert(origin, offset_metadata.clone())
-                    }
-                    None => positions.offset_metadata.remove(&origin),
-                };
-                self.offset_metadata_bytes += offset_metadata.map_or(0, String::len);
-                self.offset_metadata_bytes -= old_metadata.map_or(0, |old_metadata| old_metadata.len());
+                let offset_metadata = offset_metadata.map_or("", String::as_str);
+                self.offset_metadata_bytes += offset_metadata.len();
+                self.offset_metadata_bytes -= positions.set(origin, next_offset, offset_metadata);
+                positions.end_transactional_commits();
                 changed_partitions.insert(partition);
             }
         }

@@ -8,11 +8,13 @@
 mod assignment;
 pub mod backlog;
 pub mod colocation;
+pub mod commit_journal;
 pub mod compaction;
 pub mod departed;
 pub mod export;
 pub mod group;
 pub mod kafka;
+mod position_history;
 pub mod queue;
 pub mod queue_settings;
 pub mod stored;

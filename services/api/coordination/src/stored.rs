@@ -8,6 +8,7 @@
 //! - 2 to 4: work queues (`queue/rows.rs`)
 //! - 5: transactions (`transactions.rs`)
 //! - 6: Kafka group membership (`kafka/stored.rs`)
+//! - 7: the commit journal (`commit_journal.rs`)
 
 use std::time::{Duration, Instant};
 
@@ -123,6 +124,11 @@ pub(super) fn encode_row(key: Vec<u8>, value: &impl meridian_wire::Message) -> S
 impl Group {
     /// The row of the group and its members.
     pub fn encode_row(&self, id: &GroupId) -> StateRow {
+        self.encode_row_with_handover(id, None)
+    }
+
+    /// Like [`Group::encode_row`], but can record that the group now belongs to another region.
+    pub fn encode_row_with_handover(&self, id: &GroupId, handover: Option<v1::GroupHandover>) -> StateRow {
         let encode_member = |(id, member): (&std::sync::Arc<str>, &Member)| v1::StoredMember {
             member: id.to_string(),
             instance: member.instance_name.clone(),
@@ -153,6 +159,8 @@ impl Group {
             taken_from: self.previous_active_region.map_or(0, |region| u32::from(region.0)),
             queue: self.queue_settings.as_ref().map(QueueSettings::to_message),
             min_term: self.min_term,
+            handover,
+            home_term: self.home_term,
             oldest_partition_count: self.partition_colocation.partition_count_before_increases(),
         };
         encode_row(id.group_key(), &stored)
@@ -170,6 +178,7 @@ impl Group {
             term: self.term,
             committed_ms: positions.committed_at.0,
             lanes: positions.next_offsets.iter().map(lane).collect(),
+            history: positions.history.clone(),
         };
         let key = [&id.positions_key_prefix()[..], &partition.0.to_be_bytes()].concat();
         Some(encode_row(key, &stored))
@@ -185,6 +194,7 @@ impl Group {
         let start = Cursor::from_bytes(&stored.start).ok()?;
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
+        group.home_term = stored.home_term;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
         group.previous_active_region =
             u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
@@ -216,15 +226,13 @@ impl Group {
             let (Some(partition), Some(decoded)) = (partition, decoded) else { continue };
             let mut positions = PartitionPositions {
                 committed_at: Timestamp(decoded.committed_ms),
+                history: decoded.history,
                 ..PartitionPositions::default()
             };
             for v1::StoredPosition { origin, next, note } in decoded.lanes {
                 let Ok(origin) = meridian_wire::parse_origin(origin.as_ref()) else { continue };
-                positions.next_offsets.insert(origin, Offset(next));
-                if !note.is_empty() {
-                    group.offset_metadata_bytes += note.len();
-                    positions.offset_metadata.insert(origin, note);
-                }
+                positions.set(origin, Offset(next), &note);
+                group.offset_metadata_bytes += note.len();
             }
             group.committed_positions.insert(partition, positions);
         }

@@ -1,7 +1,8 @@
 //! The coordinator's state machine for Kafka transactions.
 //!
 //! A transaction's state row must be written to the log before a response is sent, and before a decision to commit or
-//! abort is acted on. A decision never changes. A producer is fenced once a newer producer takes its transactional id.
+//! abort is acted on. A decision never changes, unless a forced move excludes a commit that still awaits other regions.
+//! A producer is fenced once a newer producer takes its transactional id.
 //!
 //! A row's key is the concatenation of the kind byte 5, the tenant id as a `u32` and the transactional id.
 
@@ -10,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_storage::StateRow;
-use meridian_types::TenantId;
+use meridian_types::{StreamId, TenantId};
 use meridian_wire::{Message as _, v1};
 use v1::stored_transaction::State;
 use v1::transaction_request::{Add, Ask, Init, Lingering};
 use v1::transaction_response::Refusal;
 use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
 
+use crate::commit_journal::{CommitJournal, JOURNAL_KEY_PREFIX, PendingCommit, Verdict, written_parts};
 use crate::group::CurrentTime;
 use crate::stored::encode_row;
 
@@ -52,6 +54,8 @@ pub enum FenceCause {
     TimedOut,
     /// The producer has an unfinished transactional batch in a lane that its current transaction does not include.
     BatchOutsideTransaction,
+    /// A forced move excluded the commit before it was confirmed.
+    ExcludedByMove,
 }
 
 /// A report, for operators, that the coordinator has aborted a transaction and fenced its producer.
@@ -70,7 +74,7 @@ pub struct TransactionTable {
     transactions_by_key: BTreeMap<TransactionKey, StoredTransaction>,
     /// The deadline and row size of each open transaction.
     open_transactions: BTreeMap<TransactionKey, (Instant, usize)>,
-    /// Decided transactions, and whether a task has been started to complete each.
+    /// Decided transactions, and whether each awaits other regions or already has a task that completes it.
     ending_transactions: BTreeMap<TransactionKey, bool>,
     /// Each tenant's transactional ids that have no transaction in progress, ordered by last use.
     idle_transactional_ids: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
@@ -79,6 +83,7 @@ pub struct TransactionTable {
     batches_outside_transactions: BTreeSet<(i64, u64, u32, u64)>,
     /// Transactions to abort for producers that left batches open but have no transactional id.
     orphan_transactions_to_abort: Vec<StoredTransaction>,
+    journals: BTreeMap<TenantId, CommitJournal>,
     unwritten_rows: Vec<StateRow>,
     fenced_producers: Vec<FencedProducer>,
 }
@@ -91,6 +96,9 @@ impl TransactionTable {
             .get(TRANSACTION_KEY_PREFIX.len()..)
             .and_then(|rest| rest.first_chunk())
             .map(|id| u32::from_be_bytes(*id));
+        if let Some(tenant) = tenant.filter(|_| row.key.starts_with(&JOURNAL_KEY_PREFIX)) {
+            return self.journal(TenantId(tenant)).restore_row(row);
+        }
         let stored =
             StoredTransaction::decode(&row.value[..]).ok().filter(|stored| stored.producer.is_some());
         if let (Some(tenant), Some(stored)) = (tenant, stored) {
@@ -109,10 +117,86 @@ impl TransactionTable {
         self.ending_transactions.contains_key(key)
     }
 
-    /// Returns the lanes of this transactional ID's transaction, if it is open.
-    pub fn open_transaction_lanes(&self, key: &TransactionKey) -> &[v1::Lane] {
-        let open = self.transactions_by_key.get(key).filter(|_| self.open_transactions.contains_key(key));
-        open.map_or(&[], |transaction| &transaction.lanes)
+    pub fn get(&self, key: &TransactionKey) -> Option<&StoredTransaction> {
+        self.transactions_by_key.get(key)
+    }
+
+    pub fn journal(&mut self, tenant: TenantId) -> &mut CommitJournal {
+        self.journals.entry(tenant).or_insert_with(|| CommitJournal::new(tenant))
+    }
+
+    pub fn tenants_with_pending_commits(&self) -> Vec<TenantId> {
+        self.journals
+            .iter()
+            .filter(|(_, journal)| journal.pending().next().is_some())
+            .map(|(tenant, _)| *tenant)
+            .collect()
+    }
+
+    /// Records a commit that has just been decided. The record must be written together with the decision.
+    pub fn record_commit(&mut self, key: &TransactionKey, record: v1::CommitRecord, now: CurrentTime) {
+        debug_assert_eq!(self.ending_transactions.get(key), Some(&false), "the commit has no markers yet");
+        let Some(mut stored) = self.get(key).cloned() else { return };
+        let number = self.journal(key.0).last_number() + 1;
+        for positions in &mut stored.positions {
+            let part = record
+                .parts
+                .iter()
+                .find(|part| part.group == positions.group && Some(part.stream_id) == stream_of(positions));
+            positions.commit =
+                part.and_then(|part| Some(v1::CommitId { number, ..part.positions.values().next()?.id? }));
+        }
+        stored.awaits_regions = !record.waiting_id.is_empty();
+        stored.journalled_streams = written_parts(&record).map(|part| part.stream_id).collect();
+        let rows = self.journal(key.0).append(record);
+        self.unwritten_rows.extend(rows);
+        self.update(key.clone(), stored, now);
+    }
+
+    /// Settles a tenant's journal, and completes or aborts the commits that waited for it.
+    pub fn settle_commits(
+        &mut self,
+        tenant: TenantId,
+        judge: impl Fn(&PendingCommit) -> Verdict,
+        now: CurrentTime,
+    ) {
+        let (rows, verdicts) = self.journal(tenant).settle(judge);
+        let still_waiting: BTreeSet<String> =
+            self.journal(tenant).pending().map(|commit| commit.record.waiting_id.clone()).collect();
+        // Only an id's last record can be the one that it waits for.
+        for (id, verdict) in verdicts.into_iter().rev().filter(|(id, _)| !still_waiting.contains(id)) {
+            self.stop_awaiting_regions((tenant, id), verdict, now);
+        }
+        self.unwritten_rows.extend(rows);
+    }
+
+    /// Follows changes of streams: completes the waiting commits that no longer need other regions, and removes
+    /// deleted streams from the journals.
+    pub fn on_streams_changed(
+        &mut self,
+        needs_regions: impl Fn(&[u64]) -> bool,
+        is_deleted: impl Fn(StreamId) -> bool,
+        now: CurrentTime,
+    ) {
+        let is_released = |key: &&TransactionKey| {
+            self.get(key).is_some_and(|stored| !needs_regions(&stored.journalled_streams))
+        };
+        for key in self.ending_transactions.keys().filter(is_released).cloned().collect::<Vec<_>>() {
+            self.stop_awaiting_regions(key, Verdict::Keep, now);
+        }
+        self.unwritten_rows
+            .extend(self.journals.values_mut().flat_map(|journal| journal.forget_streams(&is_deleted)));
+    }
+
+    fn stop_awaiting_regions(&mut self, key: TransactionKey, verdict: Verdict, now: CurrentTime) {
+        let Some(mut stored) = self.get(&key).filter(|stored| stored.awaits_regions).cloned() else { return };
+        stored.awaits_regions = false;
+        if verdict == Verdict::Exclude {
+            let producer = stored.producer;
+            self.fence(key, stored, producer, FenceCause::ExcludedByMove, now);
+        } else {
+            self.update(key, stored, now);
+        }
     }
 
     /// Lets other principals use a transactional id if `is_valid` rejects the principal that owns the id. The release
@@ -277,6 +361,9 @@ impl TransactionTable {
         stored.lanes.extend(&add.lanes);
         stored.lanes.sort_by_key(sort_key);
         stored.lanes.dedup();
+        for (stream, term) in &add.home_terms {
+            stored.home_terms.entry(*stream).or_insert(*term);
+        }
         add.positions
             .iter()
             .for_each(|positions| merge_transaction_positions(&mut stored.positions, positions));
@@ -427,6 +514,8 @@ impl TransactionTable {
                 lanes,
                 positions: Vec::new(),
                 owner: String::new(),
+                home_terms: BTreeMap::new(),
+                journalled_streams: Vec::new(),
                 id: stored.id.clone(),
                 ..*stored
             }
@@ -482,7 +571,7 @@ impl TransactionTable {
             return;
         };
         stored.set_state(if stored.state() == State::Committing { State::Committed } else { State::Aborted });
-        (stored.lanes, stored.positions) = Default::default();
+        (stored.lanes, stored.positions, stored.home_terms, stored.journalled_streams) = Default::default();
         self.update(key, stored, now);
     }
 
@@ -531,7 +620,9 @@ impl TransactionTable {
             .unwrap_or(now.instant + Duration::from_millis(stored.timeout_ms.into()));
         match stored.state() {
             State::Open => drop(self.open_transactions.insert(key.clone(), (deadline, stored.encoded_len()))),
-            State::Committing | State::Aborting => drop(self.ending_transactions.insert(key.clone(), false)),
+            State::Committing | State::Aborting => {
+                drop(self.ending_transactions.insert(key.clone(), stored.awaits_regions))
+            }
             State::Unspecified | State::Committed | State::Aborted => {
                 self.idle_transactional_ids
                     .entry(key.0)
@@ -567,18 +658,34 @@ fn begin_transaction(stored: &mut StoredTransaction, now: CurrentTime) {
     (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.wall_time.0);
 }
 
+fn stream_of(positions: &v1::TransactionPositions) -> Option<u64> {
+    Some(positions.lanes.first()?.lane?.stream_id)
+}
+
+/// Arranges a group's positions by partition.
+pub fn positions_to_part(positions: &v1::TransactionPositions) -> v1::CommitPart {
+    let mut part = v1::CommitPart {
+        stream_id: stream_of(positions).unwrap_or(0),
+        group: positions.group.clone(),
+        ..Default::default()
+    };
+    for position in &positions.lanes {
+        let commit = part.positions.entry(position.lane.unwrap_or_default().partition).or_default();
+        commit.id = positions.commit;
+        commit.lanes.push(position.clone());
+    }
+    part
+}
+
 /// Merges a consumer group's `new_positions` into the positions that a transaction will commit. A new position replaces
 /// any earlier position for the same lane.
 fn merge_transaction_positions(
     merged: &mut Vec<v1::TransactionPositions>,
     new_positions: &v1::TransactionPositions,
 ) {
-    let stream =
-        |entry: &v1::TransactionPositions| entry.lanes.first().and_then(|first| Some(first.lane?.stream_id));
-    match merged
-        .iter_mut()
-        .find(|existing| existing.group == new_positions.group && stream(existing) == stream(new_positions))
-    {
+    match merged.iter_mut().find(|existing| {
+        existing.group == new_positions.group && stream_of(existing) == stream_of(new_positions)
+    }) {
         Some(existing) => {
             existing.lanes.retain(|old| new_positions.lanes.iter().all(|position| position.lane != old.lane));
             existing.lanes.extend_from_slice(&new_positions.lanes);

@@ -25,13 +25,12 @@ fn lane(partition: u32) -> v1::Lane {
 fn add_position(partition: u32, next: u64) -> Ask {
     let lanes = vec![v1::CommittedLane { lane: Some(lane(partition)), next, ..Default::default() }];
     Ask::Add(Add {
-        lanes: Vec::new(),
-        positions: vec![v1::TransactionPositions { group: "g".to_owned(), lanes }],
+        positions: vec![v1::TransactionPositions { group: "g".to_owned(), lanes, commit: None }], ..Add::default()
     })
 }
 
 fn add_lane_request(partition: u32) -> Ask {
-    Ask::Add(Add { lanes: vec![lane(partition)], positions: Vec::new() })
+    Ask::Add(Add { lanes: vec![lane(partition)], ..Add::default() })
 }
 
 impl TestCoordinator {

@@ -7,6 +7,7 @@ mod commit;
 mod failover;
 mod handover;
 mod inherit;
+mod journalled_commits;
 mod protection;
 mod queue;
 mod reset_and_delete;
@@ -154,6 +155,7 @@ impl GroupManager {
             ApiError::new(Reason::InvalidArgument, "the request does not specify an operation")
         })?;
         Box::pin(call.inherit_from_deleted_stream(&operation)).await?;
+        call.undo_excluded_commits().await?;
         match &operation {
             Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
                 let may_create_global =
@@ -180,6 +182,9 @@ impl GroupManager {
             Ask::Heartbeat(heartbeat) => call.heartbeat(heartbeat).await.map(Answer::Heartbeat),
             Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
             Ask::CommitOfTransaction(commit) => call.commit_transactional(&commit).await.map(Answer::Commit),
+            Ask::JournalledCommit(commit) => {
+                call.apply_journalled_commit(commit).await.map(Answer::GroupTerm)
+            }
             Ask::Transaction(_) | Ask::KafkaMembership(_) => {
                 Err(invalid_argument("invalid request: this operation must not specify a stream"))
             }
@@ -247,7 +252,10 @@ impl GroupRequestContext<'_> {
             region_votes = failover::active_region_votes(&statuses, &manager.local_node().region.to_string());
         }
         let positions = manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
-        let group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
+        let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
+        if let Some(group) = group.as_mut().filter(|_| group_record.shard != leader.id) {
+            Box::pin(self.complete_mirrored_commits(group, group_record.shard.origin)).await?;
+        }
         if group.is_none() && !group_record.stored_group.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
              stored state; upgrade the node";

@@ -19,6 +19,7 @@ pub mod protection;
 pub mod queue;
 pub mod queue_service;
 pub mod region_failover;
+pub mod region_inventory;
 pub mod routing;
 pub mod runtime;
 mod share_groups;

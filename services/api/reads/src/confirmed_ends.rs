@@ -111,7 +111,7 @@ impl ReadRouter {
     }
 
     /// Returns whether this node is confirmed to lead a shard and has applied everything acknowledged before the call.
-    async fn confirm_leadership(&self, shard: ShardId) -> bool {
+    pub(crate) async fn confirm_leadership(&self, shard: ShardId) -> bool {
         let LeaderLocation::Local(handle) = self.region().leader_location(shard) else { return false };
         let surviving_seq = self.last_seq_surviving_restore(shard);
         let leadership_confirmed = async {

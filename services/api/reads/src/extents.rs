@@ -35,7 +35,8 @@ impl ReadRouter {
         if first_open >= end {
             first_open
         } else {
-            self.skipped_transactions_end_offset(lane).clamp(first_open, end)
+            let decided_end = self.catalog().state().homes().decided_end(lane, end);
+            self.skipped_transactions_end_offset(lane).max(decided_end).clamp(first_open, end)
         }
     }
 

@@ -53,7 +53,9 @@ pub async fn query_local_lane_index(
                 transaction_start: open_transactions.get(&id).map(|first_offset| first_offset.0),
             }));
         }
-        Ok(v1::ReadLaneIndexResponse { at: offset.map(|offset| offset.0), producers, ..Default::default() })
+        let end_without_transactions = (!reader.lane_has_transactions(lane)?).then_some(state.end_offset.0);
+        let at = offset.map(|offset| offset.0);
+        Ok(v1::ReadLaneIndexResponse { at, producers, end_without_transactions, ..Default::default() })
     })
     .await
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use meridian_batch::BatchView;
+use meridian_metadata::catalog::CutOutcome;
 use meridian_shard::ReadError;
 use meridian_storage::FrameKind;
 use meridian_storage::index::TransactionStatus;
@@ -103,7 +104,8 @@ impl ReadRouter {
         });
         let mut batches: Vec<LaneBatch> = batches.collect();
         if batches.iter().any(|batch| transactional_producer_id(batch).is_some()) {
-            Box::pin(self.resolve_transaction_outcomes(lane, &mut batches)).await?;
+            Box::pin(self.resolve_transaction_outcomes(lane, &mut batches, lane_read.lane_end_offset))
+                .await?;
         }
         Ok((batches, lane_read.lane_end_offset))
     }
@@ -112,6 +114,7 @@ impl ReadRouter {
         &self,
         lane: Lane,
         batches: &mut [LaneBatch],
+        lane_end: Offset,
     ) -> Result<(), ApiError> {
         let (Some(first_batch), Some(last_batch)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, end_offset) =
@@ -125,18 +128,36 @@ impl ReadRouter {
             ))
         };
         let (outcomes, start) = run_blocking(look_up_outcomes).await?;
-        let transactions_skipped_before = self.skipped_transactions_end_offset(lane);
-        for batch in batches {
+        for batch in &mut *batches {
             let Some(producer) = transactional_producer_id(batch) else { continue };
-            batch.transaction_status = match outcomes.status(producer, batch.base_offset) {
-                _ if batch.next_offset() <= start => TransactionStatus::Unknown,
-                TransactionStatus::Open if batch.base_offset < transactions_skipped_before => {
-                    TransactionStatus::Unknown
-                }
-                outcome => outcome,
+            batch.transaction_status = match batch.next_offset() <= start {
+                true => TransactionStatus::Unknown,
+                false => outcomes.status(producer, batch.base_offset),
             };
         }
+        self.apply_transaction_cuts(lane, batches, lane_end);
+        let skipped_before = self.skipped_transactions_end_offset(lane);
+        for batch in batches {
+            if batch.transaction_status == TransactionStatus::Open && batch.base_offset < skipped_before {
+                batch.transaction_status = TransactionStatus::Unknown;
+            }
+        }
         Ok(())
+    }
+
+    /// Applies the decisions of forced moves. The node that stores the batches and the node that requested them both do
+    /// this, because either may know of a move first.
+    pub(crate) fn apply_transaction_cuts(&self, lane: Lane, batches: &mut [LaneBatch], lane_end: Offset) {
+        let catalog = self.catalog().state();
+        for batch in batches {
+            let Some(producer) = transactional_producer_id(batch) else { continue };
+            let outcome = catalog.homes().cut_outcome(lane, producer, batch.base_offset, lane_end);
+            batch.transaction_status = match (outcome, batch.transaction_status) {
+                (CutOutcome::Excluded, _) => TransactionStatus::Aborted,
+                (CutOutcome::CommittedIfOpen, TransactionStatus::Open) => TransactionStatus::Committed,
+                (_, status) => status,
+            };
+        }
     }
 }
 

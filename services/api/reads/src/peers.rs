@@ -132,6 +132,7 @@ impl PeerReadClient<'_> {
             let mut batches = Vec::new();
             while let Some(response) = responses.message().await? {
                 if let Some(end) = response.end {
+                    self.0.apply_transaction_cuts(lane, &mut batches, Offset(end));
                     return Ok((batches, Offset(end)));
                 }
                 let (base_offset, event_count, transaction_status) = (
@@ -457,9 +458,11 @@ impl PeerReadClient<'_> {
         self,
         node: NodeId,
         lanes_of: Option<RegionId>,
+        only_shards: &BTreeSet<ShardId>,
     ) -> Result<v1::ReadLogEndsResponse, PeerError> {
         let lanes_of_region = lanes_of.map(|region| region.0.into());
-        let request = v1::ReadLogEndsRequest { call: self.call_header(node), lanes_of_region };
+        let shards = only_shards.iter().copied().map(v1::ShardRef::from).collect();
+        let request = v1::ReadLogEndsRequest { call: self.call_header(node), lanes_of_region, shards };
         let mut client = self.client(node)?;
         self.await_unless_unreachable(node, async { Ok(client.read_log_ends(request).await?.into_inner()) })
             .await

@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::{BatchView, batch_without_events, with_offset_and_epoch};
+use meridian_batch::{BatchView, with_offset_and_epoch};
 use meridian_gateway::Gateway;
-use meridian_gateway::late_events::{add_late_event_headers, is_transactional_data};
+use meridian_gateway::late_events::resolve_late_kafka_batches;
 use meridian_reads::lane_read::damaged_batch_error;
 use meridian_sequencer::StreamOrder;
 use meridian_types::home::{Span, StreamHome};
-use meridian_types::settings::CleanupPolicy;
 use meridian_types::{Lane, Offset, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
@@ -256,9 +255,13 @@ async fn combine_home_stream_reads(
         true => span.stream_offset(read.start_offset).max(bounds.start_offset),
         false => bounds.start_offset.min(fetch.from_offset),
     };
-    let hides_events = span.is_late && is_compacted(gateway, lane.stream);
+    if span.is_late {
+        let stored = std::mem::take(&mut read.batches);
+        (read.batches, read.aborted_batch_offsets) =
+            resolve_late_kafka_batches(gateway, home, lane, lane_from, stored).await?;
+    }
     let (stored_aborted, mut read_end) = (std::mem::take(&mut read.aborted_batch_offsets), Offset::ZERO);
-    for mut batch in std::mem::take(&mut read.batches) {
+    for batch in std::mem::take(&mut read.batches) {
         let damaged_error = |error| damaged_batch_error(lane, lane_from, &error);
         let view = BatchView::new(&batch).map_err(damaged_error)?;
         let (base_offset, epoch) = (view.base_offset(), view.partition_leader_epoch());
@@ -267,12 +270,8 @@ async fn combine_home_stream_reads(
         }
         let stream_offset = span.stream_offset(base_offset);
         read_end = stream_offset.plus(u64::from(view.last_offset_delta().unsigned_abs()) + 1);
-        if hides_events && !view.is_control() {
-            batch = batch_without_events(&batch).map_err(damaged_error)?;
-        } else if stored_aborted.contains(&base_offset) || (span.is_late && is_transactional_data(&batch)) {
+        if stored_aborted.contains(&base_offset) {
             read.aborted_batch_offsets.push(stream_offset);
-        } else if span.is_late {
-            batch = add_late_event_headers(gateway, span.origin, batch).await;
         }
         read.batches.push(if stream_offset == base_offset {
             batch
@@ -289,10 +288,4 @@ async fn combine_home_stream_reads(
         if fetch.read_committed { bounds.stable_offset.max(read_end) } else { bounds.stable_offset };
     debug_assert!(read.stable_offset <= read.end_offset, "the stable offset never exceeds the end offset");
     Ok(read)
-}
-
-/// Whether the stream is compacted. Its readers keep the last value of each key, which a late event would overwrite.
-fn is_compacted(gateway: &Gateway, stream: StreamId) -> bool {
-    let catalog = gateway.catalog().state();
-    catalog.stream(stream).is_some_and(|row| CleanupPolicy::effective(&row.settings.labels, false).compact)
 }

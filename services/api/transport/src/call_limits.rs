@@ -71,6 +71,7 @@ impl CallKind {
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
             | "/meridian.v1.SearchService/SearchEvents"
+            | "/meridian.v1.TopologyService/ListExcludedCommits"
             // `Settle` shares the larger size limit of calls that carry a cursor, because it may carry the outcomes of
             // a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::UnaryWithCursor,

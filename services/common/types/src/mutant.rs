@@ -155,6 +155,12 @@ pub enum NodeMutant {
     LettersNotNoted,
     /// Pending state rows are written to the log in arbitrary order, one per frame, instead of together.
     RowsTornApart,
+    /// A home with automatic failover confirms writes without a lease.
+    NoLease,
+    /// A commit is confirmed before other regions store it, although its streams require them.
+    CommitWithoutMajority,
+    /// A forced move keeps a commit whose events are not all mirrored.
+    CutNotClosed,
 }
 
 impl NodeMutant {

@@ -513,6 +513,14 @@ impl LogReader {
             .map_or(state.end_offset, |first| first.clamp(state.start_offset, state.end_offset)))
     }
 
+    /// Whether the lane has had a transaction since it was last empty.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn lane_has_transactions(&self, lane: Lane) -> Result<bool, ReadError> {
+        Ok(self.index.lane_has_transactions(lane)?)
+    }
+
     /// Returns the open transactions of all lanes.
     ///
     /// # Errors

@@ -151,7 +151,11 @@ impl ClientServers {
         tasks.spawn(gateway.clone().run_sequencer());
         tasks.spawn(meridian_reads::lane_index::run_producer_lookups(gateway.reads().clone()));
         tasks.spawn(meridian_admin::homes::automatic_failover::run_automatic_failover(admin_api.clone()));
+        tasks.spawn(meridian_admin::operate::failover::operation::resume_interrupted_failovers(
+            admin_api.clone(),
+        ));
         tasks.spawn(admin_api.clone().poll_regions_storing_gaps());
+        tasks.spawn(meridian_admin::homes::excluded_commits::run_excluded_commit_counter(admin_api.clone()));
         tasks.spawn(admin_api.clone().watch_stalled_transactions());
         tasks.spawn(meridian_admin::operate::remove_region::run_region_removals(admin_api.clone()));
         tasks.spawn(meridian_admin::operate::extra_listeners::poll_remote_listener_addresses(

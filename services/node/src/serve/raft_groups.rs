@@ -19,6 +19,7 @@ use meridian_region::{
     announce_cluster_to_founders, build_peer_validator, join_cluster, join_region, reconcile_catalog_members,
     reconcile_nodes, report_feature_level, run_auto_restore, wait_until_removed_or_superseded,
 };
+use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_types::{Clock, DiskUuid, Origin};
 use tokio::task::JoinSet;
 
@@ -273,6 +274,7 @@ fn cluster_bootstrap_plan(config: &NodeConfig, disk: DiskUuid) -> BootstrapPlan 
             move || check_disk_may_bootstrap_cluster(&config, disk)
         }),
         wait_before_founding: config.cluster.founding_delay.into(),
+        feature_level: config.raft.test_feature_level.unwrap_or(MAX_FEATURE_LEVEL),
         replication_factor: config.placement.replication,
         peer_and_client_addresses: config.advertised_addresses(),
         admit_node_command_line: format!("meridian node add --config {}", config.file.display()),

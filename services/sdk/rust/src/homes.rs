@@ -2,19 +2,32 @@
 
 use std::time::Duration;
 
+use meridian_batch::{BatchLimits, Event, Record, clear_transactional_flag, decode_batch};
+use meridian_types::{Hlc, Lane, Offset};
 use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Response, Status};
 
-use crate::calls::call;
-use crate::client::Channel;
+use crate::calls::{call, service};
+use crate::client::{Channel, MAX_MESSAGE_BYTES};
 use crate::error::explain_unimplemented;
-use crate::{Admin, SdkError};
+use crate::{Admin, ConsumeError, ConsumedEvent, SdkError};
 
 /// Timeout for moving a stream's home. The server cancels a slow move well before this timeout, and reports why.
 const HOME_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a failover, which may move thousands of homes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+fn explain_old_node(error: SdkError) -> SdkError {
+    match error {
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => {
+            let message =
+                "cannot read excluded commits: a node runs a release older than 0.4.0; upgrade all nodes";
+            ApiError::new(Reason::VersionUnsupported, message).into()
+        }
+        error => error,
+    }
+}
 
 impl Admin {
     /// Like [`Admin::create_stream`], but creates a home stream, or an ordered stream if `home.global_order` is set.
@@ -109,6 +122,70 @@ impl Admin {
             }
             error => error,
         })
+    }
+
+    service!(call_for_excluded_commits, TopologyServiceClient, MAX_MESSAGE_BYTES);
+
+    /// Lists the commits that forced moves have excluded from a home stream, with one part per transaction and
+    /// partition. Merges all pages into one response.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::VersionUnsupported`] if the node runs a release before 0.4.0.
+    pub async fn list_excluded_commits(
+        &self,
+        stream: &str,
+    ) -> Result<v1::ListExcludedCommitsResponse, SdkError> {
+        let stream = Some(self.client().stream_ref(stream).await?);
+        let mut request = v1::ListExcludedCommitsRequest { stream, page_token: String::new() };
+        let mut merged = v1::ListExcludedCommitsResponse::default();
+        loop {
+            let page = call!(self.call_for_excluded_commits, list_excluded_commits, request)
+                .map_err(explain_old_node)?;
+            merged.parts.extend(page.parts);
+            merged.incomplete_origins.retain(|origin| !page.incomplete_origins.contains(origin));
+            merged.incomplete_origins.extend(page.incomplete_origins);
+            if page.next_page_token.is_empty() {
+                return Ok(merged);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    /// Reads the events of a part from [`Admin::list_excluded_commits`]. Returns fewer than `part.events` if some were
+    /// deleted since, or if the node does not have them yet.
+    ///
+    /// # Errors
+    /// [`ConsumeError`] if a request fails or a batch is damaged.
+    pub async fn read_excluded_commit(
+        &self,
+        stream: &str,
+        mut part: v1::ExcludedCommitPart,
+    ) -> Result<Vec<ConsumedEvent>, ConsumeError> {
+        let lane = Lane::try_from(&part.lane.unwrap_or_default())
+            .map_err(|error| SdkError::Refused(error.into()))?;
+        let (stream, mut events) = (self.client().stream_ref(stream).await?, Vec::new());
+        while part.first < part.next {
+            let request = v1::ReadExcludedCommitRequest { stream: Some(stream.clone()), part: Some(part) };
+            let page = call!(self.call_for_excluded_commits, read_excluded_commit, request)
+                .map_err(explain_old_node)?;
+            for v1::Batch { base_offset, hlc, batch, .. } in page.batches {
+                let records = decode_batch(clear_transactional_flag(batch), &BatchLimits::FOR_STORED_BATCHES)
+                    .map_err(|fault| ConsumeError::Damaged { lane, offset: Offset(base_offset), fault })?;
+                for Record { offset, event: Event { key, value, headers, timestamp } } in records {
+                    events.push(ConsumedEvent {
+                        lane,
+                        offset,
+                        hlc: Hlc(hlc),
+                        timestamp,
+                        key,
+                        value,
+                        headers,
+                    });
+                }
+            }
+            part.first = page.next;
+        }
+        Ok(events)
     }
 
     /// Makes a call that waits for moves. An attempt may take `timeout`, even if that exceeds the client's `retry_for`.

@@ -2,6 +2,7 @@
 
 pub mod link;
 pub mod region_add;
+pub mod region_failback;
 pub mod region_failover;
 pub mod region_list;
 pub mod region_remove;

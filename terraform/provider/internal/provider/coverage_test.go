@@ -31,6 +31,10 @@ var exclusions = map[string]string{
 	"QueueService.Settle":             "Called by queue workers.",
 	"QueueService.GetQueuedEvent":     "Live data: `meridian queue why`.",
 	"QueueService.Redrive":            "A one-time action: `meridian queue redrive`.",
+
+	"TopologyService.ListExcludedCommits": "Read-only history: `meridian transaction excluded`.",
+	"TopologyService.ReadExcludedCommit":  "Read-only history: `meridian transaction excluded`.",
+
 	"ClusterService.GetRetention":     "Live data: `meridian stream explain`.",
 	"ClusterService.ListGaps":         "Read-only history: `meridian gap list`.",
 	"ClusterService.SkipTransactions": "A one-time action: `meridian transaction skip`.",
@@ -49,6 +53,7 @@ var exclusions = map[string]string{
 
 	"TopologyService.SetShardCount":  "It cannot be undone, and applies only to streams created afterwards: `meridian shard grow`.",
 	"TopologyService.FailOverRegion": "A one-time action: `meridian region failover`.",
+	"TopologyService.FailBackRegion": "A one-time action: `meridian region failback`.",
 
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",

@@ -61,6 +61,9 @@ fn find_wrong_stream_offset(reading: &Reading) -> Option<String> {
     for event in &reading.events {
         let count = counts.entry(event.position.lane.partition).or_insert(0_u64);
         let found = event.stream_offset.map(Offset::get);
+        if reading.may_have_hidden_retries {
+            *count = found.map_or(0, |offset| offset % HOLE_LENGTH).max(*count);
+        }
         if found.map(|offset| offset % HOLE_LENGTH) != Some(*count) {
             return Some(format!(
                 "{} received {} with stream offset {found:?}, after {count} events of that partition",

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::join_all;
 use meridian_metadata::catalog::{failover_voters, possible_homes};
 use meridian_types::RegionId;
 use meridian_types::home::Move;
 use tokio::time::Instant;
 
-use super::mover::{MAX_CONCURRENT_MOVES, is_placement_leader, move_and_wait};
+use super::failover_records::fail_over_automatically;
+use super::mover::is_placement_leader;
 use super::probes::{REGION_UNREACHABLE_TIMEOUT, observer_reaches_region};
 use crate::admin::Admin;
 
@@ -102,20 +102,12 @@ async fn take_over_homes(
                 possible_homes(&catalog, row).map(|region| region.id),
             ) == Some(local_region)
         {
-            moves.push(move_and_wait(
-                admin,
-                row,
-                Move { to: local_region, is_forced: true },
-                Some(home.revision),
-            ));
+            moves.push((row.clone(), Some(home.revision)));
         }
     }
-    let mut results = futures::stream::iter(moves).buffer_unordered(MAX_CONCURRENT_MOVES);
-    while let Some(result) = results.next().await {
-        if let Err(error) = result {
-            tracing::warn!(%error, "automatic failover of a stream's home failed; retrying");
-            return;
-        }
+    let results = fail_over_automatically(admin, &moves, Move { to: local_region, is_forced: true }).await;
+    if let Some(error) = results.into_iter().find_map(Result::err) {
+        tracing::warn!(%error, "automatic failover of a stream's home failed; retrying");
     }
 }
 

@@ -2,35 +2,35 @@
 //! Also finds the late events to append after the cut.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt as _, TryStreamExt as _};
+use meridian_coordination::commit_journal::journal_key_prefix;
+use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
-use meridian_reads::gather::parse_unserved_shards;
+use meridian_reads::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
+use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
 use meridian_types::home::StreamHome;
-use meridian_types::{Cursor, Lane, NodeId, Offset, Origin, ShardId, StreamId};
-use meridian_wire::{ApiError, Reason};
-use tokio::time::{Instant, sleep, timeout};
+use meridian_types::{Cursor, Lane, NodeId, Offset, Origin, Partition, Seq, ShardId, StreamId, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
 
 /// How long a node of the old home waits to learn of a home move, and then for its last batches to commit. Shorter than
 /// the caller's timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(900);
-/// How long a forced move waits for events that other regions have and the new home does not.
-const FORCED_MOVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a forced move waits for a remote node to report lane end offsets. The old home's nodes usually do not
-/// respond.
-const REMOTE_END_OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const MAX_CONCURRENT_STREAM_QUERIES: usize = 256;
 const INITIAL_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-fn shards_of_stream(
+pub(super) fn shards_of_stream(
     admin: &Admin,
     stream: &StreamRow,
     is_wanted: impl Fn(Origin) -> bool,
@@ -106,34 +106,6 @@ async fn fetch_fenced_end_offsets(
     }
 }
 
-/// Returns the highest end offset that any other region's node reports for each lane of the old home. Slow nodes are
-/// ignored.
-async fn fetch_remote_end_offsets(
-    admin: &Admin,
-    stream: &StreamRow,
-    home: &StreamHome,
-) -> BTreeMap<Lane, Offset> {
-    let shards: Vec<ShardId> =
-        shards_of_stream(admin, stream, |origin| origin == home.origin).into_iter().collect();
-    let (local_region, unreachable) =
-        (admin.shard_host().local_origin().region, admin.unreachable_home_regions().lock().clone());
-    let nodes = admin.reads().nodes_in(|region| region != local_region && !unreachable.contains(&region));
-    let query = |node| {
-        timeout(
-            REMOTE_END_OFFSETS_TIMEOUT,
-            admin.reads().peers().lane_extents(node, stream.id, &shards, None),
-        )
-    };
-    let mut ends: BTreeMap<Lane, Offset> = BTreeMap::new();
-    for response in join_all(nodes.into_iter().map(query)).await.into_iter().flatten().flatten() {
-        for extent in extents_from_wire(&response).unwrap_or_default() {
-            let end = ends.entry(extent.lane).or_default();
-            *end = extent.end_offset.max(*end);
-        }
-    }
-    ends
-}
-
 /// Returns the offset ranges that this region stores of the lanes of a stream's current and earlier homes.
 ///
 /// # Errors
@@ -143,43 +115,101 @@ pub(super) async fn stored_lane_offset_ranges(
     stream: &StreamRow,
     home: &StreamHome,
 ) -> Result<Vec<StoredLaneExtent>, ApiError> {
-    let (origins, local_origin) = (home.origins(), admin.shard_host().local_origin());
-    // If the home is an earlier incarnation of this region, ask the shard leaders. Only they know when the restore has
-    // recovered all surviving events.
-    let restored =
-        shards_of_stream(admin, stream, |origin| origin == home.origin && origin.is_past(local_origin));
-    let others = &shards_of_stream(admin, stream, |origin| origins.contains(&origin)) - &restored;
-    let mut extents = admin.reads().lane_extents(stream.id, others, None).await?;
-    extents.extend(admin.reads().leader_confirmed_extents(stream.id, restored).await?);
-    Ok(extents)
+    let origins = home.origins();
+    admin
+        .reads()
+        .lane_extents(stream.id, shards_of_stream(admin, stream, |origin| origins.contains(&origin)), None)
+        .await
 }
 
-/// Returns the cut (the lane end offsets) that completes the pending move of a stream's home to this region. A planned
-/// move waits for the old home without a timeout.
+/// Returns the commands that end the planned moves of streams with one tenant and one old home. Waits for the old home
+/// without a timeout.
 ///
 /// # Errors
 /// A shard of this region is unreachable.
-pub(super) async fn find_cut(
+pub(super) async fn find_planned_cut(
     admin: &Admin,
-    stream: &StreamRow,
-    home: &StreamHome,
-    is_forced: bool,
-) -> Result<Cursor, ApiError> {
-    let wanted_ends = if is_forced {
-        fetch_remote_end_offsets(admin, stream, home).await
-    } else {
-        fetch_fenced_end_offsets(admin, stream, home).await
-    };
-    let (deadline, mut interval) =
-        (Instant::now() + FORCED_MOVE_CATCH_UP_TIMEOUT, INITIAL_MIRROR_POLL_INTERVAL);
-    loop {
-        let extents = stored_lane_offset_ranges(admin, stream, home).await?;
-        if has_reached_end_offsets(&extents, &wanted_ends) || (is_forced && Instant::now() >= deadline) {
-            return Ok(choose_cut_offsets(stream.id, home, is_forced, &extents));
+    streams: &[(Arc<StreamRow>, Arc<StreamHome>)],
+) -> Result<Vec<v1::CatalogEndMove>, ApiError> {
+    let find_ends = |index: usize| async move {
+        let (stream, home) = &streams[index];
+        let (mut wanted_ends, mut interval) =
+            (fetch_fenced_end_offsets(admin, stream, home).await, INITIAL_MIRROR_POLL_INTERVAL);
+        // The new home also needs the earlier homes' lanes, to recognise retries.
+        let catalog = admin.catalog().state();
+        for origin in home
+            .origins()
+            .into_iter()
+            .filter(|origin| *origin != home.origin && !catalog.origin_has_ended(*origin))
+        {
+            let lanes = (0..stream.settings.partitions).map(|index| Lane {
+                stream: stream.id,
+                partition: Partition(index),
+                origin,
+            });
+            wanted_ends.extend(lanes.map(|lane| (lane, home.ordered_end(lane.partition, origin))));
         }
-        sleep(interval).await;
-        interval = (interval * 2).min(MAX_MIRROR_POLL_INTERVAL);
+        loop {
+            let extents = stored_lane_offset_ranges(admin, stream, home).await?;
+            if has_reached_end_offsets(&extents, &wanted_ends) {
+                let ends = choose_cut_offsets(stream.id, home, false, &extents).to_bytes().into();
+                return Ok::<_, ApiError>(v1::CatalogEndMove {
+                    stream_id: stream.id.0,
+                    revision: home.revision,
+                    ends,
+                    ..Default::default()
+                });
+            }
+            back_off(&mut interval).await;
+        }
+    };
+    let commands = futures::stream::iter(0..streams.len())
+        .map(find_ends)
+        .buffered(MAX_CONCURRENT_STREAM_QUERIES)
+        .try_collect()
+        .await?;
+    // The journal has the offsets of these streams' transactions, in case the old home fails before its groups move.
+    let (tenant, origin) = (streams[0].0.tenant, streams[0].1.origin);
+    if has_commits(admin, origin, tenant).await? {
+        let shards = journal_shard(admin, origin, tenant).into_iter().collect();
+        let journal = admin.reads().log_ends_in(origin.region, &shards, SHARD_QUERY_TIMEOUT).await;
+        if let Some(shard) = shards.difference(&journal.confirmed).next() {
+            return Err(admin.reads().shard_unreachable_error(*shard));
+        }
+        wait_for_replicas(admin, &journal.ends).await;
     }
+    Ok(commands)
+}
+
+pub(super) fn journal_shard(admin: &Admin, origin: Origin, tenant: TenantId) -> Option<ShardId> {
+    admin.catalog().state().shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME)
+}
+
+/// Whether this region has mirrored any commit to the tenant's home streams from `origin`.
+pub(super) async fn has_commits(admin: &Admin, origin: Origin, tenant: TenantId) -> Result<bool, ApiError> {
+    let query =
+        StateRowQuery { key_prefix: journal_key_prefix(tenant), after_key: None, max_rows_per_shard: 1 };
+    let rows = Box::pin(admin.reads().read_rows(journal_shard(admin, origin, tenant), &query)).await?;
+    Ok(rows.iter().any(|(_, rows)| !rows.is_empty()))
+}
+
+/// Waits until a node of this region has applied each shard up to its seq, and returns these nodes.
+pub(super) async fn wait_for_replicas(
+    admin: &Admin,
+    ends: &BTreeMap<ShardId, Seq>,
+) -> BTreeMap<ShardId, NodeId> {
+    let mut interval = INITIAL_MIRROR_POLL_INTERVAL;
+    loop {
+        if let Some(replicas) = admin.reads().replicas_at(ends).await {
+            return replicas;
+        }
+        back_off(&mut interval).await;
+    }
+}
+
+async fn back_off(interval: &mut Duration) {
+    sleep(*interval).await;
+    *interval = (*interval * 2).min(MAX_MIRROR_POLL_INTERVAL);
 }
 
 fn has_reached_end_offsets(extents: &[StoredLaneExtent], wanted_ends: &BTreeMap<Lane, Offset>) -> bool {
@@ -188,17 +218,21 @@ fn has_reached_end_offsets(extents: &[StoredLaneExtent], wanted_ends: &BTreeMap<
     wanted_ends.iter().all(|(lane, wanted)| ends.get(lane).copied().unwrap_or_default() >= *wanted)
 }
 
-/// Returns the end offset of each lane that has events not yet placed in the home stream's order. A forced move cuts
-/// before the first open transaction, because the old home may never end that transaction.
+/// Returns the end offset of each lane that has events not yet placed in the home stream's order. A forced move
+/// without a commit journal must stop at the first open transaction, because the old home may never end it.
 pub(super) fn choose_cut_offsets(
     stream: StreamId,
     home: &StreamHome,
-    is_forced: bool,
+    stops_at_open_transaction: bool,
     extents: &[StoredLaneExtent],
 ) -> Cursor {
     let mut ends = Cursor::start(stream);
     for StoredLaneExtent { lane, end_offset, last_stable_offset, .. } in extents {
-        let end = if is_forced && lane.origin == home.origin { *last_stable_offset } else { *end_offset };
+        let end = if stops_at_open_transaction && lane.origin == home.origin {
+            *last_stable_offset
+        } else {
+            *end_offset
+        };
         if end > home.ordered_end(lane.partition, lane.origin) {
             ends.set(lane.origin, lane.partition, end);
         }
@@ -208,12 +242,12 @@ pub(super) fn choose_cut_offsets(
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Partition, RegionId};
+    use meridian_types::RegionId;
 
     use super::*;
 
     #[test]
-    fn only_a_forced_cut_stops_at_an_open_transaction() {
+    fn cut_can_stop_at_an_open_transaction() {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let extents = [StoredLaneExtent {
             lane,

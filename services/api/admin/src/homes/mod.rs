@@ -5,6 +5,9 @@
 
 pub mod automatic_failover;
 pub(crate) mod cut;
+pub mod excluded_commits;
+pub(crate) mod failover_records;
+mod forced_cut;
 pub mod mover;
 pub(crate) mod probes;
 mod voters;

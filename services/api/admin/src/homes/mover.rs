@@ -8,16 +8,18 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_groups::home_failover::take_over_groups;
 use meridian_metadata::catalog::{
-    Catalog, CatalogChange, CommandOutcome, HomeChange, StreamRow, possible_homes, require_stream_home,
+    Catalog, CatalogChange, CommandOutcome, FeatureLevel, HomeChange, StreamRow, possible_homes,
+    require_stream_home,
 };
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Cursor, RegionId, StreamId};
+use meridian_types::{Cursor, Origin, RegionId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cut::{choose_cut_offsets, find_cut, stored_lane_offset_ranges};
+use super::cut::{choose_cut_offsets, find_planned_cut, stored_lane_offset_ranges};
+use super::forced_cut::find_forced_cut;
 use super::voters::{OutdatedVoterDetector, find_cut_and_next_voters};
 use crate::admin::Admin;
 
@@ -31,25 +33,57 @@ const MOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of streams that are checked for late events per [`HOME_MOVE_POLL_INTERVAL`].
 const STREAMS_PER_LATE_EVENT_CHECK: usize = 100;
 
-pub(super) fn is_placement_leader(admin: &Admin) -> bool {
+pub(crate) fn is_placement_leader(admin: &Admin) -> bool {
     admin.is_ready() && admin.region().placement_group_status().1 == Some(admin.local_node().node)
 }
 
-/// Starts moving a stream's home, and returns whether the move started. Does nothing if `revision` is set and is no
-/// longer the home's revision.
+/// The homes that begin and end a move in one catalog command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum MoveUnit {
+    /// A transaction can span a tenant's home streams, so they need one cut.
+    Tenant(TenantId, Origin),
+    Stream(StreamId),
+}
+
+fn move_unit(catalog: &Catalog, stream: &StreamRow, requested: Move) -> MoveUnit {
+    match catalog.homes().get(stream.id).filter(|_| catalog.has_feature_level(FeatureLevel::V0_4)) {
+        Some(home) if requested.is_forced || requested.to != home.origin.region => {
+            MoveUnit::Tenant(stream.tenant, home.origin)
+        }
+        _ => MoveUnit::Stream(stream.id),
+    }
+}
+
+/// Returns whether the command had an effect.
+async fn propose(
+    admin: &Admin,
+    begin: Vec<v1::CatalogBeginMove>,
+    end: Vec<v1::CatalogEndMove>,
+) -> Result<bool, ApiError> {
+    let change = match (&begin[..], &end[..]) {
+        ([only], []) => HomeChange::BeginMove(*only),
+        ([], [only]) if only.transactions.is_none() => HomeChange::EndMove(only.clone()),
+        _ => HomeChange::MoveTogether(v1::CatalogMoveTogether { begin, end }),
+    };
+    Ok(admin.gateway().propose_change(CatalogChange::from_home_change(change)).await?
+        == CommandOutcome::HomesChanged(true))
+}
+
+/// Starts moving the homes of one [`MoveUnit`]. Does nothing if a given revision is no longer that of its home.
 ///
 /// # Errors
 /// The catalog rejects the move or is unavailable.
 async fn begin_move(
     admin: &Admin,
-    stream: StreamId,
+    streams: &[(StreamId, Option<u64>)],
     requested: Move,
-    revision: Option<u64>,
-) -> Result<bool, ApiError> {
+) -> Result<(), ApiError> {
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
-    let begin = HomeChange::BeginMove(v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision });
-    Ok(admin.gateway().propose_change(CatalogChange::from_home_change(begin)).await?
-        == CommandOutcome::HomesChanged(true))
+    let begin = streams
+        .iter()
+        .map(|&(stream, revision)| v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision })
+        .collect();
+    propose(admin, begin, Vec::new()).await.map(drop)
 }
 
 /// Explains that the failure of one of two regions also stops the catalog.
@@ -72,17 +106,60 @@ pub(crate) async fn move_and_wait(
     requested: Move,
     revision: Option<u64>,
 ) -> Result<(), ApiError> {
-    begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_unavailable)?;
+    begin_move_and_wait(admin, &[(stream.id, revision)], requested).await?;
+    check_moved(admin, stream, requested)
+}
+
+/// Like [`move_and_wait`] for many streams, each with an optional revision. The home streams of one tenant and region
+/// move at one cut, or not at all. Returns the results in the order of `streams`.
+pub(crate) async fn move_together(
+    admin: &Admin,
+    streams: &[(Arc<StreamRow>, Option<u64>)],
+    requested: Move,
+) -> Vec<Result<(), ApiError>> {
+    let catalog = admin.catalog().state();
+    let mut units: BTreeMap<MoveUnit, Vec<(StreamId, Option<u64>)>> = BTreeMap::new();
+    for (stream, revision) in streams {
+        units.entry(move_unit(&catalog, stream, requested)).or_default().push((stream.id, *revision));
+    }
+    let run = |(unit, members): (MoveUnit, Vec<_>)| async move {
+        (unit, begin_move_and_wait(admin, &members, requested).await)
+    };
+    let mut moves = futures::stream::iter(units).map(run).buffer_unordered(MAX_CONCURRENT_MOVES);
+    let (mut results, mut outage) = (BTreeMap::new(), Ok(()));
+    while let Some((unit, result)) = moves.next().await {
+        if result.as_ref().is_err_and(|error| error.reason == Reason::CatalogUnavailable) {
+            outage = result;
+            break;
+        }
+        results.insert(unit, result);
+    }
+    let result_of = |(stream, _): &(Arc<StreamRow>, _)| {
+        results.get(&move_unit(&catalog, stream, requested)).unwrap_or(&outage).clone()?;
+        check_moved(admin, stream, requested)
+    };
+    streams.iter().map(result_of).collect()
+}
+
+async fn begin_move_and_wait(
+    admin: &Admin,
+    streams: &[(StreamId, Option<u64>)],
+    requested: Move,
+) -> Result<(), ApiError> {
+    begin_move(admin, streams, requested).await.map_err(explain_catalog_unavailable)?;
     let has_ended = |_: &u64| {
-        admin
-            .catalog()
-            .state()
-            .homes()
-            .home_of_any_stream(stream.id)
-            .is_none_or(|home| home.pending_move.is_none())
+        let catalog = admin.catalog().state();
+        streams
+            .iter()
+            .filter_map(|(stream, _)| catalog.homes().home_of_any_stream(*stream))
+            .all(|home| home.pending_move.is_none())
     };
     let mut applied = admin.catalog().watch_applied_entry_count();
     let _ = tokio::time::timeout(MOVE_TIMEOUT + MOVE_CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
+    Ok(())
+}
+
+fn check_moved(admin: &Admin, stream: &StreamRow, requested: Move) -> Result<(), ApiError> {
     let catalog = admin.catalog().state();
     let (_, home) = require_stream_home(&catalog, stream.id)?;
     if home.origin.region == requested.to {
@@ -93,6 +170,9 @@ pub(crate) async fn move_and_wait(
             "so must the old home, because it is the only voter and only it knows the order"
         }
         true => "it must be able to mirror from a majority of the stream's regions",
+        false if requested.is_forced => {
+            "it must reach half of the stream's regions, counting itself, and mirror what they have"
+        }
         false => "unless the move is forced, it must have mirrored all events of the old home",
     };
     let message = format!(
@@ -105,7 +185,7 @@ pub(crate) async fn move_and_wait(
 }
 
 /// The next step that this region takes in the move of a stream's home.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HomeMoveStep {
     Finish,
     Cancel,
@@ -143,109 +223,134 @@ pub async fn run_home_moves(admin: Admin) {
     loop {
         tokio::select! {
             Ok(()) = applied.changed() => {}
-            Some(Ok(key)) = tasks.join_next() => drop(running.remove(&key)),
+            Some(Ok(keys)) = tasks.join_next() => running.retain(|key| !BTreeSet::contains(&keys, key)),
             () = tokio::time::sleep(HOME_MOVE_POLL_INTERVAL) => {}
         }
         let (catalog, previously_pending) = (admin.catalog().state(), std::mem::take(&mut pending_since));
         if !is_placement_leader(&admin) {
             continue;
         }
+        let now = Instant::now();
+        let mut steps: BTreeMap<_, (Duration, Vec<_>)> = BTreeMap::new();
         for (stream, home) in catalog.homes().iter() {
             let key = (stream, home.revision);
             let mut pending_for = Duration::ZERO;
             if home.pending_move.is_some() {
-                let since = previously_pending.get(&key).copied().unwrap_or_else(Instant::now);
+                let since = previously_pending.get(&key).copied().unwrap_or(now);
                 pending_since.insert(key, since);
-                pending_for = since.elapsed();
+                pending_for = now - since;
             }
             if let Some(task) = next_move_step(&catalog, region, stream, home, pending_for)
                 && let Some(row) = catalog.stream(stream)
-                && (task != HomeMoveStep::TakeOver
-                    || running.len() + previously_pending.len() < MAX_CONCURRENT_MOVES)
-                && running.insert(key)
+                && !running.contains(&key)
             {
-                let (admin, row, home) = (admin.clone(), row.clone(), home.clone());
-                tasks.spawn(async move {
-                    let time_left = MOVE_TIMEOUT.saturating_sub(pending_for);
-                    if let Err(error) = Box::pin(run_move_step(&admin, task, &row, &home, time_left)).await {
-                        tracing::debug!(stream = %row.name, %error, "failed to move a stream's home; retrying");
-                        tokio::time::sleep(MOVE_RETRY_DELAY).await;
-                    }
-                    key
-                });
+                let requested = home.pending_move.unwrap_or(Move { to: region, is_forced: true });
+                let (age, streams) = steps
+                    .entry((task, move_unit(&catalog, row, requested), requested.is_forced))
+                    .or_default();
+                *age = pending_for.max(*age);
+                streams.push((row.clone(), home.clone()));
             }
+        }
+        for ((step, ..), (pending_for, streams)) in steps {
+            if step == HomeMoveStep::TakeOver
+                && running.len() + previously_pending.len() >= MAX_CONCURRENT_MOVES
+            {
+                continue;
+            }
+            let keys: BTreeSet<_> = streams.iter().map(|(row, home)| (row.id, home.revision)).collect();
+            running.extend(&keys);
+            let admin = admin.clone();
+            tasks.spawn(async move {
+                let time_left = MOVE_TIMEOUT.saturating_sub(pending_for);
+                if let Err(error) = Box::pin(run_move_step(&admin, step, &streams, time_left)).await {
+                    tracing::debug!(stream = %streams[0].0.name, %error, "failed to move a stream's home; retrying");
+                    tokio::time::sleep(MOVE_RETRY_DELAY).await;
+                }
+                keys
+            });
         }
     }
 }
 
+/// Takes one step for the streams of one [`MoveUnit`].
 async fn run_move_step(
     admin: &Admin,
-    task: HomeMoveStep,
-    stream: &StreamRow,
-    home: &StreamHome,
+    step: HomeMoveStep,
+    streams: &[(Arc<StreamRow>, Arc<StreamHome>)],
     time_left: Duration,
 ) -> Result<(), ApiError> {
+    if step == HomeMoveStep::TakeOver {
+        let revisions: Vec<_> = streams.iter().map(|(row, home)| (row.id, Some(home.revision))).collect();
+        return begin_move(
+            admin,
+            &revisions,
+            Move { to: admin.shard_host().local_origin().region, is_forced: true },
+        )
+        .await;
+    }
+    let (first, home) = &streams[0];
     let is_forced = home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
-    let mut voters = Vec::new();
-    let ends = match task {
-        HomeMoveStep::TakeOver => {
-            let take_over = Move { to: admin.shard_host().local_origin().region, is_forced: true };
-            return begin_move(admin, stream.id, take_over, Some(home.revision)).await.map(drop);
+    // A command without ends cancels its move.
+    let mut commands: Vec<_> = streams
+        .iter()
+        .map(|(row, home)| v1::CatalogEndMove {
+            stream_id: row.id.0,
+            revision: home.revision,
+            ..Default::default()
+        })
+        .collect();
+    let find_cut = async {
+        if !home.is_ordered() {
+            commands = match is_forced {
+                true => Box::pin(find_forced_cut(admin, streams)).await?,
+                false => Box::pin(find_planned_cut(admin, streams)).await?,
+            };
+        } else if let Some((ends, voters)) = Box::pin(find_cut_and_next_voters(admin, first, home)).await {
+            commands[0].ends = ends.to_bytes().into();
+            commands[0].voters = voters.into_iter().map(v1::Origin::from).collect();
         }
-        HomeMoveStep::Finish if home.is_ordered() => {
-            let cut = tokio::time::timeout(time_left, find_cut_and_next_voters(admin, stream, home))
-                .await
-                .ok()
-                .flatten();
-            cut.map(|(ends, next_voters)| {
-                voters.extend(next_voters.into_iter().map(v1::Origin::from));
-                ends
-            })
-        }
-        HomeMoveStep::Finish => tokio::time::timeout(time_left, find_cut(admin, stream, home, is_forced))
-            .await
-            .ok()
-            .transpose()?,
-        HomeMoveStep::Cancel => None,
+        Ok::<_, ApiError>(())
     };
-    let end = v1::CatalogEndMove {
-        stream_id: stream.id.0,
-        revision: home.revision,
-        ends: ends.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
-        voters,
-    };
-    if admin.gateway().propose_change(CatalogChange::from_home_change(HomeChange::EndMove(end))).await?
-        == CommandOutcome::HomesChanged(true)
-    {
-        if is_forced
-            && ends.is_some()
-            && !home.is_ordered()
-            && home.origin.region != admin.shard_host().local_origin().region
-        {
-            let (groups, stream, old_home) = (admin.groups().clone(), stream.clone(), home.origin.region);
-            tokio::spawn(async move {
-                if let Err(error) = take_over_groups(&groups, &stream, old_home).await {
-                    tracing::warn!(stream = %stream.name, %error, "failed to take over a stream's consumer groups after a forced move");
-                }
-            });
-        }
-        let (stream, from) = (&stream.name, admin.catalog().state().origin_name(home.origin));
-        match ends {
-            None => {
-                tracing::warn!(%stream, home = from, "cancelled the move of a stream's home, because it timed out")
-            }
-            Some(_) if home.origin == admin.shard_host().local_origin() && home.is_ordered() => {
-                tracing::info!(%stream, "changed the regions that vote on an ordered stream's order")
-            }
-            Some(_) if home.origin == admin.shard_host().local_origin() => {
-                tracing::info!(%stream, "appended late events to a home stream")
-            }
-            Some(_) => {
-                tracing::info!(%stream, from, forced = is_forced, "this region is now the stream's home")
-            }
-        }
+    if step == HomeMoveStep::Finish {
+        tokio::time::timeout(time_left, find_cut).await.unwrap_or(Ok(()))?;
+    } else {
+        drop(find_cut);
+    }
+    let is_cancelled = commands[0].ends.is_empty();
+    if propose(admin, Vec::new(), commands).await? {
+        streams.iter().for_each(|(row, home)| on_move_ended(admin, row, home, is_forced, is_cancelled));
     }
     Ok(())
+}
+
+fn on_move_ended(
+    admin: &Admin,
+    row: &Arc<StreamRow>,
+    old_home: &StreamHome,
+    is_forced: bool,
+    is_cancelled: bool,
+) {
+    let (stream, from, local_origin) =
+        (&row.name, admin.catalog().state().origin_name(old_home.origin), admin.shard_host().local_origin());
+    if is_cancelled {
+        return tracing::warn!(%stream, home = from, "cancelled the move of a stream's home, because it timed out");
+    }
+    match old_home.origin == local_origin {
+        true if old_home.is_ordered() => {
+            tracing::info!(%stream, "changed the regions that vote on an ordered stream's order")
+        }
+        true => tracing::info!(%stream, "appended late events to a home stream"),
+        false => tracing::info!(%stream, from, forced = is_forced, "this region is now the stream's home"),
+    }
+    if is_forced && !old_home.is_ordered() && old_home.origin.region != local_origin.region {
+        let (groups, stream, old_home) = (admin.groups().clone(), row.clone(), old_home.origin.region);
+        tokio::spawn(async move {
+            if let Err(error) = take_over_groups(&groups, &stream, old_home).await {
+                tracing::warn!(stream = %stream.name, %error, "failed to take over a stream's consumer groups after a forced move");
+            }
+        });
+    }
 }
 
 /// Changes the voters of this region's ordered streams when their regions change. Never returns.
@@ -281,8 +386,14 @@ pub async fn run_late_event_appender(admin: Admin) {
         if !is_placement_leader(&admin) || NodeMutant::LateEventsNotAppended.is_enabled() {
             continue;
         }
+        // After an upgrade, a move to the same region also starts the stream's commit journal.
+        let lacks_journal =
+            |stream| catalog.has_feature_level(FeatureLevel::V0_4) && !catalog.homes().has_journal(stream);
         let is_due = |(stream, home): &(StreamId, &Arc<StreamHome>)| {
-            *stream > last_checked && home.term > 1 && !home.is_ordered() && home.accepts_events_from(origin)
+            *stream > last_checked
+                && (home.term > 1 || lacks_journal(*stream))
+                && !home.is_ordered()
+                && home.accepts_events_from(origin)
         };
         let due: Vec<_> = catalog.homes().iter().filter(is_due).take(STREAMS_PER_LATE_EVENT_CHECK).collect();
         last_checked = due.get(STREAMS_PER_LATE_EVENT_CHECK - 1).map_or(StreamId(0), |(stream, _)| *stream);
@@ -292,11 +403,11 @@ pub async fn run_late_event_appender(admin: Admin) {
             let Ok(mut extents) = stored_lane_offset_ranges(&admin, row, home).await else { continue };
             extents.retain(|extent| extent.lane.origin != origin);
             let late_ends = choose_cut_offsets(stream, home, false, &extents);
-            if previous.as_ref() == Some(&late_ends) {
+            if previous.as_ref() == Some(&late_ends) || lacks_journal(stream) {
                 // Late events are appended by moving the home to its current region. A move pauses publishers, so start
                 // it only once late events stop arriving.
                 let to_self = Move { to: origin.region, is_forced: false };
-                if let Err(error) = begin_move(&admin, stream, to_self, Some(home.revision)).await {
+                if let Err(error) = begin_move(&admin, &[(stream, Some(home.revision))], to_self).await {
                     tracing::debug!(stream = %row.name, %error, "failed to append late events; retrying");
                     break;
                 }

@@ -64,7 +64,7 @@ pub(super) async fn query_log_ends(
             if node == admin.local_node().node {
                 local_log_ends(admin, lanes_of).await.ok()
             } else {
-                admin.reads().peers().log_end_positions(node, lanes_of).await.ok()
+                admin.reads().peers().log_end_positions(node, lanes_of, &BTreeSet::new()).await.ok()
             }
         };
         Some((node, tokio::time::timeout(LOG_ENDS_QUERY_TIMEOUT, query).await.ok()??))
@@ -132,6 +132,7 @@ pub(crate) async fn local_log_ends(
         end: end.0,
         durable: durable.0,
         open_transaction: shards_in_transaction.contains(&shard),
+        confirmed: false,
     });
     let lanes = lanes
         .into_iter()

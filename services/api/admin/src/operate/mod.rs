@@ -10,6 +10,7 @@ pub mod at_risk;
 pub(crate) mod cluster_service;
 pub mod drain;
 pub mod extra_listeners;
+pub mod failover;
 pub mod gauges;
 mod group_gauges;
 mod group_moves;

@@ -10,6 +10,7 @@ use super::joining::list_regions;
 use super::remove_region::{get_region_removal, remove_region};
 use super::shard_count::set_shard_count;
 use crate::admin::Admin;
+use crate::homes::excluded_commits::{list_excluded_commits, read_excluded_commit};
 
 pub struct TopologyApi(pub Admin);
 
@@ -62,6 +63,22 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         request: Request<v1::FailBackRegionRequest>,
     ) -> Result<Response<v1::FailBackRegionResponse>, Status> {
         self.0.gateway().to_grpc_response(Box::pin(fail_back_region(&self.0, request.into_inner())).await)
+    }
+
+    async fn list_excluded_commits(
+        &self,
+        request: Request<v1::ListExcludedCommitsRequest>,
+    ) -> Result<Response<v1::ListExcludedCommitsResponse>, Status> {
+        let result = Box::pin(list_excluded_commits(&self.0, request.into_inner())).await;
+        self.0.gateway().to_grpc_response(result)
+    }
+
+    async fn read_excluded_commit(
+        &self,
+        request: Request<v1::ReadExcludedCommitRequest>,
+    ) -> Result<Response<v1::ReadExcludedCommitResponse>, Status> {
+        let result = Box::pin(read_excluded_commit(&self.0, request.into_inner())).await;
+        self.0.gateway().to_grpc_response(result)
     }
 
     async fn list_regions(

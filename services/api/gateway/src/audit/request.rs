@@ -563,6 +563,7 @@ mod tests {
                 "FinalizeUpgrade",
                 "MoveHome",
                 "FailOverRegion",
+                "FailBackRegion",
                 "UpdateLink",
                 "RegisterSchema",
                 "ImportSchemas",

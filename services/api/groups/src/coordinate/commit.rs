@@ -10,7 +10,7 @@ use super::GroupRequestContext;
 use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
-const MAX_OFFSET_METADATA_BYTES_PER_GROUP: usize = 1 << 20;
+pub(super) const MAX_OFFSET_METADATA_BYTES_PER_GROUP: usize = 1 << 20;
 /// Offset metadata up to this size is accepted even when memory is short, because most Kafka commits store their leader
 /// epoch in the metadata.
 const MAX_METADATA_BYTES_ON_LOW_MEMORY: usize = 16;

@@ -58,6 +58,8 @@ enum Obstacle {
     /// The group changed during the attempt, or the takeover timeout is still running.
     StillActive,
     Joining,
+    /// Only the cut of their output streams decides which of the group's transactions count.
+    UndecidedCommits,
     Failed(ApiError),
 }
 
@@ -119,6 +121,9 @@ impl GroupRequestContext<'_> {
                 format!("it is still publishing dead letters in region {name}; try again, or use --force")
             }
             Err(Obstacle::StillActive) => format!("it is still active in region {name}; try again"),
+            Err(Obstacle::UndecidedCommits) => format!(
+                "its transactions write to a stream whose home is still region {name}; move that home first"
+            ),
             Err(Obstacle::Joining) => {
                 "the new region is still joining the cluster; try again later".to_owned()
             }
@@ -364,6 +369,9 @@ impl GroupRequestContext<'_> {
         let latest = self.manager.read_group_record(&self.id, source).await?;
         if latest.is_none_or(|latest| latest.term() != record.term() || latest.stored_group.deleted) {
             return Err(Obstacle::StillActive);
+        }
+        if !is_exact && !Box::pin(self.complete_mirrored_commits(&mut group, record.shard.origin)).await? {
+            return Err(Obstacle::UndecidedCommits);
         }
         self.apply_partition_increase(&mut group);
         self.record_home_term(&mut group);

@@ -8,13 +8,17 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_batch::TransactionMarker;
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::TransactionKey;
+use meridian_coordination::transactions::{TransactionKey, positions_to_part};
+use meridian_gateway::publish::durability::FramePosition;
+use meridian_metadata::catalog::Catalog;
 use meridian_types::{Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use v1::ask_group_request::Ask;
 use v1::stored_transaction::State;
 
+use super::journal::required_regions;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::CommitError;
@@ -72,10 +76,15 @@ impl GroupManager {
             transaction_number: transaction.number,
             fences_previous_epoch: transaction.fences,
         };
+        let marker_frames = &Mutex::new(Vec::new());
         let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
         for lane in &transaction.lanes {
-            let write_lane_marker = move || {
-                self.write_transaction_marker(StreamId(lane.stream_id), Partition(lane.partition), marker)
+            let write_lane_marker = move || async move {
+                let frame = self
+                    .write_transaction_marker(StreamId(lane.stream_id), Partition(lane.partition), marker)
+                    .await?;
+                marker_frames.lock().extend(frame.map(|frame| (lane.stream_id, frame)));
+                Ok(())
             };
             writes.push(retry_until_done(coordinator, &transaction.id, write_lane_marker).boxed());
         }
@@ -91,7 +100,25 @@ impl GroupManager {
         }
         let results: Vec<_> =
             futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
-        results.into_iter().collect()
+        results.into_iter().collect::<Result<(), _>>()?;
+        // Without a journal, other regions learn of a commit only from its markers.
+        let frames = std::mem::take(&mut *marker_frames.lock());
+        for (stream, frame) in frames {
+            if marker.is_committed && !transaction.journalled_streams.contains(&stream) {
+                retry_until_done(coordinator, &transaction.id, || self.wait_until_mirrored(stream, frame))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_until_mirrored(&self, stream: u64, frame: FramePosition) -> Result<(), ApiError> {
+        let regions = required_regions(&self.catalog().state(), [stream].into_iter());
+        self.gateway().wait_for_regions(frame, regions, Instant::now() + MARKER_WRITE_TIMEOUT).await;
+        if self.gateway().regions_storing_frame(frame).len() < regions as usize {
+            return Err(unconfirmed_commit_error());
+        }
+        Ok(())
     }
 
     async fn write_transaction_marker(
@@ -99,36 +126,30 @@ impl GroupManager {
         stream: StreamId,
         partition: Partition,
         marker: TransactionMarker,
-    ) -> Result<(), ApiError> {
-        let state = self.catalog().state();
-        let Some(row) = state.stream(stream) else { return self.check_stream_was_deleted(stream) };
-        let ack_policy = AckPolicy {
-            min_regions: row.settings.min_regions,
-            deadline: Instant::now() + MARKER_WRITE_TIMEOUT,
+    ) -> Result<Option<FramePosition>, ApiError> {
+        let (state, gateway) = (self.catalog().state(), self.gateway());
+        let Some(row) = state.stream(stream) else {
+            return self.check_knows_stream(&state, stream).map(|()| None);
         };
-        let queued_marker = self
-            .gateway()
-            .enqueue_batch(self.gateway().build_transaction_marker_batch(row, partition, marker, ack_policy)?)
-            .await?;
-        match self.gateway().finish_publish(queued_marker).await {
+        let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + MARKER_WRITE_TIMEOUT };
+        let write = |marker| async move {
+            let mut queued = gateway
+                .enqueue_batch(gateway.build_transaction_marker_batch(row, partition, marker, ack_policy)?)
+                .await?;
+            let result = gateway.wait_for_ack(&mut queued).await?;
+            let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
+            gateway.finish_acknowledged_publish(&queued, result).await.map(|_| frame)
+        };
+        match write(marker).await {
             // The lane already has this producer epoch or a later one, so it rejected the marker that fences the
             // previous epoch. End the lane's open transaction with a non-fencing marker instead.
             Err(error)
                 if marker.fences_previous_epoch
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let non_fencing_marker = self.gateway().build_transaction_marker_batch(
-                    row,
-                    partition,
-                    TransactionMarker { fences_previous_epoch: false, ..marker },
-                    ack_policy,
-                )?;
-                self.gateway()
-                    .finish_publish(self.gateway().enqueue_batch(non_fencing_marker).await?)
-                    .await
-                    .map(drop)
+                write(TransactionMarker { fences_previous_epoch: false, ..marker }).await
             }
-            published => published.map(drop),
+            written => written,
         }
     }
 
@@ -141,8 +162,16 @@ impl GroupManager {
         else {
             return Ok(());
         };
-        if self.catalog().state().stream(stream).is_none() {
-            return self.check_stream_was_deleted(stream);
+        let (catalog, id) =
+            (self.catalog().state(), GroupId { tenant, name: positions.group.clone(), stream });
+        if catalog.stream(stream).is_none() {
+            return self.check_knows_stream(&catalog, stream);
+        }
+        if positions.commit.is_some() {
+            return self
+                .call_coordinator(&id, Vec::new(), Ask::JournalledCommit(positions_to_part(positions)))
+                .await
+                .map(drop);
         }
         let (mut cursor, mut notes) = (Cursor::start(stream), Vec::new());
         for v1::CommittedLane { lane, next, note, .. } in &positions.lanes {
@@ -154,17 +183,23 @@ impl GroupManager {
         }
         let commit =
             v1::CommitRequest { cursor: cursor.to_bytes().into(), notes, ..v1::CommitRequest::default() };
-        let id = GroupId { tenant, name: positions.group.clone(), stream };
         self.call_coordinator(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
     }
 
-    /// Decides whether a stream that is missing from this node's catalog can be ignored.
-    ///
     /// # Errors
-    /// NOT_READY unless the stream is known to be deleted, because this node may not have applied its creation yet.
-    fn check_stream_was_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
-        if self.catalog().state().is_stream_deleted(stream) { Ok(()) } else { Err(self.not_ready_error()) }
+    /// NOT_READY unless the stream exists or is known to be deleted, because this node may not have applied its creation.
+    pub(super) fn check_knows_stream(&self, catalog: &Catalog, stream: StreamId) -> Result<(), ApiError> {
+        if catalog.stream(stream).is_some() || catalog.is_stream_deleted(stream) {
+            Ok(())
+        } else {
+            Err(self.not_ready_error())
+        }
     }
+}
+
+pub(super) fn unconfirmed_commit_error() -> ApiError {
+    let message = "the commit is not confirmed yet, because fewer regions store it than its streams require; repeat it, and check `meridian lag`";
+    ApiError::new(Reason::DeadlineExceeded, message)
 }
 
 async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(

@@ -5,26 +5,32 @@
 //! lanes and groups.
 
 mod completion;
+pub mod journal;
 pub mod monitor;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_coordination::commit_journal::JOURNAL_KEY_PREFIX;
 use meridian_coordination::group::CurrentTime;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::{
     TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX, TransactionTable,
 };
-use meridian_metadata::catalog::Catalog;
+use meridian_metadata::catalog::{Catalog, FeatureLevel};
 use meridian_types::home::SegmentKind;
 use meridian_types::{Lane, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
+use v1::stored_transaction::State;
 use v1::transaction_request::Ask as Operation;
 use v1::transaction_response::Refusal;
 
+use self::completion::unconfirmed_commit_error;
+use self::journal::required_regions;
 use super::errors::commit_error_to_api;
 use super::group_service::unexpected_response_error;
 use super::lookup::wait_until_commits_applied;
@@ -38,18 +44,28 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rejects the commit of a transaction that wrote to a home stream before the stream's home was moved by force. Readers
 /// treat the transaction's events in that stream as aborted, so the producer must not be told that they were committed.
-fn check_not_aborted_by_home_move(catalog: &Catalog, lanes: &[v1::Lane]) -> Result<(), ApiError> {
+fn check_not_aborted_by_home_move(
+    catalog: &Catalog,
+    transaction: &v1::StoredTransaction,
+) -> Result<(), ApiError> {
     let is_cut_off = |lane: &Lane| {
         let Some(home) = catalog.homes().get(lane.stream) else { return false };
+        let mut segments = home.segments.iter().rev().filter(|segment| segment.origin == lane.origin);
+        let first_term = transaction.home_terms.get(&lane.stream.0).copied().unwrap_or(u32::MAX);
+        if segments
+            .clone()
+            .any(|segment| segment.kind == SegmentKind::Forced && u32::from(segment.term) >= first_term)
+        {
+            return true;
+        }
         if home.origin == lane.origin {
             return home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
         }
-        let mut segments = home.segments.iter().rev().filter(|segment| segment.origin == lane.origin);
         segments
             .find(|segment| segment.kind != SegmentKind::Late)
             .is_some_and(|last| last.kind == SegmentKind::Forced)
     };
-    let cut_off = lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()).find(is_cut_off);
+    let cut_off = transaction.lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()).find(is_cut_off);
     let Some(stream) = cut_off.and_then(|lane| catalog.stream(lane.stream)) else { return Ok(()) };
     let message = format!(
         "cannot commit the transaction: the home of stream {} was moved by force; abort it, and repeat it in the new home",
@@ -85,26 +101,74 @@ impl GroupManager {
                 self.catalog().state().can_publish_in_tenant(owner, tenant)
             });
         }
-        if request.ask == Some(Operation::Commit(true)) {
-            check_not_aborted_by_home_move(
-                &self.catalog().state(),
-                transactions.lock().open_transaction_lanes(&key),
-            )?;
+        let (catalog, mut request) = (self.catalog().state(), request.clone());
+        if let Some(Operation::Add(add)) = &mut request.ask {
+            let term_of = |lane: &v1::Lane| {
+                Some((lane.stream_id, catalog.homes().get(StreamId(lane.stream_id))?.term.into()))
+            };
+            add.home_terms = add.lanes.iter().filter_map(term_of).collect();
         }
-        let apply_request = || {
-            self.update_transactions(coordinator, transactions, |transactions, now| {
-                transactions.handle_request(tenant, request, now)
+        let is_commit = request.ask == Some(Operation::Commit(true));
+        let committed = transactions
+            .lock()
+            .get(&key)
+            .filter(|stored| is_commit && stored.producer == request.producer)
+            .cloned();
+        let mut record = None;
+        if let Some(open) = committed.as_ref().filter(|stored| stored.state() == State::Open) {
+            self.check_may_commit(&catalog, open)?;
+            record = Box::pin(self.describe_commit(tenant, open)).await?;
+        }
+        let mut apply_request = || {
+            self.update_transactions(coordinator, transactions, |table, now| {
+                let decided = table.get(&key).filter(|stored| {
+                    is_commit && stored.state() == State::Open && stored.producer == request.producer
+                });
+                if decided.is_some() && decided != committed.as_ref() {
+                    return Err(ApiError::new(
+                        Reason::NotReady,
+                        "the transaction changed during its commit; repeat the commit",
+                    ));
+                }
+                let record = decided.and(record.take());
+                let response = table.handle_request(tenant, &request, now);
+                if let Some(record) = record.filter(|_| response.refusal() == Refusal::Unspecified) {
+                    table.record_commit(&key, record, now);
+                }
+                Ok(response)
             })
         };
         let mut completions = coordinator.transaction_ended.subscribe();
-        let (mut response, mut write_ticket) = apply_request();
-        let is_commit_accepted =
+        let (response, mut write_ticket) = apply_request();
+        let mut response = response?;
+        let is_end_accepted =
             matches!(request.ask, Some(Operation::Commit(_))) && response.refusal() == Refusal::Unspecified;
-        if is_commit_accepted || response.refusal() == Refusal::Ending {
-            let completion = completions.wait_for(|()| !transactions.lock().is_ending(&key));
-            let _ = tokio::time::timeout(COMPLETION_TIMEOUT, completion).await;
-            if !is_commit_accepted {
-                (response, write_ticket) = apply_request();
+        if is_end_accepted || response.refusal() == Refusal::Ending {
+            let deadline = Instant::now() + COMPLETION_TIMEOUT;
+            let awaits_regions = transactions.lock().get(&key).is_some_and(|stored| stored.awaits_regions);
+            let completion = async {
+                if awaits_regions {
+                    Box::pin(self.settle_waiting_commit(coordinator, transactions, &key, deadline)).await;
+                }
+                let _ = completions.wait_for(|()| !transactions.lock().is_ending(&key)).await;
+            };
+            let _ = tokio::time::timeout_at(deadline, completion).await;
+            if !is_end_accepted {
+                let (repeated, ticket) = apply_request();
+                (response, write_ticket) = (repeated?, ticket);
+            } else if let Some(committed) = &committed
+                && (awaits_regions
+                    || required_regions(&catalog, committed.lanes.iter().map(|lane| lane.stream_id)) > 1)
+            {
+                match transactions.lock().get(&key).filter(|stored| stored.producer == committed.producer) {
+                    Some(stored)
+                        if stored.number == committed.number && stored.state() == State::Committing =>
+                    {
+                        return Err(unconfirmed_commit_error());
+                    }
+                    Some(_) => {}
+                    None => response.set_refusal(Refusal::Fenced),
+                }
             }
         }
         match write_ticket {
@@ -125,6 +189,29 @@ impl GroupManager {
         Ok(response)
     }
 
+    fn check_may_commit(
+        &self,
+        catalog: &Catalog,
+        transaction: &v1::StoredTransaction,
+    ) -> Result<(), ApiError> {
+        check_not_aborted_by_home_move(catalog, transaction)?;
+        for stream in transaction.lanes.iter().map(|lane| StreamId(lane.stream_id)) {
+            self.check_knows_stream(catalog, stream)?;
+            self.gateway().check_home_lease(stream)?;
+            // Other nodes may already know that the move has ended, and has started the stream's journal.
+            if catalog.has_feature_level(FeatureLevel::V0_4)
+                && !catalog.homes().has_journal(stream)
+                && catalog.homes().get(stream).is_some_and(|home| home.pending_move.is_some())
+            {
+                return Err(ApiError::new(
+                    Reason::NotReady,
+                    "a home of the transaction's streams is moving; repeat the commit",
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the transactions of the coordinator's shard, loading them from its log on first use.
     pub(crate) async fn load_transactions<'a>(
         &self,
@@ -133,10 +220,10 @@ impl GroupManager {
         let load_from_log = || async {
             wait_until_commits_applied(&coordinator.shard_leader).await?;
             let (mut transactions, now) = (TransactionTable::default(), self.now());
-            for row in
-                self.scan_state_rows(TRANSACTION_KEY_PREFIX.to_vec(), coordinator.shard_leader.id).await?
-            {
-                transactions.restore_row(&row, now);
+            for prefix in [TRANSACTION_KEY_PREFIX, JOURNAL_KEY_PREFIX] {
+                for row in self.scan_state_rows(prefix.to_vec(), coordinator.shard_leader.id).await? {
+                    transactions.restore_row(&row, now);
+                }
             }
             Ok(Mutex::new(transactions))
         };

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use meridian_coordination::transactions::TRANSACTION_KEY_PREFIX;
 use meridian_shard::ShardHandle;
-use meridian_types::{LeaderEpoch, ShardId};
+use meridian_types::{LeaderEpoch, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::{MissedTickBehavior, interval};
 use v1::transaction_request::{Ask, Lingering};
 
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
+use super::journal::required_regions;
 use crate::manager::GroupManager;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
@@ -23,9 +24,39 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LINGERING_TRANSACTION_THRESHOLD: Duration = Duration::from_secs(15);
 
 impl GroupManager {
-    /// Monitors timeouts, lingering transactions and stalls. Never returns.
+    /// Monitors timeouts, lingering transactions and the commit journals. Never returns.
     pub async fn run_transaction_monitor(self) {
-        tokio::join!(self.watch_transaction_timeouts(), self.watch_lingering_transactions());
+        tokio::join!(
+            self.watch_transaction_timeouts(),
+            self.watch_lingering_transactions(),
+            self.watch_journals()
+        );
+    }
+
+    async fn watch_journals(&self) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let (coordinators, catalog, mut tasks) =
+                (self.coordinators().all(), self.catalog().state(), Vec::new());
+            for coordinator in &coordinators {
+                let Some(table) = coordinator.transactions.get() else { continue };
+                let needs_regions = |streams: &[u64]| {
+                    streams.iter().any(|id| self.check_knows_stream(&catalog, StreamId(*id)).is_err())
+                        || required_regions(&catalog, streams.iter().copied()) > 1
+                };
+                let (tenants, _) = self.update_transactions(coordinator, table, |table, now| {
+                    table.on_streams_changed(needs_regions, |stream| catalog.is_stream_deleted(stream), now);
+                    table.tenants_with_pending_commits()
+                });
+                for tenant in tenants {
+                    tasks.push(async move {
+                        self.look_up_log_ends(coordinator, table, tenant).await;
+                        self.settle_commits(coordinator, table, tenant).await;
+                    });
+                }
+            }
+            futures::future::join_all(tasks).await;
+        }
     }
 
     async fn watch_transaction_timeouts(&self) {

@@ -291,7 +291,7 @@ def test_late_transactions_count_as_aborted(cluster: Cluster) -> None:
     wait_until(lambda: [record.value for record in read("ap", topic)] == ["before", "after"], "the new transaction")
     cluster.recover()
     uncommitted = read_everywhere(topic, 5, "read_uncommitted")
-    assert [record.value for record in uncommitted] == ["before", "after", "open", "unmirrored", "unfinished"]
+    assert [record.value for record in uncommitted] == ["before", "open", "after", "unmirrored", "unfinished"]
     commit(producer, topic, "last")
     assert [record.value for record in read_everywhere(topic, 3)] == ["before", "after", "last"]
 

@@ -77,10 +77,7 @@ def test_streams_keeps_its_state(cluster: Cluster, java: Programs, unmirrored: i
     read_everywhere(f"{application.name}-counts", (60 + unmirrored) * len(USERS))
 
 
-UNKNOWN_GROUP = pytest.mark.xfail(strict=True, reason="the new home cannot take over a group that it has not mirrored")
-
-
-@pytest.mark.parametrize("is_group_mirrored", [True, pytest.param(False, marks=UNKNOWN_GROUP)])
+@pytest.mark.parametrize("is_group_mirrored", [True, False])
 def test_streams_repeats_late_transactions_if_the_old_home_returns_first(
     cluster: Cluster, java: Programs, is_group_mirrored: bool
 ) -> None:

@@ -60,7 +60,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
                 let positions =
                     streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
                 producer
-                    .send_operation(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions }))
+                    .send_operation(session.caller(), Ask::Add(Add { positions, ..Add::default() }))
                     .await
                     .map(drop)
             };
@@ -121,5 +121,5 @@ fn to_txn_positions(group: &str, positions: &StreamOffsets) -> v1::TransactionPo
         note: note.clone(),
         committed_ms: 0,
     });
-    v1::TransactionPositions { group: group.to_owned(), lanes: lanes.collect() }
+    v1::TransactionPositions { group: group.to_owned(), lanes: lanes.collect(), commit: None }
 }

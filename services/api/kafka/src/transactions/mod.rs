@@ -139,7 +139,7 @@ pub(crate) async fn add_partitions_to_txn<C: Caller>(
     };
     let add_result = match resolved_lanes {
         Ok(lanes) => {
-            producer.send_operation(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop)
+            producer.send_operation(caller, Ask::Add(Add { lanes, ..Add::default() })).await.map(drop)
         }
         Err(_) => Err(ResponseError::OperationNotAttempted),
     };

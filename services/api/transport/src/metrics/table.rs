@@ -174,6 +174,8 @@ metrics! {
          One node of the region counts each stream";
         skipped_transactions: Family<SourceLabel, Gauge>, "Stalled transactions that were skipped and whose outcome is still unknown";
         skipped_committed_transactions: Family<SourceLabel, Gauge>, "Skipped transactions that turned out to be committed, as discovered in the last 24 hours";
+        excluded_commits: Gauge, "Committed Kafka transactions that forced moves excluded. One node of each stream's home counts them, for \
+         24 hours after the move or its late events, and stops after 10,000 per stream";
         stray_events: OptionalGauge, "Events that this region accepted after their stream was deleted, and that await an operator's \
          decision; absent if unknown";
 

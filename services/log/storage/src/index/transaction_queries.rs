@@ -4,7 +4,7 @@
 use meridian_types::{Lane, Offset, ProducerId};
 
 use super::keys;
-use super::rows::{IndexRow, read_rows};
+use super::rows::{IndexRow, read_row, read_rows};
 use super::transactions::{
     AbortedTransactionRow, OpenTransaction, OpenTransactionsRow, TransactionStatuses, read_open_transactions,
 };
@@ -64,6 +64,14 @@ impl Index {
             return Ok(None);
         }
         Ok(read_open_transactions(&*self.kv, lane)?.open_transactions.first().map(|open| open.first_offset))
+    }
+
+    /// Whether the lane has had a transaction since it was last empty.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn lane_has_transactions(&self, lane: Lane) -> Result<bool, IndexError> {
+        Ok(read_row::<OpenTransactionsRow>(&*self.kv, &keys::open_transactions_key(lane))?.is_some())
     }
 
     /// The open transactions of all lanes.

@@ -18,6 +18,7 @@ use super::command::{BootstrapCluster, CatalogChange, Command, CreateStream, Hom
 use super::convert::settings_from_wire;
 use super::deletions::{record_deletion_progress, record_stream_deletion};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::failover_changes::change_failovers;
 use super::fields::{check_labels, invalid_name_error};
 use super::home_changes::{add_stream_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
@@ -55,6 +56,10 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::PutShareGroup(_) => FeatureLevel::V0_3,
         CatalogChange::Region(_) | CatalogChange::RemoveRegion(..) => FeatureLevel::V0_3,
         CatalogChange::UpdateLink(_) => FeatureLevel::V0_3,
+        CatalogChange::Homes(command) if matches!(command.change, Some(HomeChange::MoveTogether(_))) => {
+            FeatureLevel::V0_4
+        }
+        CatalogChange::Failovers(_) => FeatureLevel::V0_4,
         CatalogChange::ShardSets(_) => FeatureLevel::V0_3,
         CatalogChange::Schemas(_) | CatalogChange::Homes(_) => FeatureLevel::V0_3,
         CatalogChange::BootstrapCluster(_)
@@ -159,6 +164,7 @@ impl Catalog {
             CatalogChange::ChangeAccess(change) => self.change_access(change, at),
             CatalogChange::Audit(change) => apply_audit_change(self, change, at),
             CatalogChange::Billing(change) => change_billing(self, *change, at),
+            CatalogChange::Failovers(command) => change_failovers(self, command.change, at),
             CatalogChange::Schemas(command) => change_schemas(self, *command, at),
             CatalogChange::Homes(command) => match command.change {
                 Some(HomeChange::CreateStream(create)) => self.create_home_stream(create, at),
@@ -381,6 +387,7 @@ impl Catalog {
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
         self.homes.remove(id);
+        self.failovers.paths.remove_mut(&id);
         self.schemas.remove_stream(stream.tenant, id);
         if let Some(ids_by_name) = self.stream_ids_by_name.get(&stream.tenant) {
             let ids_by_name = ids_by_name.remove(&stream.name);

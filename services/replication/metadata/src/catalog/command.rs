@@ -10,6 +10,7 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
+pub use meridian_wire::v1::catalog_failover_change::Change as FailoverChange;
 pub use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 use uuid::Uuid;
 
@@ -92,6 +93,8 @@ pub enum CatalogChange {
     Schemas(Box<v1::SchemaCommand>),
     /// Creates a home stream, moves its home, or sets a tenant's defaults for Kafka clients.
     Homes(Box<v1::CatalogHomeChange>),
+    /// Changes a failover operation, or the record of what failovers have moved.
+    Failovers(Box<v1::CatalogFailoverChange>),
     /// Enables the commands of the next feature level.
     RaiseFeatureLevel(u32),
 }
@@ -100,6 +103,11 @@ pub enum CatalogChange {
 impl Eq for CatalogChange {}
 
 impl CatalogChange {
+    /// A command for failovers.
+    pub fn from_failover_change(change: FailoverChange) -> Self {
+        Self::Failovers(Box::new(v1::CatalogFailoverChange { change: Some(change) }))
+    }
+
     /// A command for home streams.
     pub fn from_home_change(change: HomeChange) -> Self {
         Self::Homes(Box::new(v1::CatalogHomeChange { change: Some(change) }))

@@ -90,6 +90,9 @@ impl From<&Command> for v1::CatalogCommand {
             }
             CatalogChange::Audit(change) => WireChange::Audit(change.into()),
             CatalogChange::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
+            CatalogChange::Failovers(change) => {
+                WireChange::ChangeFailovers(v1::CatalogFailoverChange::clone(change))
+            }
             CatalogChange::Homes(change) => WireChange::ChangeHomes(v1::CatalogHomeChange::clone(change)),
             CatalogChange::Schemas(change) => WireChange::ChangeSchemas(v1::SchemaCommand::clone(change)),
             CatalogChange::RaiseFeatureLevel(level) => {
@@ -172,6 +175,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }
             WireChange::Audit(change) => CatalogChange::Audit(change.try_into()?),
             WireChange::Billing(change) => CatalogChange::Billing(Box::new(change)),
+            WireChange::ChangeFailovers(change) => CatalogChange::Failovers(Box::new(change)),
             WireChange::ChangeHomes(change) => CatalogChange::Homes(Box::new(change)),
             WireChange::ChangeSchemas(change) => CatalogChange::Schemas(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => CatalogChange::RaiseFeatureLevel(raise.level),

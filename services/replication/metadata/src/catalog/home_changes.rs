@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{RegionId, ShardNo, StreamId, TenantId, Timestamp, listed};
@@ -30,7 +31,11 @@ pub fn possible_homes<'a>(
     catalog: &'a Catalog,
     stream: &StreamRow,
 ) -> impl Iterator<Item = &'a Arc<RegionRow>> + use<'a> {
-    let shard = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
+    regions_of_shard(catalog, ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first)))
+}
+
+/// Iterates over the active regions that store a shard, in id order.
+pub fn regions_of_shard(catalog: &Catalog, shard: ShardNo) -> impl Iterator<Item = &Arc<RegionRow>> {
     catalog.active_regions().filter(move |region| {
         catalog.shard_set_membership(region.id, shard) == Some(ShardSetMembership::Active)
             && catalog.nodes().any(|node| node.region == region.id)
@@ -127,6 +132,7 @@ pub(super) fn add_stream_home(
         } else {
             check_automatic_failover(catalog, settings.automatic_failover)?;
         }
+        start_journalled_term(catalog, stream.id, &home, None);
         catalog.homes.insert(stream.id, home);
     } else if catalog
         .homes
@@ -168,6 +174,7 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
     let changed = match change {
         Some(HomeChange::BeginMove(begin)) => begin_home_move(catalog, begin)?,
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
+        Some(HomeChange::MoveTogether(moves)) => move_together(catalog, moves, now)?,
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
             let (stream, home) = require_stream_home(catalog, StreamId(stream_id))?;
             let changed = home.automatic_failover != enabled;
@@ -188,6 +195,45 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
         }
     };
     Ok(CommandOutcome::HomesChanged(changed))
+}
+
+/// Records that a home stream's commits are journalled from now on, and the cut that ended its previous term.
+fn start_journalled_term(
+    catalog: &mut Catalog,
+    stream: StreamId,
+    home: &StreamHome,
+    cut: Option<v1::CatalogTransactionCut>,
+) {
+    if catalog.has_feature_level(FeatureLevel::V0_4) && !home.is_ordered() {
+        let first = v1::CatalogTransactionCuts { first_term: home.term.into(), cuts: Vec::new() };
+        let mut history = catalog.homes.transaction_cuts.get(&stream).cloned().unwrap_or(first);
+        history.cuts.extend(cut);
+        catalog.homes.transaction_cuts.insert_mut(stream, history);
+    }
+}
+
+/// Applies all changes or none. Deleted streams are ignored.
+fn move_together(
+    catalog: &mut Catalog,
+    moves: v1::CatalogMoveTogether,
+    now: Timestamp,
+) -> Result<bool, CatalogError> {
+    let revision_of = |stream| catalog.homes.get(StreamId(stream)).map(|home| home.revision);
+    let (mut changed_catalog, mut changed) = (catalog.clone(), false);
+    for begin in moves.begin.into_iter().filter(|begin| revision_of(begin.stream_id).is_some()) {
+        if begin.revision.is_some() && begin.revision != revision_of(begin.stream_id) {
+            return Ok(false);
+        }
+        changed |= begin_home_move(&mut changed_catalog, begin)?;
+    }
+    for end in moves.end.iter().filter(|end| revision_of(end.stream_id).is_some()) {
+        changed = end_home_move(&mut changed_catalog, end, now)?;
+        if !changed {
+            return Ok(false);
+        }
+    }
+    *catalog = changed_catalog;
+    Ok(changed)
 }
 
 fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {
@@ -233,7 +279,8 @@ fn end_home_move(
     let Some(pending_move) = home.pending_move.filter(|_| home.revision == end.revision) else {
         return Ok(false);
     };
-    match possible_homes(catalog, &stream).find(|region| region.id == pending_move.to) {
+    let target = possible_homes(catalog, &stream).find(|region| region.id == pending_move.to).cloned();
+    match target {
         Some(region) if !end.ends.is_empty() => {
             let ends = parse_cursor(&end.ends)?;
             if ends.stream != stream.id || ends.lanes().any(|(lane, _)| lane.partition.0 >= PARTITIONS) {
@@ -252,9 +299,14 @@ fn end_home_move(
                 }
             }
             home.finish_move(region.origin(), &ends, now);
+            if catalog.has_feature_level(FeatureLevel::V0_4) {
+                home.add_hole_after_cut(stream.settings.partitions);
+            }
+            start_journalled_term(catalog, stream.id, &home, end.transactions.clone());
         }
         _ => home.cancel_move(),
     }
+    catalog.record_ended_move(stream.id, &home);
     catalog.homes.insert(stream.id, home);
     Ok(true)
 }

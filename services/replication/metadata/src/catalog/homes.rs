@@ -13,12 +13,16 @@ use super::error::{CatalogError, malformed_error};
 use super::fields::field_to_u16;
 
 /// The state of all home streams and ordered streams, and the tenants' default settings for Kafka clients.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct StreamHomes {
     home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    pub(super) transaction_cuts: RedBlackTreeMapSync<StreamId, v1::CatalogTransactionCuts>,
     pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
 }
+
+// The messages contain no floating-point numbers.
+impl Eq for StreamHomes {}
 
 impl StreamHomes {
     /// Returns a stream's home, or `None` if it is not a home stream.
@@ -54,6 +58,7 @@ impl StreamHomes {
     pub(super) fn remove(&mut self, stream: StreamId) {
         self.home_streams.remove_mut(&stream);
         self.ordered_streams.remove_mut(&stream);
+        self.transaction_cuts.remove_mut(&stream);
     }
 
     /// Returns the defaults for a tenant's Kafka clients, if it has any.
@@ -62,7 +67,10 @@ impl StreamHomes {
     }
 
     pub(super) fn write_to_snapshot(&self, state: &mut v1::CatalogState) {
-        state.homes = self.iter().map(|(stream, home)| home_to_wire(stream, home)).collect();
+        state.homes = self
+            .iter()
+            .map(|(stream, home)| home_to_wire(stream, home, self.transaction_cuts.get(&stream)))
+            .collect();
         let to_wire = |(tenant, defaults): (&TenantId, &v1::KafkaDefaults)| v1::CatalogKafkaDefaults {
             tenant_id: tenant.0,
             defaults: Some(*defaults),
@@ -74,6 +82,9 @@ impl StreamHomes {
         let mut homes = Self::default();
         for home in &state.homes {
             homes.insert(StreamId(home.stream_id), home_from_wire(home)?);
+            if let Some(cuts) = &home.transaction_cuts {
+                homes.transaction_cuts.insert_mut(StreamId(home.stream_id), cuts.clone());
+            }
         }
         for row in &state.kafka_defaults {
             homes.kafka_defaults.insert_mut(TenantId(row.tenant_id), row.defaults.unwrap_or_default());
@@ -91,7 +102,11 @@ pub const fn segment_kind_to_wire(kind: SegmentKind) -> WireKind {
     }
 }
 
-fn home_to_wire(stream: StreamId, home: &StreamHome) -> v1::CatalogHome {
+fn home_to_wire(
+    stream: StreamId,
+    home: &StreamHome,
+    cuts: Option<&v1::CatalogTransactionCuts>,
+) -> v1::CatalogHome {
     let segments = home.segments.iter().map(|segment| v1::CatalogSegment {
         origin: Some(segment.origin.into()),
         term: segment.term.into(),
@@ -108,6 +123,7 @@ fn home_to_wire(stream: StreamId, home: &StreamHome) -> v1::CatalogHome {
         moving_to: home.pending_move.map(|pending_move| pending_move.to.0.into()),
         move_is_forced: home.pending_move.is_some_and(|pending_move| pending_move.is_forced),
         segments: segments.collect(),
+        transaction_cuts: cuts.cloned(),
         voters: home.voters.iter().map(|voter| (*voter).into()).collect(),
     }
 }

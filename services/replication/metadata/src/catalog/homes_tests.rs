@@ -70,7 +70,7 @@ fn end(catalog: &mut Catalog, stream: StreamId, revision: u64, us_end: Option<u6
     let ends = us_end.map(|_| cursor.to_bytes()).unwrap_or_default().into();
     change(
         catalog,
-        HomeChange::EndMove(v1::CatalogEndMove { stream_id: stream.0, revision, ends, voters: Vec::new() }),
+        HomeChange::EndMove(v1::CatalogEndMove { stream_id: stream.0, revision, ends, ..Default::default() }),
     )
     .unwrap()
 }

@@ -6,12 +6,15 @@ use meridian_wire::v1;
 use meridian_wire::v1::catalog_command::Change;
 use prost::Message as _;
 
-use super::command::Command;
+use super::command::{Command, HomeChange};
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Catalog;
 use super::{MAX_BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL, MAX_SCHEMA_COMMAND_BYTES};
 use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedDataError};
+
+/// A cut takes about 20 bytes for each partition.
+const MAX_MOVE_COMMAND_BYTES: usize = 8 << 20;
 
 impl Command {
     /// Encodes the command for the Raft log.
@@ -59,6 +62,9 @@ impl StateMachine for Catalog {
         match decode_command(command).map(|command| command.change) {
             Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
             Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
+            Ok(Some(Change::ChangeHomes(v1::CatalogHomeChange {
+                change: Some(HomeChange::MoveTogether(_)),
+            }))) => MAX_MOVE_COMMAND_BYTES,
             _ => MAX_COMMAND_BYTES,
         }
     }

@@ -16,6 +16,8 @@ mod convert;
 mod deletions;
 mod drain;
 mod error;
+mod failover_changes;
+mod failovers;
 mod fields;
 mod home_changes;
 mod homes;
@@ -47,6 +49,7 @@ mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
+mod transaction_cuts;
 mod trim_times;
 
 pub(crate) use machine::reply_from_bytes;
@@ -56,13 +59,15 @@ pub use billing::{BillingState, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_RATE_CARD_BYTES, format_invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
-    HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
+    FailoverChange, HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
 };
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
 pub use error::{CatalogError, CatalogErrorCode};
+pub use failovers::{FAILOVER_EXPIRY, FailoverOperation, FailoverPath, Failovers, StoredFailover};
 pub use fields::check_name;
 pub use home_changes::{
-    check_home_region, failover_voters, possible_homes, require_stream_home, survives_region_loss,
+    check_home_region, failover_voters, possible_homes, regions_of_shard, require_stream_home,
+    survives_region_loss,
 };
 pub use homes::{StreamHomes, segment_kind_to_wire};
 pub use links::{LinkPause, LinkSettings, UpdateLink};
@@ -88,6 +93,7 @@ pub use shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 pub use shard_set_wire::ShardSetChange;
 pub use share_groups::ShareGroups;
 pub use state::Catalog;
+pub use transaction_cuts::CutOutcome;
 pub use trim_times::TrimTimes;
 
 /// Size limit of a billing command. An invoice for thousands of tenants must fit in one command.

@@ -65,6 +65,7 @@ impl Catalog {
             ..v1::CatalogState::default()
         };
         access_wire::write_access_to_snapshot(&self.access, &mut wire_state);
+        self.failovers.write_to_snapshot(&mut wire_state);
         self.homes.write_to_snapshot(&mut wire_state);
         wire_state.encode_to_vec().into()
     }
@@ -92,6 +93,8 @@ impl Catalog {
             next_tenant_id: state.next_tenant_id,
             ..Self::default()
         };
+        catalog.failovers =
+            super::failovers::Failovers::from_snapshot(&state).map_err(to_unsupported_error)?;
         catalog.homes = super::homes::StreamHomes::from_snapshot(&state).map_err(to_unsupported_error)?;
         catalog.access = access_wire::read_access_from_snapshot(&mut state).map_err(to_unsupported_error)?;
         catalog.billing = billing::billing_from_snapshot(state.billing).map_err(to_unsupported_error)?;

@@ -17,6 +17,7 @@ use rpds::RedBlackTreeMapSync;
 use super::access::AccessControlState;
 use super::billing::BillingState;
 use super::command::RequestId;
+use super::failovers::Failovers;
 use super::homes::StreamHomes;
 use super::links::{LinkSettings, LinkSettingsTable};
 use super::region_state::RegionState;
@@ -57,6 +58,7 @@ pub struct Catalog {
     pub(crate) share_groups: ShareGroups,
     pub(crate) link_settings: LinkSettingsTable,
     pub(crate) homes: StreamHomes,
+    pub(crate) failovers: Failovers,
     pub(crate) shard_sets: ShardSets,
     pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
@@ -84,6 +86,10 @@ impl Catalog {
     /// The schema registry and the streams' contracts.
     pub fn schemas(&self) -> &SchemaStore {
         &self.schemas
+    }
+
+    pub fn failovers(&self) -> &Failovers {
+        &self.failovers
     }
 
     /// The homes of home streams, and tenants' defaults for Kafka clients.

@@ -8,6 +8,8 @@ mod audit;
 mod billing;
 #[path = "deletions_tests.rs"]
 mod deletions;
+#[path = "failovers_tests.rs"]
+mod failovers_tests;
 #[path = "homes_tests.rs"]
 mod homes_tests;
 #[path = "restore_tests.rs"]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_types::NodeId;
+use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_wire::v1;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
@@ -133,6 +134,18 @@ impl<M: StateMachine> RaftGroupHandle<M> {
                 return shared.running_raft().map(|raft| shared.quorum_status(&raft));
             }
             Some(QuorumStatus::from_wire(shared.request_quorum_status(node, Vec::new(), timeout).await?))
+        });
+        task.await.ok().flatten()
+    }
+
+    /// Asks `node`, which may be the local node, for the highest feature level that it supports. Release 0.3.0 and
+    /// earlier report 0. Returns `None` if `node` does not respond within `timeout`.
+    pub async fn max_feature_level_of(&self, node: NodeId, timeout: Duration) -> Option<u32> {
+        let task = self.run_on_runtime(move |shared| async move {
+            if node == shared.config.node {
+                return Some(MAX_FEATURE_LEVEL);
+            }
+            Some(shared.request_quorum_status(node, Vec::new(), timeout).await?.max_feature_level)
         });
         task.await.ok().flatten()
     }

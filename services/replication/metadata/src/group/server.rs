@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use meridian_types::NodeId;
+use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_wire::v1;
 use meridian_wire::v1::raft_append_response::Result as AppendResult;
 use meridian_wire::v1::raft_barrier_response::Result as BarrierResult;
@@ -237,6 +238,7 @@ impl<M: StateMachine> RaftServer<M> {
             let reachable_node_ids = reachable_node_ids.into_iter().map(|node| node.0).collect();
             Ok(v1::RaftStandingResponse {
                 heard: reachable_node_ids,
+                max_feature_level: MAX_FEATURE_LEVEL,
                 accepts_leadership: shared.accepts_leadership.load(Ordering::Relaxed),
                 ..shared.quorum_status(&raft).to_wire()
             })

@@ -25,18 +25,18 @@ impl Subscription {
                 overview_state.stall_tracker.lock().is_unreachable(lane.origin.region, overview_state.now());
             is_origin_unreachable
                 && u128::from(age_ms) >= STALL_THRESHOLD.as_millis()
-                && *offset >= gateway.reads().skipped_transactions_end_offset(*lane)
+                && *offset >= gateway.reads().last_stable_offset(*lane, *offset, Offset(u64::MAX))
         });
         let rows = stalled_lanes
             .map(|(lane, offset, _)| describe_stalled_transaction(gateway, lane, offset, State::Stalled));
         rows.take(MAX_REPORTED_STALLED_TRANSACTIONS).collect()
     }
 
-    /// Requeues the lanes that were blocked by a transaction that has since been skipped. Skipping appends nothing to a
-    /// lane, so no other event would wake the lane's readers.
+    /// Requeues the lanes that were blocked by a transaction that has since been skipped, or decided by a forced move.
+    /// Neither appends to a lane, so no other event would wake the lane's readers.
     pub(super) fn resume_after_skipped_transactions(&mut self) {
         let skipped_lanes = self.plan.transaction_blocked_lanes().filter(|(lane, offset, _)| {
-            *offset < self.gateway.reads().skipped_transactions_end_offset(*lane)
+            *offset < self.gateway.reads().last_stable_offset(*lane, *offset, Offset(u64::MAX))
         });
         let lanes: Vec<Lane> = skipped_lanes.map(|(lane, ..)| lane).collect();
         for lane in lanes {

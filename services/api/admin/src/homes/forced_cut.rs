@@ -1,0 +1,256 @@
+//! Finds the cut of a forced move: fetches what the surviving regions have of the old home's logs, and keeps the
+//! greatest set of whole transactions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix};
+use meridian_coordination::stored::{GroupId, decode_group};
+use meridian_groups::transactions::journal::{is_excluded, needed_lane_ends};
+use meridian_metadata::catalog::{Catalog, FeatureLevel, StreamRow, regions_of_shard};
+use meridian_reads::extents::StoredLaneExtent;
+use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT};
+use meridian_types::home::StreamHome;
+use meridian_types::mutant::NodeMutant;
+use meridian_types::{Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
+use meridian_wire::{ApiError, v1};
+use tokio::time::{sleep, timeout};
+
+use super::cut::{
+    MAX_CONCURRENT_STREAM_QUERIES, choose_cut_offsets, has_commits, journal_shard, shards_of_stream,
+    wait_for_replicas,
+};
+use crate::admin::Admin;
+
+/// How long a forced move waits for events that only the old home has. Those that it does not get become late events.
+const OLD_HOME_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A tenant's logs in the old home, as this region has mirrored them.
+struct MirroredLogs<'a> {
+    admin: &'a Admin,
+    catalog: &'a Catalog,
+    tenant: TenantId,
+    origin: Origin,
+    /// The node that has caught up with each shard.
+    replicas: BTreeMap<ShardId, NodeId>,
+}
+
+/// Returns the commands that end the forced moves of streams with one tenant and one old home. Waits without a timeout.
+///
+/// # Errors
+/// A shard of this region is unreachable.
+pub(super) async fn find_forced_cut(
+    admin: &Admin,
+    streams: &[(Arc<StreamRow>, Arc<StreamHome>)],
+) -> Result<Vec<v1::CatalogEndMove>, ApiError> {
+    let (catalog, tenant, origin) = (&admin.catalog().state(), streams[0].0.tenant, streams[0].1.origin);
+    let shards_of = |row: &StreamRow| shards_of_stream(admin, row, |other| other == origin);
+    let mut shards: BTreeSet<ShardId> = streams.iter().flat_map(|(row, _)| shards_of(row)).collect();
+    shards.extend(
+        catalog.group_state_shards(origin.region, tenant).into_iter().filter(|shard| shard.origin == origin),
+    );
+    let needs_quorum = streams.iter().any(|(row, _)| row.settings.min_regions > 1)
+        || has_commits(admin, origin, tenant).await?;
+    if origin.is_past(admin.shard_host().local_origin()) {
+        // Only the leaders know when a restore has recovered all surviving events.
+        Box::pin(admin.reads().leader_confirmed_extents(streams[0].0.id, shards.clone())).await?;
+    }
+    let replicas = catch_up(admin, origin, &shards, needs_quorum).await;
+    let mut logs = MirroredLogs { admin, catalog, tenant, origin, replicas };
+    let rows = logs.rows(journal_shard(admin, origin, tenant), journal_key_prefix(tenant)).await?;
+    let mut journal = CommitJournal::from_rows(tenant, &rows);
+
+    // Streams that do not move count too, so that moving them later keeps the same transactions.
+    let mut ids: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();
+    ids.extend(
+        journal
+            .pending()
+            .flat_map(|commit| needed_lane_ends(catalog, origin, &commit.record))
+            .map(|(lane, _)| lane.stream),
+    );
+    let mut queries = Vec::new();
+    for row in ids.into_iter().filter_map(|id| catalog.stream(id)) {
+        queries.extend(shards_of(row).into_iter().map(|shard| (row.id, shard)));
+    }
+    let other_shards =
+        queries.iter().map(|(_, shard)| *shard).filter(|shard| !shards.contains(shard)).collect();
+    logs.replicas.extend(catch_up(admin, origin, &other_shards, needs_quorum).await);
+    let extents = logs.extents(queries).await?;
+    logs.settle_complete_commits(&mut journal, &extents).await?;
+
+    let mut extents_by_stream: BTreeMap<StreamId, Vec<StoredLaneExtent>> = BTreeMap::new();
+    extents
+        .into_values()
+        .for_each(|extent| extents_by_stream.entry(extent.lane.stream).or_default().push(extent));
+    let mut commands = Vec::new();
+    for (row, home) in streams {
+        let mut extents = extents_by_stream.remove(&row.id).unwrap_or_default();
+        let has_journal = catalog.homes().has_journal(row.id);
+        let transactions = has_journal.then(|| transaction_cut(catalog, (row.id, home), &journal, &extents));
+        let origins = home.origins();
+        let earlier_homes = shards_of_stream(admin, row, |other| other != origin && origins.contains(&other));
+        extents.extend(admin.reads().lane_extents(row.id, earlier_homes, None).await?);
+        let ends = choose_cut_offsets(row.id, home, !has_journal, &extents).to_bytes().into();
+        commands.push(v1::CatalogEndMove {
+            stream_id: row.id.0,
+            revision: home.revision,
+            ends,
+            transactions,
+            ..Default::default()
+        });
+    }
+    Ok(commands)
+}
+
+/// Waits until this region has everything of `shards` that the surviving regions report. With `needs_quorum`, so many
+/// regions must report that every majority contains one of them.
+async fn catch_up(
+    admin: &Admin,
+    old_home: Origin,
+    shards: &BTreeSet<ShardId>,
+    needs_quorum: bool,
+) -> BTreeMap<ShardId, NodeId> {
+    let (local_region, mut survey_timeout) = (admin.shard_host().local_origin().region, SURVEY_TIMEOUT);
+    loop {
+        let (catalog, unreachable) =
+            (admin.catalog().state(), admin.unreachable_home_regions().lock().clone());
+        let is_asked = |region| region != old_home.region || !unreachable.contains(&region);
+        let mut reports = admin.reads().log_ends_by_region(shards, is_asked, survey_timeout).await;
+        let is_enough = |reports: &BTreeMap<RegionId, RegionLogEnds>| {
+            shards.iter().all(|shard| {
+                // Nodes of release 0.3.0 do not confirm their reports.
+                let has_reported = |region: RegionId| {
+                    reports.get(&region).is_some_and(|report| {
+                        match catalog.has_feature_level(FeatureLevel::V0_4) {
+                            true => report.confirmed.contains(shard),
+                            false => report.ends.contains_key(shard),
+                        }
+                    })
+                };
+                let (reporting, silent): (Vec<_>, Vec<_>) =
+                    regions_of_shard(&catalog, shard.no).partition(|region| has_reported(region.id));
+                has_reported(local_region) && (!needs_quorum || reporting.len() >= silent.len())
+            })
+        };
+        if !is_enough(&reports) {
+            survey_timeout += SURVEY_TIMEOUT;
+            sleep(SURVEY_RETRY_DELAY).await;
+            continue;
+        }
+        let all_ends = highest_ends(&reports);
+        reports.remove(&old_home.region);
+        if !is_enough(&reports) {
+            return wait_for_replicas(admin, &all_ends).await;
+        }
+        return match timeout(OLD_HOME_CATCH_UP_TIMEOUT, wait_for_replicas(admin, &all_ends)).await {
+            Ok(replicas) => replicas,
+            Err(_) => wait_for_replicas(admin, &highest_ends(&reports)).await,
+        };
+    }
+}
+
+fn highest_ends(reports: &BTreeMap<RegionId, RegionLogEnds>) -> BTreeMap<ShardId, Seq> {
+    let mut highest: BTreeMap<ShardId, Seq> = BTreeMap::new();
+    for (&shard, &seq) in reports.values().flat_map(|report| &report.ends) {
+        let end = highest.entry(shard).or_default();
+        *end = seq.max(*end);
+    }
+    highest
+}
+
+impl MirroredLogs<'_> {
+    async fn rows(
+        &self,
+        shard: Option<ShardId>,
+        prefix: Vec<u8>,
+    ) -> Result<Vec<meridian_storage::StateRow>, ApiError> {
+        match shard.and_then(|shard| self.replicas.get_key_value(&shard)) {
+            Some((&shard, &node)) => Box::pin(self.admin.reads().scan_rows_on(node, shard, prefix)).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    async fn extents(
+        &self,
+        queries: Vec<(StreamId, ShardId)>,
+    ) -> Result<BTreeMap<Lane, StoredLaneExtent>, ApiError> {
+        let query = |(stream, shard): (StreamId, ShardId)| {
+            self.admin.reads().extents_on(self.replicas[&shard], shard, stream)
+        };
+        let extents =
+            futures::stream::iter(queries).map(query).buffer_unordered(MAX_CONCURRENT_STREAM_QUERIES);
+        Ok(extents.try_concat().await?.into_iter().map(|extent| (extent.lane, extent)).collect())
+    }
+
+    /// Settles the commits whose events, input and groups are all mirrored.
+    async fn settle_complete_commits(
+        &self,
+        journal: &mut CommitJournal,
+        extents: &BTreeMap<Lane, StoredLaneExtent>,
+    ) -> Result<(), ApiError> {
+        let Self { catalog, tenant, origin, .. } = *self;
+        let group_of = |part: &v1::CommitPart| GroupId {
+            tenant,
+            name: part.group.clone(),
+            stream: StreamId(part.stream_id),
+        };
+        let mut group_terms = BTreeMap::new();
+        for part in
+            journal.pending().flat_map(|commit| &commit.record.parts).filter(|part| !part.group.is_empty())
+        {
+            group_terms.insert(group_of(part), 0);
+        }
+        group_terms.retain(|id, _| !catalog.is_stream_deleted(id.stream));
+        for (id, term) in &mut group_terms {
+            let rows = self.rows(catalog.shard_of_group(origin, tenant, &id.name), id.group_key()).await?;
+            *term = rows.first().and_then(|row| decode_group(&row.value)).map_or(0, |group| group.term);
+        }
+        let is_mirrored = |(lane, end): (Lane, u64)| {
+            let is_stored_here =
+                catalog.shard_of(lane).is_some_and(|shard| self.replicas.contains_key(&shard));
+            !is_stored_here || end <= extents.get(&lane).map_or(0, |extent| extent.end_offset.0)
+        };
+        journal.settle(|commit| {
+            let is_complete = !is_excluded(catalog, origin, &commit.record)
+                && needed_lane_ends(catalog, origin, &commit.record).into_iter().all(is_mirrored)
+                && commit
+                    .record
+                    .parts
+                    .iter()
+                    .all(|part| group_terms.get(&group_of(part)).is_none_or(|term| *term >= part.term));
+            if is_complete || NodeMutant::CutNotClosed.is_enabled() { Verdict::Keep } else { Verdict::Wait }
+        });
+        Ok(())
+    }
+}
+
+/// Describes the settled commits of one stream for the catalog.
+fn transaction_cut(
+    catalog: &Catalog,
+    (stream, home): (StreamId, &StreamHome),
+    journal: &CommitJournal,
+    extents: &[StoredLaneExtent],
+) -> v1::CatalogTransactionCut {
+    let settled = journal.settled(stream, "");
+    let mut lanes = BTreeMap::new();
+    for StoredLaneExtent { lane, end_offset, last_stable_offset, .. } in extents {
+        let mut commits =
+            settled.and_then(|part| part.lanes.get(&lane.partition.0)).cloned().unwrap_or_default();
+        // A transaction from before the journal can still be open.
+        commits.stable = commits.stable.max(catalog.homes().journal_start(*lane).0).min(last_stable_offset.0);
+        commits.end = end_offset.0;
+        if commits.stable < commits.end {
+            lanes.insert(lane.partition.0, commits);
+        }
+    }
+    v1::CatalogTransactionCut {
+        origin: Some(home.origin.into()),
+        term: home.term.into(),
+        last_commit: settled.map_or(0, |part| part.number),
+        journal_end: journal.last_number(),
+        lanes,
+    }
+}

@@ -1,0 +1,150 @@
+//! Applies the offsets of transactions that wrote to home streams, and corrects them after a forced move.
+
+use std::collections::BTreeSet;
+
+use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix};
+use meridian_coordination::group::Group;
+use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
+use meridian_metadata::catalog::Catalog;
+use meridian_types::{Origin, Partition, StreamId};
+use meridian_wire::{ApiError, Reason, parse_origin, v1};
+
+use super::GroupRequestContext;
+use super::commit::MAX_OFFSET_METADATA_BYTES_PER_GROUP;
+use crate::runtime::coordinator::GroupState;
+use crate::transactions::journal::is_excluded;
+
+fn excluded_commits(catalog: &Catalog, group: &Group) -> Vec<(Partition, v1::CommitId)> {
+    group.transactional_commits().filter(|(_, id)| catalog.homes().excludes_commit(id)).collect()
+}
+
+impl GroupRequestContext<'_> {
+    /// Applies a committed transaction's positions, if any. Returns the group's term, or 0 if it is not active here.
+    pub(super) async fn apply_journalled_commit(&self, mut commit: v1::CommitPart) -> Result<u64, ApiError> {
+        let (term, ticket) = {
+            let mut state = self.state()?;
+            if state.queue_state.is_some() || self.remote_active_region_name(&state).is_some() {
+                return Ok(0);
+            }
+            let (group, existed) =
+                self.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
+            if group.offset_metadata_bytes > MAX_OFFSET_METADATA_BYTES_PER_GROUP {
+                commit
+                    .positions
+                    .values_mut()
+                    .flat_map(|commit| &mut commit.lanes)
+                    .for_each(|lane| lane.note.clear());
+            }
+            let (term, changed) = (group.term, group.apply_commits(&commit, self.manager.clock().now()));
+            if !existed {
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
+            }
+            self.persist_positions(&mut state, &changed);
+            (term, state.last_write_ticket)
+        };
+        self.wait_until_write_committed(ticket).await.map(|()| term)
+    }
+
+    /// Moves the group back before the transactions that a forced move has excluded, so that their input is repeated.
+    pub(super) async fn undo_excluded_commits(&self) -> Result<(), ApiError> {
+        let catalog = self.manager.catalog().state();
+        let find = |state: &GroupState| {
+            state.group.iter().flat_map(|group| excluded_commits(&catalog, group)).collect::<Vec<_>>()
+        };
+        loop {
+            let Some(&(_, id)) = find(&*self.state()?).first() else { return Ok(()) };
+            let kept = Box::pin(self.kept_commits(
+                &catalog,
+                parse_origin(id.origin.as_ref())?,
+                [id.stream_id].into(),
+            ))
+            .await?;
+            let mut state = self.state()?;
+            let same_cut = find(&state)
+                .into_iter()
+                .filter(|(_, other)| (other.origin, other.stream_id) == (id.origin, id.stream_id));
+            let partitions: Vec<Partition> = same_cut.map(|(partition, _)| partition).collect();
+            if let Some(group) = &mut state.group {
+                tracing::warn!(group = %self.id.name, "undid the offset commits of transactions that a forced move excluded");
+                partitions.iter().for_each(|partition| group.undo_commits(*partition, kept.as_ref()));
+            }
+            self.persist_positions(&mut state, &partitions);
+        }
+    }
+
+    /// Adds the commits that the group's mirrored rows lack, before a takeover without a handover. Returns `false` if
+    /// the group must wait until the home of its transactions' output has moved, because only that cut decides them.
+    pub(super) async fn complete_mirrored_commits(
+        &self,
+        group: &mut Group,
+        origin: Origin,
+    ) -> Result<bool, ApiError> {
+        let catalog = self.manager.catalog().state();
+        if group.queue_settings.is_some() || catalog.homes().iter().next().is_none() {
+            return Ok(true);
+        }
+        let outputs = group.transactional_commits().map(|(_, id)| id.stream_id).collect();
+        if let Some(kept) = self.kept_commits(&catalog, origin, outputs).await? {
+            group.apply_commits(&kept, self.manager.clock().now());
+        }
+        Ok(group.transactional_commits().all(|(_, id)| match catalog.homes().get(StreamId(id.stream_id)) {
+            Some(home) => {
+                (home.origin != origin || origin == self.manager.shard_host().local_origin())
+                    && u64::from(home.term) >= id.home_term
+            }
+            None => catalog.is_stream_deleted(StreamId(id.stream_id)),
+        }))
+    }
+
+    /// Returns the group's last positions in the journal of `origin` that no cut has excluded.
+    ///
+    /// # Errors
+    /// NOT_READY unless the journal is mirrored up to the cuts of the group's input and of the `outputs`.
+    async fn kept_commits(
+        &self,
+        catalog: &Catalog,
+        origin: Origin,
+        mut outputs: BTreeSet<u64>,
+    ) -> Result<Option<v1::CommitPart>, ApiError> {
+        let (tenant, reads) = (self.id.tenant, self.manager.reads());
+        let Some(shard) = catalog.shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME) else {
+            return Ok(None);
+        };
+        let replicas = reads.replicas_at(&[(shard, Default::default())].into()).await;
+        let node = replicas.ok_or_else(|| reads.shard_unreachable_error(shard))?[&shard];
+        let mut journal = CommitJournal::from_rows(
+            tenant,
+            &reads.scan_rows_on(node, shard, journal_key_prefix(tenant)).await?,
+        );
+        journal.settle(|commit| {
+            if is_excluded(catalog, origin, &commit.record) { Verdict::Exclude } else { Verdict::Keep }
+        });
+        let mut kept = journal.settled(self.id.stream, &self.id.name).cloned();
+        if let Some(kept) = &mut kept {
+            // A cut lacks settled commits only if a majority of the regions was lost.
+            kept.positions
+                .retain(|_, commit| commit.id.is_some_and(|id| !catalog.homes().excludes_commit(&id)));
+            outputs.extend(kept.positions.values().filter_map(|commit| Some(commit.id?.stream_id)));
+        }
+        let streams = outputs.into_iter().map(StreamId).chain([self.id.stream]);
+        if streams
+            .flat_map(|stream| catalog.homes().transaction_cuts(stream, origin))
+            .any(|cut| cut.journal_end > journal.last_number())
+        {
+            let message = format!(
+                "the offsets of group {} are not known yet, because the last commits of region {} have not been mirrored; try again",
+                self.id.name,
+                catalog.origin_name(origin)
+            );
+            return Err(ApiError::new(Reason::NotReady, message));
+        }
+        Ok(kept)
+    }
+
+    fn persist_positions(&self, state: &mut GroupState, partitions: &[Partition]) {
+        if let Some(group) = state.group.as_ref().filter(|_| !partitions.is_empty()) {
+            let rows = partitions.iter().filter_map(|partition| group.positions_row(&self.id, *partition));
+            state.last_write_ticket = self.coordinator.row_writer.enqueue(rows.collect());
+        }
+    }
+}

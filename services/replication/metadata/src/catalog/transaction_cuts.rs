@@ -1,0 +1,141 @@
+//! Decides the outcome of a home stream's transactions that a forced move has cut (docs/internals/transactions.md).
+
+use meridian_types::home::{Segment, SegmentKind};
+use meridian_types::{Lane, Offset, Origin, ProducerId, StreamId};
+use meridian_wire::v1::{CatalogTransactionCut, CommitId, LaneCommits};
+
+use super::homes::StreamHomes;
+
+/// What the cuts decide about a transactional batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CutOutcome {
+    /// The transaction's marker decides.
+    AsMarked,
+    /// The transaction has committed, unless it has an abort marker.
+    CommittedIfOpen,
+    /// The transaction counts as aborted, whatever its marker says.
+    Excluded,
+}
+
+impl StreamHomes {
+    /// Whether the commits to a stream are recorded in the commit journal.
+    pub fn has_journal(&self, stream: StreamId) -> bool {
+        self.transaction_cuts.contains_key(&stream)
+    }
+
+    /// Iterates over the cuts of a stream's forced moves from `origin`, oldest first.
+    pub fn transaction_cuts(
+        &self,
+        stream: StreamId,
+        origin: Origin,
+    ) -> impl Iterator<Item = &CatalogTransactionCut> {
+        let cuts = self.transaction_cuts.get(&stream).into_iter().flat_map(|history| &history.cuts);
+        cuts.filter(move |cut| cut.origin == Some(origin.into()))
+    }
+
+    /// Iterates over the cuts that decide transactions of a lane, oldest first.
+    pub fn lane_cuts(&self, lane: Lane) -> impl Iterator<Item = &LaneCommits> {
+        self.transaction_cuts(lane.stream, lane.origin)
+            .filter_map(move |cut| cut.lanes.get(&lane.partition.0))
+    }
+
+    /// Returns the offset from which a new cut depends on the journal. Markers or earlier cuts decide what precedes it.
+    pub fn journal_start(&self, lane: Lane) -> Offset {
+        let first_term = self.transaction_cuts.get(&lane.stream).map_or(0, |history| history.first_term);
+        let is_decided = |segment: &&Segment| {
+            segment.origin == lane.origin
+                && (u32::from(segment.term) < first_term || segment.kind == SegmentKind::Forced)
+        };
+        let segment = self.get(lane.stream).and_then(|home| home.segments.iter().rfind(is_decided));
+        segment.and_then(|segment| segment.ends.get(lane.partition.0 as usize).copied()).unwrap_or_default()
+    }
+
+    /// `stored_end` is the lane's end in the replica that knows the batch's marker. A replica that ends before the cut
+    /// may still receive an abort marker.
+    pub fn cut_outcome(
+        &self,
+        lane: Lane,
+        producer: ProducerId,
+        offset: Offset,
+        stored_end: Offset,
+    ) -> CutOutcome {
+        match self.lane_cuts(lane).find(|cut| offset.0 < cut.end) {
+            Some(cut) if cut.producer_ends.get(&producer.0).is_some_and(|end| offset.0 < *end) => {
+                if stored_end.0 >= cut.end {
+                    CutOutcome::CommittedIfOpen
+                } else {
+                    CutOutcome::AsMarked
+                }
+            }
+            Some(cut) if offset.0 >= cut.stable => CutOutcome::Excluded,
+            _ => CutOutcome::AsMarked,
+        }
+    }
+
+    /// Returns the offset before which the cuts have decided all transactions, in a replica that ends at `stored_end`.
+    pub fn decided_end(&self, lane: Lane, stored_end: Offset) -> Offset {
+        self.lane_cuts(lane)
+            .map(|cut| Offset(cut.end))
+            .filter(|end| *end <= stored_end)
+            .last()
+            .unwrap_or_default()
+    }
+
+    /// Whether a forced move has excluded the commit from the stream that `id` names.
+    pub fn excludes_commit(&self, id: &CommitId) -> bool {
+        let mut cuts =
+            self.transaction_cuts.get(&StreamId(id.stream_id)).into_iter().flat_map(|history| &history.cuts);
+        cuts.find(|cut| cut.origin == id.origin && u64::from(cut.term) >= id.home_term)
+            .is_some_and(|cut| id.number > cut.last_commit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Partition, RegionId};
+    use meridian_wire::v1::CatalogTransactionCuts;
+
+    use super::CutOutcome::*;
+    use super::*;
+
+    const LANE: Lane =
+        Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
+
+    fn homes() -> StreamHomes {
+        let lanes = [(0, LaneCommits { stable: 3, producer_ends: [(7, 6)].into(), end: 9 })].into();
+        let cut = CatalogTransactionCut {
+            origin: Some(LANE.origin.into()),
+            term: 2,
+            last_commit: 4,
+            journal_end: 5,
+            lanes,
+        };
+        let mut homes = StreamHomes::default();
+        homes
+            .transaction_cuts
+            .insert_mut(LANE.stream, CatalogTransactionCuts { first_term: 1, cuts: vec![cut] });
+        homes
+    }
+
+    #[test]
+    fn each_transaction_is_decided_separately() {
+        let outcome = |producer, offset, end| {
+            homes().cut_outcome(LANE, ProducerId(producer), Offset(offset), Offset(end))
+        };
+        assert_eq!([outcome(8, 2, 9), outcome(8, 3, 9), outcome(8, 9, 10)], [AsMarked, Excluded, AsMarked]);
+        assert_eq!(
+            [outcome(7, 5, 9), outcome(7, 5, 8), outcome(7, 6, 9)],
+            [CommittedIfOpen, AsMarked, Excluded]
+        );
+        assert_eq!([8, 9, 10].map(|end| homes().decided_end(LANE, Offset(end)).0), [0, 9, 9]);
+    }
+
+    #[test]
+    fn cut_does_not_exclude_commits_of_later_terms() {
+        let origin = Some(LANE.origin.into());
+        let excludes = |(number, home_term)| {
+            homes().excludes_commit(&CommitId { origin, number, stream_id: 1, home_term, group_term: 0 })
+        };
+        assert_eq!([(4, 2), (5, 1), (5, 2), (5, 3)].map(excludes), [false, true, true, false]);
+    }
+}

@@ -8,7 +8,7 @@ use crate::support::*;
 const STREAM: &str = "orders";
 
 /// Updates the link from us to the node's region. Retries while the catalog elects a leader.
-async fn update(node: &TestNode, update: LinkUpdate) {
+pub async fn update(node: &TestNode, update: LinkUpdate) {
     let region = node.config.node.region.to_string();
     let request = v1::UpdateLinkRequest { origin: "us".into(), region, update: Some(update) };
     wait_until("the link is updated", async || {

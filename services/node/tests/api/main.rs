@@ -64,6 +64,7 @@ mod subscribe;
 mod support;
 mod tokens;
 mod traces;
+mod transaction_cuts;
 mod typed_events;
 mod upgrade;
 mod witness;

@@ -152,6 +152,69 @@ fn cancelled_move_keeps_the_home_and_its_term() {
 }
 
 #[test]
+fn homes_move_together_or_not_at_all_and_their_cuts_survive_a_snapshot() {
+    let (mut catalog, origin) = (catalog_with(3), Origin::first(US));
+    let settings = v1::StreamSettings {
+        partitions: 2,
+        home: Some(v1::HomeSettings { region: "us".to_owned(), ..Default::default() }),
+        ..Default::default()
+    };
+    let payments = v1::CatalogCreateHomeStream {
+        tenant_id: TenantId::DEFAULT.0,
+        name: "payments".to_owned(),
+        settings: Some(settings),
+    };
+    change(&mut catalog, HomeChange::CreateStream(payments)).unwrap();
+    let payments = catalog.homes().iter().next().unwrap().0;
+    let orders = create(&mut catalog, "us", false, &["us", "eu"]).unwrap();
+
+    let begin_both = |to: RegionId, orders_revision: u64| {
+        let moves =
+            [(payments, 0), (orders, orders_revision)].map(|(stream, revision)| v1::CatalogBeginMove {
+                stream_id: stream.0,
+                region: to.0.into(),
+                forced: true,
+                revision: Some(revision),
+            });
+        HomeChange::MoveTogether(v1::CatalogMoveTogether { begin: moves.to_vec(), end: Vec::new() })
+    };
+    let before = catalog.homes.clone();
+    assert!(change(&mut catalog, begin_both(UK, 0)).unwrap_err().contains("home of stream orders"));
+    assert_eq!(change(&mut catalog, begin_both(EU, 9)), Ok(false));
+    assert_eq!(catalog.homes, before);
+    assert_eq!(change(&mut catalog, begin_both(EU, 0)), Ok(true));
+
+    let commits = v1::LaneCommits { stable: 2, producer_ends: [(7, 5)].into(), end: 8 };
+    let cut = v1::CatalogTransactionCut {
+        origin: Some(origin.into()),
+        term: 1,
+        last_commit: 3,
+        journal_end: 4,
+        lanes: [(1, commits)].into(),
+    };
+    let end_both = |orders_revision: u64| {
+        let moves = [(payments, 1), (orders, orders_revision)].map(|(stream, revision)| {
+            let mut cursor = Cursor::start(stream);
+            cursor.set(origin, Partition(1), Offset(8));
+            let (ends, transactions) = (cursor.to_bytes().into(), Some(cut.clone()));
+            v1::CatalogEndMove { stream_id: stream.0, revision, ends, transactions, ..Default::default() }
+        });
+        HomeChange::MoveTogether(v1::CatalogMoveTogether { begin: Vec::new(), end: moves.to_vec() })
+    };
+    let before = catalog.homes.clone();
+    assert_eq!(change(&mut catalog, end_both(9)), Ok(false));
+    assert_eq!(catalog.homes, before);
+    assert_eq!(change(&mut catalog, end_both(1)), Ok(true));
+    assert_eq!(change(&mut catalog, end_both(1)), Ok(false));
+
+    let restored = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
+    for stream in [payments, orders] {
+        assert_eq!(home(&restored, stream).origin, Origin::first(EU));
+        assert_eq!(restored.homes().transaction_cuts(stream, origin).collect::<Vec<_>>(), [&cut]);
+    }
+}
+
+#[test]
 fn home_region_cannot_be_removed() {
     let mut catalog = catalog_with(3);
     let stream = create(&mut catalog, "us", false, &["us", "eu"]).unwrap();

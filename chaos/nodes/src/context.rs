@@ -19,6 +19,7 @@ use crate::violation::{Invariant, Violation};
 
 /// The time after the last fault in which every workload must finish.
 const PROGRESS_BOUND: Duration = Duration::from_secs(120);
+const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 
 pub struct Context {
     pub cluster: Rc<Cluster>,
@@ -169,6 +170,15 @@ impl Context {
     /// Whether an operator may have forced a failover so far, or a fault may have caused an automatic one.
     pub fn may_have_forced_failover(&self) -> bool {
         self.cluster.possible_forced_failovers.get() > 0
+    }
+
+    /// Whether a group or queue has changed region without a handover so far. Reads the nodes' logs, because a group can
+    /// move away and back while its clients stay.
+    pub fn had_inexact_takeover(&self, group: &str) -> bool {
+        self.cluster.nodes.iter().any(|node| {
+            let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
+            log.lines().any(|line| line.contains(INEXACT_TAKEOVER_WARNING) && line.contains(group))
+        })
     }
 
     pub fn has_clock_jumps(&self) -> bool {

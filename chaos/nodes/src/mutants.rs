@@ -19,7 +19,7 @@ const MUTANTS: &[Target] = &[
     (LaggingNodeDelivers, Events, &["Events on Home", "3 x 1", "Isolate us", "Failover us"]),
     (LateEventsNotAppended, Events, &["Events on Home", "3 x 1", "min-regions 1", "Isolate us", "Failover us"]),
     (CommitWithoutMajority, Bank, &["Bank on Home", "min-regions 2", "Link us to eu", "Link us to ap", "ForcedFailover us"]),
-    (CutNotClosed, Bank, &["Bank on Home", "min-regions 1", "ForcedFailover us"]),
+    (CutNotClosed, Bank, &["lagging shard", "ForcedFailover us"]),
     (DecideWithoutMajority, Events, &["Events on Ordered", "3 x 1", "Link us to eu", "Link us to ap", "ForcedFailover us"]),
     (MoveWithoutFencing, Events, &["Events on Ordered", "3 x 1", "Link us to eu", "Link ap to eu", "ForcedFailover us to eu"]),
     (LeasedBeforeKept, Queue, &["1 x 3", "PowerLoss"]),

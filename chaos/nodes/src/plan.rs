@@ -29,6 +29,9 @@ pub struct Plan {
     /// The `--min-regions` of the workloads' streams.
     pub min_regions: usize,
     pub automatic_failover: bool,
+    /// Whether the bank makes the mirrors of one of the first region's shards lag behind the others.
+    #[serde(default)]
+    pub lagging_shard: bool,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -166,6 +169,7 @@ impl Plan {
                 .collect(),
             steps: Vec::new(),
             resolution_ms: 0,
+            lagging_shard: false,
             mutant: None,
         };
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
@@ -181,6 +185,12 @@ impl Plan {
         if regions == 1 && random.random_bool(0.15) {
             plan.crash_single_node_repeatedly(random);
         }
+        // The lag would also hold up other workloads, and writes that wait for a second region.
+        plan.lagging_shard = plan.workloads == [(Workload::Bank, StreamKind::Home)]
+            && plan.min_regions == 1
+            && plan.shards_per_region > 1
+            && plan.steps.iter().any(|step| step.action.is_failover())
+            && random.random_bool(0.8);
         plan
     }
 
@@ -364,6 +374,7 @@ impl fmt::Display for Plan {
             (self.witness, "witness"),
             (self.automatic_failover, "automatic failover"),
             (self.authentication, "authentication"),
+            (self.lagging_shard, "lagging shard"),
         ];
         options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;

@@ -30,7 +30,7 @@ pub struct Failure {
 pub enum Circumstance {
     /// The home of one of its streams was moved without a handover.
     ForcedMove,
-    /// Another region took over its global group or queue.
+    /// Another region took over its global group without a handover.
     ConsumersChangedRegion,
     /// Its group or queue passed over an event, for which the workload then waits in vain.
     EventSkipped,

@@ -28,6 +28,13 @@ const HOME_READ_TIMEOUT: Duration = Duration::from_secs(20);
 const LISTING_RETRY_DELAY: Duration = Duration::from_secs(2);
 const END_MARKER_PREFIX: &str = "end ";
 const PROCESSOR: &str = "processor";
+/// Batches of 1 KiB, which take about 25 s to mirror at [`LINK_LIMIT`].
+const BACKLOG_BATCHES: usize = 180;
+const LINK_LIMIT: &str = "8KiB";
+/// Enough for a random partition to be in any shard.
+const BACKLOG_PARTITIONS: i32 = 16;
+/// Transfers run for this long behind the backlog, because the first fault usually stops all mirroring.
+const LAG_BEFORE_FAULTS: Duration = Duration::from_secs(4);
 
 struct Bank<'a> {
     context: &'a Context,
@@ -65,14 +72,30 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
             Invariant::Progress
                 .violated(format!("cannot publish transfer requests to a healthy cluster: {error}"))
         })?;
-    context.ready().await;
+    let has_lagging_shard = context.cluster.plan.lagging_shard;
+    if has_lagging_shard {
+        Box::pin(bank.delay_one_shard()).await?;
+    } else {
+        context.ready().await;
+    }
+    let lag = Box::pin(async {
+        if has_lagging_shard {
+            sleep(LAG_BEFORE_FAULTS).await;
+            context.ready().await;
+            context.healed().await;
+            while bank.limit_links("none").await.is_err() {
+                sleep(RETRY_BACKOFF).await;
+            }
+        }
+    });
 
     let tellers = ["teller-1", "teller-2"].into_iter().take(rand::random_range(0..=2));
     let tellers = join_all(tellers.map(|name| bank.run_teller(name)));
     let processor = Box::pin(bank.run_processor(context.regions()[0], input_end));
     let auditor = Box::pin(bank.run_auditor());
-    let (_, region, ()) =
-        context.within_bound("the transfers", futures::future::join3(tellers, processor, auditor)).await?;
+    let (_, region, (), ()) = context
+        .within_bound("the transfers", futures::future::join4(tellers, processor, auditor, lag))
+        .await?;
     context.within_bound("resolving open transactions", bank.resolve_transactions()).await?;
     // A restarted processor repeats input if its last offset commit was lost.
     let region = context
@@ -84,6 +107,9 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         bank.history.borrow_mut().may_exclude_commits = context.cluster.plan.min_regions == 1;
         let listing = Box::pin(bank.wait_for_excluded_commits(&ledgers[0]));
         listed = context.within_bound("listing the excluded commits", listing).await;
+    }
+    if context.kind() == StreamKind::Ordered && context.had_inexact_takeover(&context.name(PROCESSOR)) {
+        context.observe(Circumstance::ConsumersChangedRegion);
     }
     let history = bank.history.take();
     history.excluded.iter().for_each(|_| context.count("bank: commit excluded by a forced move"));
@@ -110,6 +136,38 @@ impl<'a> Bank<'a> {
         }
         self.history.borrow_mut().requests = requests;
         Ok(end)
+    }
+
+    /// Limits the home's links, and writes a backlog to one shard. Shards take turns on a link, so the others keep up.
+    async fn delay_one_shard(&self) -> Result<(), Violation> {
+        let (home, topic) = (self.context.regions()[0], self.context.name("backlog"));
+        self.limit_links(LINK_LIMIT).await?;
+        self.context
+            .command(home, &format!("stream create {topic} --partitions {BACKLOG_PARTITIONS}"))
+            .await?;
+        let partition = TopicPartition { topic, index: rand::random_range(0..BACKLOG_PARTITIONS) };
+        let publish = Box::pin(async {
+            let mut producer = self.init_producer(PROCESSOR, home).await?;
+            producer.begin(std::slice::from_ref(&partition)).await?;
+            for _ in 0..BACKLOG_BATCHES {
+                producer.send(&partition, &["x".repeat(1024)]).await?;
+            }
+            producer.commit().await
+        });
+        self.context.count("bank: shard delayed");
+        publish.await.map_err(|error| {
+            Invariant::Progress.violated(format!("cannot publish a backlog to a healthy cluster: {error}"))
+        })
+    }
+
+    /// Sets the bandwidth limit of all links from the first region.
+    async fn limit_links(&self, limit: &str) -> Result<(), Violation> {
+        let regions = self.context.regions();
+        for region in &regions[1..] {
+            let args = format!("link set --limit {limit} {} {region} --yes", regions[0]);
+            self.context.cluster.command(region, &args).await.require_success()?;
+        }
+        Ok(())
     }
 
     async fn init_producer(&self, name: &'static str, region: &'static str) -> Result<Producer<'a>, Error> {
@@ -188,9 +246,6 @@ impl<'a> Bank<'a> {
             }
             let client = Client::new(self.context, producer.region());
             let mut member = Member::join(client, &self.context.name(PROCESSOR), self.input.clone()).await?;
-            if self.context.kind() == StreamKind::Ordered && producer.region() != self.context.regions()[0] {
-                self.context.observe(Circumstance::ConsumersChangedRegion);
-            }
             while member.position < input_end {
                 let max_requests =
                     if self.context.is_healed() { REQUEST_COUNT } else { rand::random_range(1..=3) };

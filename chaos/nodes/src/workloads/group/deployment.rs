@@ -19,7 +19,6 @@ const EVENTS_PER_SECOND: usize = 3;
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 
 /// One member or worker, from its start until it stops.
 #[derive(Clone, Copy)]
@@ -194,15 +193,8 @@ impl<'a> Deployment<'a> {
         request
     }
 
-    /// Whether the group or queue has changed region without a handover so far. Reads the nodes' logs, because a group
-    /// can move away and back without delivering an event in between.
     pub fn may_repeat_work(&self) -> bool {
-        self.is_global
-            && self.writer.context.cluster.nodes.iter().any(|node| {
-                let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
-                log.lines()
-                    .any(|line| line.contains(INEXACT_TAKEOVER_WARNING) && line.contains(self.name.as_str()))
-            })
+        self.is_global && self.writer.context.had_inexact_takeover(self.name.as_str())
     }
 
     /// Checks the history, and returns the first violation of each invariant.

@@ -20,7 +20,9 @@ const FAILOVER: &[KnownFailure] = &[
     KnownFailure {
         name: "a region whose catalog lags behind its mirrors shows events at other Kafka offsets",
         invariants: &[ReadersAgree],
-        trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("at other offsets"),
+        trigger: |_, failure| {
+            failure.follows(ForcedMove) && failure.violation.detail.contains("at other offsets")
+        },
     },
     KnownFailure {
         name: "a retry across a forced move is delivered twice if it changed partition or was deleted",
@@ -29,6 +31,11 @@ const FAILOVER: &[KnownFailure] = &[
             failure.follows(ForcedMove)
                 && matches!(failure.workload, Some((workload, Home)) if workload == Retention || plan.has(AddPartitions))
         },
+    },
+    KnownFailure {
+        name: "latest-by-key readers and other readers order late events differently in streams that are not compacted",
+        invariants: &[TablesAreCurrent],
+        trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
     },
     KnownFailure {
         name: "a key loses its order across added partitions, after a clock jump or in a trimmed stream",

@@ -17,7 +17,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::ApiError;
 
 use crate::gateway::Gateway;
-use crate::gateway::late_filters::LateFilter;
+use crate::gateway::late_filters::{KeyStatus, LateFilter};
 
 /// A read ends early once rewriting has enlarged it by this much, because its memory permit covers only the stored size.
 const MAX_READ_GROWTH_BYTES: usize = 256 * 1024;
@@ -27,7 +27,7 @@ const MAX_READ_GROWTH_BYTES: usize = 256 * 1024;
 /// - A transactional batch counts as aborted, because its producer may have repeated the transaction in the new home. In a
 ///   compacted topic, it is also hidden.
 /// - A batch that its producer also stored in another home is hidden.
-/// - In a compacted topic, an event is hidden if a newer home has written its key.
+/// - In a compacted topic, an event is hidden if a newer home is known to have committed a write of its key.
 /// - All other events get [`LATE_HEADER`].
 ///
 /// Hidden events become an aborted batch that covers their offsets but has no records. The result can end before `batches`
@@ -42,6 +42,17 @@ pub async fn resolve_late_batches(
     from: Offset,
     batches: Vec<LaneBatch>,
 ) -> Result<Option<Vec<LaneBatch>>, ApiError> {
+    resolve_batches(gateway, home, lane, from, batches, KeyStatus::Superseded).await
+}
+
+async fn resolve_batches(
+    gateway: &Gateway,
+    home: &StreamHome,
+    lane: Lane,
+    from: Offset,
+    batches: Vec<LaneBatch>,
+    min_hidden_status: KeyStatus,
+) -> Result<Option<Vec<LaneBatch>>, ApiError> {
     let (mut resolved, mut growth_bytes) = (Vec::with_capacity(batches.len()), 0);
     for batch in batches {
         let is_late =
@@ -51,7 +62,9 @@ pub async fn resolve_late_batches(
             continue;
         }
         let stored_bytes = batch.batch.len();
-        let Some(mut parts) = Box::pin(resolve_late_batch(gateway, home, lane, batch)).await? else {
+        let Some(mut parts) =
+            Box::pin(resolve_late_batch(gateway, home, lane, batch, min_hidden_status)).await?
+        else {
             return Ok((!resolved.is_empty()).then_some(resolved));
         };
         parts.retain(|part| part.next_offset() > from);
@@ -66,6 +79,9 @@ pub async fn resolve_late_batches(
 
 /// Applies [`resolve_late_batches`] to a Kafka fetch that started at `from`, in a late span. Returns the batches of that
 /// span, and the base offsets of the aborted ones.
+///
+/// Also hides the events whose key may be superseded, so that a late value never replaces a newer one in a Kafka
+/// application's table.
 ///
 /// # Errors
 /// Same as [`resolve_late_batches`].
@@ -86,7 +102,8 @@ pub async fn resolve_late_kafka_batches(
             batches.push(LaneBatch { base_offset, event_count, hlc: 0, batch, transaction_status });
         }
     }
-    let resolved = resolve_late_batches(gateway, home, lane, from, batches).await?.unwrap_or_default();
+    let resolved =
+        resolve_batches(gateway, home, lane, from, batches, KeyStatus::Unknown).await?.unwrap_or_default();
     let last_base_offset = resolved.last().map(|batch| batch.base_offset);
     let (mut batches, mut aborted_offsets) = (Vec::new(), Vec::new());
     for LaneBatch { base_offset, batch, transaction_status, .. } in resolved {
@@ -107,6 +124,7 @@ async fn resolve_late_batch(
     home: &StreamHome,
     lane: Lane,
     mut batch: LaneBatch,
+    min_hidden_status: KeyStatus,
 ) -> Result<Option<Vec<LaneBatch>>, ApiError> {
     let base_offset = batch.base_offset;
     let damaged_error = move |error: BatchError| damaged_batch_error(lane, base_offset, &error);
@@ -136,7 +154,9 @@ async fn resolve_late_batch(
     let region = gateway.catalog().state().region(lane.origin.region).map(|region| region.name.to_string());
     let header = Header { key: LATE_HEADER.to_owned(), value: region.map(Bytes::from) };
     let _permit = gateway.memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
-    let parts = tokio::task::spawn_blocking(move || split_late_batch(batch, &filter, &header)).await;
+    let parts =
+        tokio::task::spawn_blocking(move || split_late_batch(batch, &filter, min_hidden_status, &header))
+            .await;
     parts.map_err(|_| gateway.not_ready_error())?.map(Some).map_err(damaged_error)
 }
 
@@ -145,12 +165,13 @@ async fn resolve_late_batch(
 fn split_late_batch(
     stored: LaneBatch,
     filter: &LateFilter,
+    min_hidden_status: KeyStatus,
     header: &Header,
 ) -> Result<Vec<LaneBatch>, BatchError> {
     let (epoch, hlc) = (BatchView::new(&stored.batch)?.partition_leader_epoch(), stored.hlc);
     let records = decode_batch(stored.batch, &BatchLimits::FOR_STORED_BATCHES)?;
     let (codec, was_retried) = (records.info().codec, filter.was_retried(&records));
-    let is_hidden = |record: &Record| was_retried || filter.is_superseded(record);
+    let is_hidden = |record: &Record| was_retried || filter.key_status(record) >= min_hidden_status;
     let (mut records, mut parts) = (records.peekable(), Vec::new());
     while let Some(first) = records.next() {
         let is_hidden_run = is_hidden(&first);
@@ -195,6 +216,7 @@ mod tests {
     use meridian_types::{LogEpoch, ProducerEpoch, ProducerId, Timestamp};
 
     use super::*;
+    use crate::gateway::late_filters::KeyStatus::{Superseded, Unknown};
     use crate::gateway::late_filters::fingerprint;
 
     fn header() -> Header {
@@ -223,7 +245,7 @@ mod tests {
             assert_eq!(part.is_marker_or_aborted(), view.records_count() == 0);
             (part.base_offset.0, part.event_count, view.records_count())
         };
-        split_late_batch(batch, filter, &header()).unwrap().into_iter().map(describe).collect()
+        split_late_batch(batch, filter, Superseded, &header()).unwrap().into_iter().map(describe).collect()
     }
 
     #[test]
@@ -237,7 +259,9 @@ mod tests {
             });
             stored_batch(BatchBuilder::new(Codec::Zstd), &events)
         };
-        let parts = split_late_batch(batch(&[Header::default()]), &LateFilter::default(), &header()).unwrap();
+        let parts =
+            split_late_batch(batch(&[Header::default()]), &LateFilter::default(), Superseded, &header())
+                .unwrap();
         assert_eq!(parts, [batch(&[Header::default(), header()])]);
     }
 
@@ -246,10 +270,12 @@ mod tests {
         let events = [event("a", 1), event("b", 1), event("c", 1), Event::default()];
         let filter = LateFilter {
             first_offset: Offset(40),
-            superseded: vec![false, true, true, true],
+            key_statuses: vec![Unknown, Superseded, Superseded, Superseded],
             ..LateFilter::default()
         };
         let batch = stored_batch(BatchBuilder::new(Codec::None), &events);
+        let for_kafka = split_late_batch(batch.clone(), &filter, Unknown, &header()).unwrap();
+        assert_eq!((for_kafka[0].event_count, for_kafka[0].is_marker_or_aborted()), (3, true));
         assert_eq!(split(batch, &filter), [(40, 1, 1), (41, 2, 0), (43, 1, 1)]);
     }
 

@@ -2,6 +2,7 @@
 //! would process the stream again.
 
 use meridian_coordination::stored::GroupId;
+use meridian_types::RegionId;
 use meridian_wire::{ApiError, FALLBACK_METADATA_KEY, Reason, v1};
 use tonic::metadata::MetadataMap;
 use v1::ask_group_request::Ask;
@@ -13,6 +14,20 @@ use crate::manager::GroupManager;
 /// Returns the `host:port` of the client's first endpoint, if the client reports that it has fallen back from it.
 pub(crate) fn fallback_source(metadata: &MetadataMap) -> Option<String> {
     metadata.get(FALLBACK_METADATA_KEY).map(|value| value.to_str().unwrap_or_default().to_owned())
+}
+
+/// Like [`fallback_source`], but ignores an endpoint that no node advertises. The client may then still be in its own region,
+/// so an explicit request to create a group or queue must succeed.
+pub(crate) fn known_fallback_source(manager: &GroupManager, metadata: &MetadataMap) -> Option<String> {
+    fallback_source(metadata).filter(|endpoint| region_of_endpoint(manager, endpoint).is_some())
+}
+
+fn region_of_endpoint(manager: &GroupManager, endpoint: &str) -> Option<RegionId> {
+    let state = manager.catalog().state();
+    state
+        .nodes()
+        .find(|node| host_and_port(&node.client_address).eq_ignore_ascii_case(endpoint))
+        .map(|node| node.region)
 }
 
 /// Checks that a client that has fallen back from `first_endpoint` may use or create the group in this region.
@@ -28,10 +43,7 @@ pub(crate) async fn check_fallback(
     is_queue: bool,
 ) -> Result<(), ApiError> {
     let state = manager.catalog().state();
-    let first_region = state
-        .nodes()
-        .find(|node| host_and_port(&node.client_address).eq_ignore_ascii_case(first_endpoint))
-        .map(|node| node.region);
+    let first_region = region_of_endpoint(manager, first_endpoint);
     if first_region == Some(manager.shard_host().local_origin().region) {
         return Ok(());
     }

@@ -24,7 +24,7 @@ use v1::group_start::From;
 use super::errors::{invalid_argument, parse_group_name};
 use super::lag::{count_replayed_and_skipped, subtract_settled_events};
 use super::lookup::GroupRecord;
-use crate::fallback::{check_fallback, fallback_source};
+use crate::fallback::{check_fallback, known_fallback_source};
 use crate::manager::GroupManager;
 use meridian_gateway::quorum::check_quorum;
 use meridian_gateway::subscribe::latest::latest_cursor;
@@ -566,7 +566,7 @@ impl v1::group_service_server::GroupService for GroupApi {
         &self,
         request: Request<v1::CreateGroupRequest>,
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
-        let fallback_from = fallback_source(request.metadata());
+        let fallback_from = known_fallback_source(&self.0, request.metadata());
         self.0.gateway().to_grpc_response(self.handle_create(request.into_inner(), fallback_from).await)
     }
 

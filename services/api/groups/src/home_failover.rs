@@ -3,6 +3,8 @@
 //! The old home's transactions after the cut count as aborted. Their offset commits must be discarded too, or the
 //! application would never repeat the aborted work. Taking over a group discards every commit that has not been
 //! mirrored yet.
+//!
+//! A queue has no transactional commits, so it stays in a healthy old home unless that region hands it over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,6 +43,7 @@ pub async fn take_over_groups(
             record.stored_group.scope() == v1::GroupScope::Global && !record.stored_group.deleted
         })
         .map(|(id, record)| ActiveGlobalGroup { id, record })
+        .filter(|group| !group.record.is_queue() || group.follows_home_here(manager, old_home))
         .collect();
     move_groups_here(manager, &groups, old_home).await;
     Ok(())
@@ -84,18 +87,19 @@ fn forced_moves_by_old_home(manager: &GroupManager) -> BTreeMap<RegionId, BTreeM
     moves
 }
 
-/// Returns whether all groups have moved.
+/// Returns whether all groups have moved, apart from queues that stay with their workers.
 async fn move_groups_here(manager: &GroupManager, groups: &[ActiveGlobalGroup], old_home: RegionId) -> bool {
     let local_region = manager.shard_host().local_origin().region;
     let mut moves = Vec::new();
     for group in groups {
         moves.push(async move {
-            let result = Box::pin(group.move_to(manager, (old_home, local_region), true)).await;
+let is_queue = group.record.is_queue();
+            let result = Box::pin(group.move_to(manager, (old_home, local_region), !is_queue)).await;
             if let Err(error) = &result {
                 tracing::warn!(group = %group.id.name, %old_home, %error, "failed to take over a group or queue after its stream's \
                  home was moved by force");
             }
-            result == Ok(GroupMoveOutcome::Moved)
+            result.is_ok_and(|outcome| is_queue || outcome == GroupMoveOutcome::Moved)
         });
     }
     let results: Vec<bool> =

@@ -26,7 +26,7 @@ use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
 /// Number of state rows per page. Small enough that a full page of a work queue's rows always fits into one message.
 const STATE_ROWS_PER_PAGE: usize = 100;
-/// For how long after a forced move a group follows its stream's home, if the group has no `home_term`.
+/// For how long after a forced move a queue, or a group without a `home_term`, follows its stream's home.
 const FOLLOW_HOME_PERIOD_MS: u64 = 10_000;
 
 /// The copy of a log from which a group's rows are read.
@@ -78,12 +78,17 @@ impl GroupRecord {
         self.term() + u64::from(self.handed_over_to() == Some(region))
     }
 
-    /// Whether this region must take the group from `old_home` at once, because the stream's home was forced away from
-    /// there and is now here.
+    pub fn is_queue(&self) -> bool {
+        self.stored_group.queue.is_some()
+    }
+
+    /// Whether the group should leave `old_home`, because the stream's home was forced away from there and is now here. A
+    /// consumer group leaves at once. A queue needs a handover, unless `old_home` is unavailable.
     pub fn follows_home_here(&self, manager: &GroupManager, stream: StreamId, old_home: RegionId) -> bool {
         let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
         let home = catalog.homes().get(stream).filter(|home| home.origin == origin);
         self.shard.origin.region == old_home
+            && (!self.is_queue() || manager.supports_handovers())
             && home.is_some_and(|home| self.precedes_forced_move(home, manager.clock().now()))
     }
 
@@ -95,9 +100,11 @@ impl GroupRecord {
             .iter()
             .rfind(|segment| segment.origin.region == region && segment.kind != SegmentKind::Late);
         let Some(segment) = last.filter(|segment| segment.kind == SegmentKind::Forced) else { return false };
+        let is_recent = now.0.abs_diff(segment.ended_at.0) < FOLLOW_HOME_PERIOD_MS;
         match self.stored_group.home_term {
-            _ if home.is_ordered() && self.stored_group.queue.is_some() => false,
-            0 => now.0.abs_diff(segment.ended_at.0) < FOLLOW_HOME_PERIOD_MS,
+            // A queue that has stayed with its workers must not be taken during a later outage or pause.
+            _ if self.is_queue() && (home.is_ordered() || !is_recent) => false,
+            0 => is_recent,
             home_term => home_term <= u32::from(segment.term),
         }
     }
@@ -356,6 +363,13 @@ mod tests {
                 record.precedes_forced_move(&home, Timestamp(now_ms)),
                 follows,
                 "{kinds:?} {home_term} {now_ms}"
+            );
+            let queue =
+                record_in_us(v1::StoredGroup { queue: Some(Default::default()), ..record.stored_group });
+            assert_eq!(
+                queue.precedes_forced_move(&home, Timestamp(now_ms)),
+                follows && now_ms < FOLLOW_HOME_PERIOD_MS,
+                "a queue follows only a recent move"
             );
         }
     }

@@ -20,7 +20,7 @@ use v1::group_start::From;
 
 use super::errors::invalid_argument;
 use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
-use crate::fallback::{check_fallback, fallback_source, wrong_region_error};
+use crate::fallback::{check_fallback, fallback_source, known_fallback_source, wrong_region_error};
 use crate::manager::GroupManager;
 use crate::queue::exposure::dlq_exposes_source_events;
 use crate::queue::residency::check_dead_letter_regions;
@@ -287,7 +287,7 @@ impl v1::queue_service_server::QueueService for QueueApi {
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        let fallback_from = fallback_source(request.metadata());
+        let fallback_from = known_fallback_source(&self.0, request.metadata());
         self.0.gateway().to_grpc_response(self.handle_put(request.into_inner(), fallback_from).await)
     }
 

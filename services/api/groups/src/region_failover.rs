@@ -125,7 +125,7 @@ impl ActiveGlobalGroup {
             let has_time = Instant::now() < deadline;
             if response.pending {
                 // The coordinator may learn of a forced move of the home later than this node.
-                if !has_time || !self.follows_home_here(manager, from) {
+                if !has_time || self.record.is_queue() || !self.follows_home_here(manager, from) {
                     return Ok(GroupMoveOutcome::Pending);
                 }
             } else if response.obstacle.is_empty() {

@@ -13,6 +13,12 @@ fn receive_request() -> v1::ReceiveRequest {
     v1::ReceiveRequest { stream: Some(stream_ref("a")), group: "jobs".into(), ..Default::default() }
 }
 
+fn from_unknown_endpoint<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(FALLBACK_METADATA_KEY, "alias.invalid:7700".parse().unwrap());
+    request
+}
+
 fn client_of(nodes: &[&TestNode], retry_for: Duration) -> Client {
     let endpoints = nodes.iter().map(|node| format!("http://{}", node.config.listen.client)).collect();
     Client::connect(endpoints, ClientOptions { retry_for, ..ClientOptions::default() }).unwrap()
@@ -62,11 +68,12 @@ async fn client_that_fell_back_neither_creates_nor_uses_a_second_queue() {
     us.create_stream("a", 1).await;
     let admin = client_of(&[&us], Duration::MAX).admin();
     admin.put_queue("a", "jobs", Default::default(), StartFrom::Start).await.unwrap();
+    admin.put_queue("a", "mails", Default::default(), StartFrom::Start).await.unwrap();
     admin.create_group("a", "billing", StartFrom::Start, None).await.unwrap();
-    wait_until("eu has mirrored the group and the queue", async || {
+    wait_until("eu has mirrored the group and the queues", async || {
         let request = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
         let response = GroupServiceClient::new(eu.channel.clone()).list_groups(request).await;
-        response.is_ok_and(|response| response.get_ref().groups.len() == 2)
+        response.is_ok_and(|response| response.get_ref().groups.len() == 3)
     })
     .await;
     us.request_stop();
@@ -77,6 +84,17 @@ async fn client_that_fell_back_neither_creates_nor_uses_a_second_queue() {
     assert!(error.to_string().contains("belongs to region us"), "{error}");
     let error = admin.create_group("a", "billing", StartFrom::Start, None).await.unwrap_err();
     assert!(error.to_string().contains("belongs to region us"), "{error}");
+
+    // An endpoint that no node advertises may belong to eu.
+    let create = v1::CreateGroupRequest {
+        stream: Some(stream_ref("a")),
+        group: "billing".into(),
+        ..Default::default()
+    };
+    GroupServiceClient::new(eu.channel.clone()).create_group(from_unknown_endpoint(create)).await.unwrap();
+    let put =
+        v1::PutQueueRequest { stream: Some(stream_ref("a")), group: "mails".into(), ..Default::default() };
+    QueueServiceClient::new(eu.channel.clone()).put_queue(from_unknown_endpoint(put)).await.unwrap();
 
     // A client that prefers eu gets a separate queue, which only such clients use.
     let admin = client_of(&[&eu, &us], Duration::from_secs(30)).admin();

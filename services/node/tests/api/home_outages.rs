@@ -42,6 +42,22 @@ async fn forced_move_keeps_the_events_of_a_third_region_despite_pauses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn home_needs_no_lease_before_the_upgrade_is_finalised() {
+    simulate!();
+    let mut others =
+        TestNode::start_regions(&["us", "eu", "ap"], |config| config.raft.test_feature_level = Some(13))
+            .await;
+    let us = others.remove(0);
+    create_home_stream(&us, "automatic", 1, true).await;
+    for node in &mut others {
+        node.request_stop();
+        node.wait_stopped().await;
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    us.publish_values("automatic", 0, &["a"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_home_with_automatic_failover_needs_a_majority() {
     simulate!();
     let mut others = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;

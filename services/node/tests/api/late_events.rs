@@ -2,6 +2,7 @@
 
 use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_types::home::LATE_HEADER;
+use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind;
 use meridian_wire::v1::subscribe_response::Response;
@@ -92,12 +93,28 @@ async fn compacted_topic_hides_only_the_keys_that_the_new_home_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn latest_by_key_follows_the_order_of_the_stream() {
+async fn trim_since_the_cut_hides_no_other_late_events() {
     simulate!();
-    let (late, new) = (keyed_batch(&["a1"]), keyed_batch(&["a2", "b2"]));
+    let (late, new) = (keyed_batch(&["a1", "c1"]), keyed_batch(&["b2"]));
+    let nodes = Box::pin(fail_over(v1::CleanupPolicy::Compact, vec![late], new)).await;
+    let (eu, stream) = (&nodes[1], Some(stream_ref(STREAM)));
+    let response = eu.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await.unwrap();
+    let mut before = Cursor::start(StreamId(response.into_inner().stream.unwrap().id));
+    before.set(Origin::first(RegionId(2)), Partition(0), Offset(1));
+    eu.streams()
+        .trim_stream(v1::TrimStreamRequest { stream, before: before.to_bytes().into() })
+        .await
+        .unwrap();
+    assert_values(eu, false, &["a1 (late)", "c1 (late)"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latest_by_key_keeps_the_value_of_the_newer_home() {
+    simulate!();
+    let (late, new) = (keyed_batch(&["a1", "c1"]), keyed_batch(&["a2", "b2"]));
     for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, vec![late], new)).await {
-        assert_values(node, false, &["a2", "b2", "a1 (late)"]).await;
-        assert_values(node, true, &["b2", "a1 (late)"]).await;
+        assert_values(node, false, &["a2", "b2", "a1 (late)", "c1 (late)"]).await;
+        assert_values(node, true, &["a2", "b2", "c1 (late)"]).await;
     }
 }
 

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_gateway::quotas::accounting::meter_read;
+use meridian_gateway::gateway::quota_table::limit::QuotaLimitKind;
+use meridian_gateway::quotas::accounting::charge_for_read;
+use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::excluded_commits::{
     ScanPosition, excluded_producer, read_batches, replaced_origins, scan_page,
@@ -98,6 +100,7 @@ pub(crate) async fn read_excluded_commit(
             format!("stream {} has no such excluded commit; list its excluded commits again", stream.name);
         return Err(ApiError::new(Reason::InvalidArgument, message));
     };
+    admin.gateway().wait_for_quota(stream.tenant, &[QuotaLimitKind::EgressRate], MAX_THROTTLE_WAIT).await?;
     let (mut batches, _, _memory) = Box::pin(read_batches(admin.reads(), lane, Offset(part.first))).await?;
     let next = batches.last().map_or(part.next, |batch| batch.next_offset().0);
     batches.retain(|batch| {
@@ -105,7 +108,7 @@ pub(crate) async fn read_excluded_commit(
             && excluded_producer(&catalog, lane, batch) == Some(ProducerId(part.producer_id))
     });
     let bytes = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-    meter_read(admin.gateway(), (stream.tenant, stream.id), bytes, 0);
+    charge_for_read(admin.gateway(), (stream.tenant, stream.id), bytes, 0);
     let batches = batches.into_iter().map(|batch| v1::Batch {
         lane: part.lane,
         base_offset: batch.base_offset.0,

@@ -2,7 +2,7 @@
 //! values of keys that a newer home has written.
 //!
 //! A filter depends only on the events between the old home's cut and the late span. Their order is final, so every node
-//! computes the same filter. A node builds it in the background on first use, and caches it.
+//! computes the same filter, unless some of them were deleted. A node builds it in the background on first use, and caches it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -19,7 +19,8 @@ use meridian_reads::lane_reader::{LaneReader, RemoteRangesCache};
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 use meridian_reads::reads::ReadRouter;
-use meridian_storage::index::MAX_RECENT_BATCHES;
+use meridian_reads::residency::stores_stream;
+use meridian_storage::index::{MAX_RECENT_BATCHES, TransactionStatus};
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_types::home::{SegmentKind, Span, StreamHome};
 use meridian_types::{Lane, Offset, Partition, partition_for_key};
@@ -39,14 +40,25 @@ const SCAN_WAIT_TIMEOUT: Duration = Duration::from_millis(25);
 const SCAN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const FILTER_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Whether a newer home has written a late event's key. If several statuses apply, the greatest counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyStatus {
+    Current,
+    /// Newer events were deleted, or the outcome of their transaction is unknown.
+    Unknown,
+    /// Depends on an open transaction or an unreachable region. Never part of a filter.
+    Pending,
+    Superseded,
+}
+
 /// Identifies the hidden events in a part of a late span.
 #[derive(Default)]
 pub(crate) struct LateFilter {
     /// Fingerprints of the other homes' batches that may be retries.
     pub fingerprints: HashSet<u64>,
     pub first_offset: Offset,
-    /// Whether a newer home has written each event's key, from `first_offset` on. Empty unless the topic is compacted.
-    pub superseded: Vec<bool>,
+    /// The status of each event's key, from `first_offset` on. Empty unless the topic is compacted.
+    pub key_statuses: Vec<KeyStatus>,
 }
 
 impl LateFilter {
@@ -55,10 +67,9 @@ impl LateFilter {
         !self.fingerprints.is_empty() && self.fingerprints.contains(&fingerprint(records.clone()))
     }
 
-    pub fn is_superseded(&self, record: &Record) -> bool {
-        let index = record.offset.0.checked_sub(self.first_offset.0);
-        record.event.key.is_some()
-            && index.and_then(|index| self.superseded.get(index as usize)) == Some(&true)
+    pub fn key_status(&self, record: &Record) -> KeyStatus {
+        let index = record.offset.0.checked_sub(self.first_offset.0).filter(|_| record.event.key.is_some());
+        index.and_then(|index| self.key_statuses.get(index as usize)).copied().unwrap_or(KeyStatus::Current)
     }
 }
 
@@ -85,7 +96,10 @@ fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
 
 /// Returns the index of the segment during which a span's events were written. For a late span, that is the segment from
 /// which they were cut off.
-fn writing_segment(home: &StreamHome, span: &Span) -> usize {
+pub(crate) fn writing_segment(home: &StreamHome, span: &Span) -> usize {
+    if !span.is_late {
+        return span.segment_index;
+    }
     let segments = &home.segments[..=span.segment_index];
     let index = segments
         .iter()
@@ -106,6 +120,8 @@ struct FilterKey {
     lane: Lane,
     first_offset: Offset,
     is_compacted: bool,
+    /// A later forced move can exclude transactions that the filter has counted.
+    home_term: u16,
 }
 
 /// Holds `None` during the scan. The channel closes without a filter if the scan fails.
@@ -136,8 +152,8 @@ impl LateFilterCache {
         let late_span = home.span_of(lane.partition, lane.origin, base_offset)?;
         let first_offset =
             Offset(base_offset.0 - (base_offset.0 - late_span.lane_start.0) % OFFSETS_PER_FILTER);
-        let mut receiver =
-            self.get_or_start_scan(reads, home, late_span, FilterKey { lane, first_offset, is_compacted });
+        let key = FilterKey { lane, first_offset, is_compacted, home_term: home.term };
+        let mut receiver = self.get_or_start_scan(reads, home, late_span, key);
         let filter = timeout(SCAN_WAIT_TIMEOUT, receiver.wait_for(Option::is_some)).await.ok()?.ok()?;
         filter.clone()
     }
@@ -214,11 +230,17 @@ struct LateKeys {
     /// The partitions in which a newer home may have written the keys.
     partitions: BTreeSet<Partition>,
     /// The hash of each event's key, from the filter's first offset on.
-    hashes: Vec<u64>,
-    remaining: HashSet<u64>,
+    hashes: Vec<Option<u64>>,
+    /// The keys that are not known to be superseded.
+    remaining: HashMap<u64, KeyStatus>,
 }
 
 impl LateKeys {
+    fn new(filter_key: FilterKey, partition_counts: Vec<u32>) -> Self {
+        let partitions = BTreeSet::from([filter_key.lane.partition]);
+        Self { filter_key, partition_counts, partitions, hashes: Vec::new(), remaining: HashMap::new() }
+    }
+
     fn add(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
         let FilterKey { lane, first_offset, .. } = self.filter_key;
         if batch.base_offset < first_offset || BatchView::new(&batch.batch)?.is_transactional() {
@@ -227,21 +249,46 @@ impl LateKeys {
         for Record { offset, event } in decode(batch)? {
             let Some(key) = event.key else { continue };
             let hash = hash_key(&key);
-            self.hashes.resize((offset.0 - first_offset.0) as usize, 0);
-            self.hashes.push(hash);
-            self.remaining.insert(hash);
+            self.hashes.resize((offset.0 - first_offset.0) as usize, None);
+            self.hashes.push(Some(hash));
+            self.remaining.insert(hash, KeyStatus::Current);
             let partitions = self.partition_counts.iter().map(|count| partition_for_key(&key, *count));
             self.partitions.extend(partitions.skip_while(|partition| *partition != lane.partition));
         }
         Ok(())
     }
 
-    /// Ignores the outcome of the batch's transaction, because regions learn it at different times.
-    fn remove(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
-        for key in decode(batch)?.filter_map(|record| record.event.key) {
-            self.remaining.remove(&hash_key(&key));
+    fn apply_newer_batch(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
+        let new_status = match batch.transaction_status {
+            TransactionStatus::Aborted => return Ok(()),
+            TransactionStatus::Unknown => KeyStatus::Unknown,
+            TransactionStatus::Open => KeyStatus::Pending,
+            TransactionStatus::Committed => KeyStatus::Superseded,
+        };
+        for hash in decode(batch)?.filter_map(|record| record.event.key).map(|key| hash_key(&key)) {
+            if new_status == KeyStatus::Superseded {
+                self.remaining.remove(&hash);
+            } else if let Some(status) = self.remaining.get_mut(&hash) {
+                *status = new_status.max(*status);
+            }
         }
         Ok(())
+    }
+
+    /// A late transactional batch counts as aborted, whatever its marker says.
+    fn apply_newer_late_batch(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
+        if BatchView::new(&batch.batch)?.is_transactional() {
+            return Ok(());
+        }
+        self.apply_newer_batch(batch)
+    }
+
+    /// Returns the status of each event's key. `gap_status` applies to all keys, because a missing event can have any key.
+    fn statuses(&self, gap_status: KeyStatus) -> Vec<KeyStatus> {
+        let status_of = |hash: u64| {
+            self.remaining.get(&hash).map_or(KeyStatus::Superseded, |status| gap_status.max(*status))
+        };
+        self.hashes.iter().map(|hash| hash.map_or(KeyStatus::Unknown, status_of)).collect()
     }
 }
 
@@ -256,7 +303,7 @@ struct FilterScan {
 impl FilterScan {
     async fn run(&self, permits: &Semaphore) -> Result<LateFilter, PeerError> {
         let _permit = permits.acquire().await;
-        let FilterKey { lane, first_offset, is_compacted } = self.key;
+        let FilterKey { lane, first_offset, is_compacted, .. } = self.key;
         let mut filter = LateFilter { first_offset, ..LateFilter::default() };
         for span in spans_since_cut(&self.home, lane.partition, &self.late_span) {
             let head_end = span.lane_start.plus(RETRY_SEARCH_OFFSETS).min(span.lane_end);
@@ -268,57 +315,82 @@ impl FilterScan {
             }
         }
         if is_compacted {
-            filter.superseded = self.find_superseded_events().await?;
+            filter.key_statuses = self.find_key_statuses().await?;
         }
         Ok(filter)
     }
 
-    async fn find_superseded_events(&self) -> Result<Vec<bool>, PeerError> {
+    /// Fails instead of waiting for a pending key, so that other scans can use the permit. A transaction ends without this
+    /// filter, because its outcome comes from the lane's index, even if its marker follows the late span.
+    async fn find_key_statuses(&self) -> Result<Vec<KeyStatus>, PeerError> {
         let FilterKey { lane, first_offset, .. } = self.key;
         let partition_counts =
             self.reads.catalog().state().stream(lane.stream).map_or_else(Vec::new, |row| {
                 row.past_partition_counts.iter().copied().chain([row.settings.partitions]).collect()
             });
-        let keys = LateKeys {
-            filter_key: self.key,
-            partition_counts,
-            partitions: BTreeSet::from([lane.partition]),
-            hashes: Vec::new(),
-            remaining: HashSet::new(),
-        };
+        let keys = LateKeys::new(self.key, partition_counts);
         let range = first_offset..first_offset.plus(OFFSETS_PER_FILTER).min(self.late_span.lane_end);
         let (mut keys, _) = self.fold(lane, range, keys, LateKeys::add).await?;
-        let cut_segment = writing_segment(&self.home, &self.late_span);
+        let (cut_segment, mut gap_status) =
+            (writing_segment(&self.home, &self.late_span), KeyStatus::Current);
         for partition in std::mem::take(&mut keys.partitions) {
             for span in spans_since_cut(&self.home, partition, &self.late_span) {
                 if keys.remaining.is_empty() || writing_segment(&self.home, &span) < cut_segment {
                     continue;
                 }
                 let lane = Lane { partition, origin: span.origin, ..lane };
-                let (updated_keys, has_gap) =
-                    self.fold(lane, span.lane_start..span.lane_end, keys, LateKeys::remove).await?;
-                keys = updated_keys;
-                if has_gap {
-                    // The deleted events may have had any key, and a reader may have received them.
-                    keys.remaining.clear();
-                }
+                let visit =
+                    if span.is_late { LateKeys::apply_newer_late_batch } else { LateKeys::apply_newer_batch };
+                let (updated_keys, status) =
+                    self.fold(lane, span.lane_start..span.lane_end, keys, visit).await?;
+                (keys, gap_status) = (updated_keys, gap_status.max(status));
             }
         }
-        Ok(keys.hashes.iter().map(|hash| !keys.remaining.contains(hash)).collect())
+        let statuses = keys.statuses(gap_status);
+        if statuses.contains(&KeyStatus::Pending) {
+            let reason = "an open transaction or an unreachable region may have newer values of their keys";
+            return Err(PeerError::Unreachable(reason.to_owned()));
+        }
+        Ok(statuses)
+    }
+
+    /// Whether an unreachable region may store offsets that a read has just skipped.
+    fn has_unreachable_holder(&self, lane: Lane, skipped: Range<Offset>) -> bool {
+        let (reads, catalog) = (&self.reads, self.reads.catalog().state());
+        let is_trimmed = skipped.end <= reads.first_untrimmed_offset(lane);
+        let Some(stream) = catalog.stream(lane.stream).filter(|_| !is_trimmed) else { return false };
+        let is_within_retention = reads
+            .gaps_within_retention(lane.stream)
+            .iter()
+            .any(|gap| gap.lane == lane && gap.start_offset < skipped.end && skipped.start < gap.end_offset);
+        let local = catalog.retention_policy(lane.stream, reads.shard_host().local_origin().region);
+        catalog.regions().any(|region| {
+            let remote = catalog.retention_policy(lane.stream, region.id);
+            let retains_more = remote.max_age.unwrap_or(Duration::MAX)
+                > local.max_age.unwrap_or(Duration::MAX)
+                || remote.max_bytes_per_lane.unwrap_or(u64::MAX)
+                    > local.max_bytes_per_lane.unwrap_or(u64::MAX);
+            let nodes = reads.nodes_in(|id| id == region.id);
+            (is_within_retention || retains_more)
+                && stores_stream(&catalog, region.id, stream)
+                && !region.is_removed()
+                && !nodes.is_empty()
+                && nodes.iter().all(|node| reads.unreachable_nodes().contains(*node))
+        })
     }
 
     /// Calls `visit` on a blocking thread for each batch that overlaps `range`, except for transaction markers. Also returns
-    /// whether some of the events were deleted.
+    /// the status that gaps in the range give to older keys.
     async fn fold<S: Send + 'static>(
         &self,
         lane: Lane,
         range: Range<Offset>,
         mut state: S,
         visit: fn(&mut S, LaneBatch) -> Result<(), BatchError>,
-    ) -> Result<(S, bool), PeerError> {
+    ) -> Result<(S, KeyStatus), PeerError> {
         // A scan has its own budget, because the readers that wait for it may hold all of the delivery budget.
         let (budget, remote_ranges) = (ByteBudget::new(BYTES_PER_READ as u64), RemoteRangesCache::default());
-        let (mut next, mut has_gap, mut known_gap) = (range.start, false, None);
+        let (mut next, mut gap_status, mut known_gap) = (range.start, KeyStatus::Current, None);
         while next < range.end {
             let from = next;
             let reader = LaneReader {
@@ -326,7 +398,7 @@ impl FilterScan {
                 lane,
                 start_offset: from,
                 max_bytes: BYTES_PER_READ,
-                read_mode: ReadMode::Uncommitted,
+                read_mode: ReadMode::Committed,
                 source: ReadSource::Unavailable,
                 remote_ranges_cache: Some(&remote_ranges),
                 memory_budget: &budget,
@@ -340,7 +412,11 @@ impl FilterScan {
                     "offset {from} of lane {lane} is not mirrored yet"
                 )));
             }
-            has_gap |= batches[0].base_offset > from;
+            let skipped = from..batches[0].base_offset.min(range.end);
+            if !skipped.is_empty() {
+                let is_pending = self.has_unreachable_holder(lane, skipped);
+                gap_status = gap_status.max(if is_pending { KeyStatus::Pending } else { KeyStatus::Unknown });
+            }
             batches.retain(|batch| {
                 batch.base_offset < range.end
                     && BatchView::new(&batch.batch).is_ok_and(|view| !view.is_control())
@@ -352,16 +428,51 @@ impl FilterScan {
             let result = task.await.map_err(|_| PeerError::Rejected(self.reads.not_ready_error()))?;
             state = result.map_err(|error| PeerError::Rejected(damaged_batch_error(lane, from, &error)))?;
         }
-        Ok((state, has_gap))
+        Ok((state, gap_status))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag};
     use meridian_types::home::Move;
     use meridian_types::{Cursor, Origin, RegionId, StreamId, Timestamp};
 
     use super::*;
+
+    fn batch(keys: &[&'static str]) -> LaneBatch {
+        let mut builder = BatchBuilder::new(Codec::None);
+        for &key in keys {
+            builder.push(&Event { key: Some(key.into()), ..Event::default() }).unwrap();
+        }
+        LaneBatch {
+            event_count: keys.len() as u32,
+            batch: builder.build().unwrap(),
+            ..LaneBatch::gap_before(Offset::ZERO)
+        }
+    }
+
+    #[test]
+    fn only_a_committed_write_supersedes_a_key() {
+        use KeyStatus::{Current, Pending, Superseded, Unknown};
+        let transactional = |keys: &[&'static str], transaction_status| LaneBatch {
+            batch: set_transactional_flag(batch(keys).batch),
+            transaction_status,
+            ..batch(keys)
+        };
+        let key =
+            FilterKey { lane: Lane::default(), first_offset: Offset::ZERO, is_compacted: true, home_term: 3 };
+        let mut keys = LateKeys::new(key, vec![1]);
+        keys.add(batch(&["a", "b", "c", "d"])).unwrap();
+        keys.apply_newer_batch(transactional(&["a"], TransactionStatus::Aborted)).unwrap();
+        keys.apply_newer_late_batch(transactional(&["a"], TransactionStatus::Committed)).unwrap();
+        keys.apply_newer_batch(transactional(&["c", "d"], TransactionStatus::Open)).unwrap();
+        keys.apply_newer_batch(transactional(&["b", "c"], TransactionStatus::Unknown)).unwrap();
+        keys.apply_newer_batch(transactional(&["d"], TransactionStatus::Committed)).unwrap();
+        assert_eq!(keys.statuses(Current), [Current, Unknown, Pending, Superseded]);
+        assert_eq!(keys.statuses(Unknown), [Unknown, Unknown, Pending, Superseded]);
+        assert_eq!(keys.statuses(Pending), [Pending, Pending, Pending, Superseded]);
+    }
 
     #[test]
     fn late_span_is_as_old_as_its_cut() {

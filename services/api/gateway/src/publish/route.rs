@@ -1,6 +1,7 @@
 //! Routes the publishes of a home stream to its home region, and builds the errors for when that region cannot accept
 //! them.
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{RegionId, StreamId};
@@ -36,7 +37,10 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
 }
 
 pub(crate) fn has_lease_expired(gateway: &Gateway, stream: StreamId, home: &StreamHome) -> bool {
-    home.automatic_failover && !gateway.catalog().has_home_lease(stream) && !NodeMutant::NoLease.is_enabled()
+    home.automatic_failover
+        && gateway.catalog().state().has_feature_level(FeatureLevel::V0_4)
+        && !gateway.catalog().has_home_lease(stream)
+        && !NodeMutant::NoLease.is_enabled()
 }
 
 pub(crate) fn expired_lease_message(gateway: &Gateway, stream: StreamId) -> String {

@@ -36,7 +36,7 @@ const MIN_KEY_INDEX_LOOKBACK: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EventRecency {
     /// The event's HLC. For an ordered stream, a synthetic HLC derived from the number of the cut that ordered the
-    /// event. For a home stream, it is derived from the index of the event's segment.
+    /// event. For a home stream, it is derived from the index of the segment during which the event was written.
     recency_hlc: Hlc,
     origin: Origin,
     /// Breaks the tie if one cut of an ordered stream contains events with the same key in two partitions.

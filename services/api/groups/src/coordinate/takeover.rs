@@ -80,9 +80,9 @@ impl GroupRequestContext<'_> {
         record: &GroupRecord,
         from: RegionId,
     ) -> Result<(), ApiError> {
-        let follows_home = self.follows_home(record, from);
-        let is_reachable = !follows_home && self.poll_active_region(from).await?;
-        if !follows_home && !self.has_takeover_timeout_expired(&*self.state()?) {
+        let is_reachable = !self.skips_handover(record, from) && self.poll_active_region(from).await?;
+        let is_immediate = !is_reachable && self.follows_home(record, from);
+        if !is_immediate && !self.has_takeover_timeout_expired(&*self.state()?) {
             return Ok(());
         }
         let Ok(guard) = self.group_cell.takeover_lock.clone().try_lock_owned() else { return Ok(()) };
@@ -140,7 +140,7 @@ impl GroupRequestContext<'_> {
             return if record.term() >= request.min_term { Ok(()) } else { Err(Obstacle::NotMirrored) };
         }
         let (trigger, is_reachable) = if request.force {
-            (Trigger::ForcedMove, !self.follows_home(&record, from) && self.poll_active_region(from).await?)
+            (Trigger::ForcedMove, !self.skips_handover(&record, from) && self.poll_active_region(from).await?)
         } else {
             (Trigger::PlannedMove, true)
         };
@@ -149,6 +149,11 @@ impl GroupRequestContext<'_> {
 
     fn follows_home(&self, record: &GroupRecord, from: RegionId) -> bool {
         record.follows_home_here(self.manager, self.id.stream, from)
+    }
+
+    /// Whether the group is taken even from a healthy region, whose offset commits after the cut must be discarded.
+    fn skips_handover(&self, record: &GroupRecord, from: RegionId) -> bool {
+        !record.is_queue() && self.follows_home(record, from)
     }
 
     /// Runs an attempt in its own task, because it can take longer than a client waits for a response.
@@ -210,7 +215,7 @@ impl GroupRequestContext<'_> {
         {
             return Err(Obstacle::StillActive);
         }
-        if !self.follows_home(&record, from) {
+        if !self.skips_handover(&record, from) {
             let handover = if is_reachable && self.manager.supports_handovers() {
                 Box::pin(self.request_handover(&record, from)).await
             } else {
@@ -218,6 +223,7 @@ impl GroupRequestContext<'_> {
             };
             match handover {
                 Ok((record, source)) => return Box::pin(self.activate(&record, source, from, true)).await,
+                Err(Obstacle::Unavailable) if self.follows_home(&record, from) => {}
                 Err(obstacle) => self.check_may_be_inexact(trigger, obstacle)?,
             }
         }

@@ -37,6 +37,12 @@ async fn fail_over(node: &TestNode) -> v1::FailOverRegionResponse {
     node.topology().fail_over_region(request).await.unwrap().into_inner()
 }
 
+async fn force_home_to_eu(eu: &TestNode) {
+    let stream = Some(stream_ref("jobs"));
+    let request = v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() };
+    eu.topology().move_home(request).await.unwrap();
+}
+
 async fn wait_for_job(node: &TestNode) -> v1::LeasedEvent {
     let mut jobs = Vec::new();
     wait_until("a job arrives", async || {
@@ -87,12 +93,27 @@ async fn old_region_remembers_the_handover_and_can_take_the_queue_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queue_with_a_worker_follows_a_home_that_is_moved_by_force() {
+async fn idle_queue_follows_a_home_that_is_moved_by_force() {
     simulate!();
     let (us, eu) = start(Some(v1::HomeSettings { region: "us".into(), ..Default::default() })).await;
-    receive_one(&us, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
-    let stream = Some(stream_ref("jobs"));
-    let request = v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() };
-    eu.topology().move_home(request).await.unwrap();
+    finish_job(&us).await;
+    force_home_to_eu(&eu).await;
     wait_until("us is on standby", async || get_group(&us).await.active_region == "eu").await;
+    assert_eq!(leased_value(&wait_for_job(&eu).await), b"second");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_with_a_worker_stays_when_its_home_is_moved_by_force() {
+    simulate!();
+    let (mut us, eu) = start(Some(v1::HomeSettings { region: "us".into(), ..Default::default() })).await;
+    let job = receive_one(&us, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    force_home_to_eu(&eu).await;
+    assert_eq!(receive(queue_client(&eu), receive_request("b")).await.unwrap(), []);
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    settle_event(queue_client(&us), &job, Outcome::Done(true)).await.unwrap();
+
+    us.request_stop();
+    us.wait_stopped().await;
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    assert_eq!(get_group(&eu).await.active_region, "us", "a later outage does not move the queue");
 }

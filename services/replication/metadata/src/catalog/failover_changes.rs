@@ -23,6 +23,7 @@ pub(super) fn change_failovers(
     match change.ok_or_else(|| malformed_error("the command contains no change of a failover"))? {
         FailoverChange::Begin(wire) => begin_operation(catalog, FailoverOperation::from_wire(wire)?, now),
         FailoverChange::Renew(wire) => match find_operation(catalog, FailoverOperation::from_wire(wire)?) {
+            // An ended operation is renewed too, because a repeated request may still be running it.
             Some(stored) if !stored.has_expired(now) => stored.renewed_at = now,
             _ => return Ok(CommandOutcome::HomesChanged(false)),
         },
@@ -38,11 +39,11 @@ pub(super) fn change_failovers(
 
 fn begin_operation(catalog: &mut Catalog, operation: FailoverOperation, now: Timestamp) {
     let operations = &mut catalog.failovers.operations;
-    for earlier in operations.values_mut() {
-        // If it were resumed, an earlier operation in the opposite direction would undo this one.
-        earlier.has_ended |= earlier.operation.region == operation.to
-            || (earlier.operation.to == operation.region && !operation.is_failback());
-    }
+    // An earlier operation in the opposite direction would undo this one. Without its row, it is neither renewed nor resumed.
+    operations.retain(|_, earlier| {
+        earlier.operation.region != operation.to
+            && (earlier.operation.to != operation.region || operation.is_failback())
+    });
     operations.insert(operation.region, StoredFailover { operation, renewed_at: now, has_ended: false });
 }
 

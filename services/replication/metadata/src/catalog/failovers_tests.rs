@@ -103,6 +103,11 @@ fn expired_replaced_or_reversed_operation_is_not_resumed() {
     assert!(!change_at(&mut catalog, 200_000, FailoverChange::Renew(operation(US, EU))));
     assert!(!change_at(&mut catalog, 200_000, FailoverChange::End(operation(US, EU))));
     change_at(&mut catalog, 200_000, FailoverChange::Begin(operation(AP, US)));
-    let ended: Vec<bool> = catalog.failovers().operations().map(|stored| stored.has_ended).collect();
-    assert_eq!(ended, [true, false]);
+    assert!(!change_at(&mut catalog, 200_000, FailoverChange::Renew(operation(US, AP))));
+    let regions: Vec<RegionId> =
+        catalog.failovers().operations().map(|stored| stored.operation.region).collect();
+    assert_eq!(regions, [AP]);
+    // A repeated request keeps running after the first one has ended.
+    assert!(change_at(&mut catalog, 200_000, FailoverChange::End(operation(AP, US))));
+    assert!(change_at(&mut catalog, 200_000, FailoverChange::Renew(operation(AP, US))));
 }

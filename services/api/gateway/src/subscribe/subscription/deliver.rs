@@ -15,6 +15,7 @@ use super::home::HomeStreamReadState;
 use super::key_scan::KeyIndex;
 use super::ordered::synthetic_hlc_for_cut;
 use super::{CloseReason, Subscription, saturating_i64};
+use crate::gateway::late_filters::writing_segment;
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
@@ -125,7 +126,12 @@ impl Subscription {
             }
             _ => None,
         };
-        let rank = self.synthetic_hlc_for_current_events().filter(|_| self.order_state.is_some());
+        let rank = if self.order_state.is_some() {
+            self.synthetic_hlc_for_current_events()
+        } else {
+            // A newer home's event supersedes a late one even if it was stored earlier, so no time limits the scan.
+            self.current_order_range.filter(|span| span.is_late).map(|_| Hlc::ZERO)
+        };
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, rank)) {
             // Drop these batches and read them again later, because the key scan needs their memory.
             self.plan.requeue_lane(due_read.lane);
@@ -182,7 +188,10 @@ impl Subscription {
     /// For a home stream or an ordered stream, returns the synthetic HLC that a latest-by-key read uses to compare the
     /// events that are being packed.
     fn synthetic_hlc_for_current_events(&self) -> Option<Hlc> {
-        self.current_order_range.map(|span| synthetic_hlc_for_cut(span.segment_index))
+        let span = self.current_order_range?;
+        let index =
+            self.home_state.as_ref().map_or(span.segment_index, |state| writing_segment(&state.home, &span));
+        Some(synthetic_hlc_for_cut(index))
     }
 
     /// Packs a lane's batches in the reader's format.

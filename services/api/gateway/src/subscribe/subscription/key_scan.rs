@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::ordered::{assign_synthetic_hlcs, synthetic_hlc_for_cut};
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
+use crate::gateway::late_filters::writing_segment;
 use crate::late_events::resolve_late_batches;
 use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
@@ -75,7 +76,7 @@ impl KeyIndex {
     }
 
     /// Schedules a scan of earlier events' keys, if the key index must reach further back before `batches` can be
-    /// delivered. `rank` replaces their HLCs in an ordered stream. Returns whether a scan was scheduled.
+    /// delivered. `rank` replaces their HLCs, if it is set. Returns whether a scan was scheduled.
     pub fn schedule_scan_for(&mut self, batches: &[LaneBatch], rank: Option<Hlc>) -> bool {
         let first_batch = batches.iter().find(|batch| batch.event_count > 0);
         let lookback_hlc = first_batch.and_then(|first_batch| {
@@ -283,9 +284,9 @@ impl KeyScanner {
             }
         }
         let (batches, _) = to_read_committed_view((batches, end));
-        let rank_of = |batch: &LaneBatch| {
-            span_at(batch.base_offset)
-                .map_or(Hlc(batch.hlc), |span| synthetic_hlc_for_cut(span.segment_index))
+        let rank_of = |batch: &LaneBatch| match (&home, span_at(batch.base_offset)) {
+            (Some(home), Some(span)) => synthetic_hlc_for_cut(writing_segment(home, &span)),
+            _ => Hlc(batch.hlc),
         };
         let ranked = match &self.order {
             Some(order) => assign_synthetic_hlcs(order, lane, batches).await?,

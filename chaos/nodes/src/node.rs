@@ -131,7 +131,8 @@ impl Node {
     /// A node may refuse to run on a damaged database. The other nodes must then serve without it.
     pub fn has_stopped_because_of_damage(&self) -> bool {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default().to_lowercase();
-        self.has_damaged_database.get() && log.lines().last().is_some_and(|error| error.contains("damaged") || error.contains("corrupt"))
+        self.has_damaged_database.get()
+            && log.lines().last().is_some_and(|error| error.contains("damaged") || error.contains("corrupt"))
     }
 
     /// Flips a bit in the last written block under the directory `store`, or else in another one. Returns the place.

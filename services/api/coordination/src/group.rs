@@ -495,10 +495,11 @@ impl Group {
                 lost_partitions.push(partition);
             }
         }
-        (
-            lost_partitions,
-            self.store_positions(commit, |partition| accepted_partitions.contains(&partition), now),
-        )
+        let changed = self.store_positions(commit, |partition| accepted_partitions.contains(&partition), now);
+        for partition in &changed {
+            self.committed_positions.entry(*partition).or_default().end_transactional_commits();
+        }
+        (lost_partitions, changed)
     }
 
     /// Stores the committed positions of the partitions that pass `is_accepted`, without checking ownership. Returns
@@ -529,7 +530,6 @@ impl Group {
                 let offset_metadata = offset_metadata.map_or("", String::as_str);
                 self.offset_metadata_bytes += offset_metadata.len();
                 self.offset_metadata_bytes -= positions.set(origin, next_offset, offset_metadata);
-                positions.end_transactional_commits();
                 changed_partitions.insert(partition);
             }
         }

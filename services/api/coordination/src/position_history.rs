@@ -108,20 +108,21 @@ mod tests {
         }
     }
 
-    /// A step of 0 is an ordinary commit of offset 5.
+    /// A step of 0 is an ordinary commit of offset 5, and 9 is a transaction that commits only that offset.
     fn group_after(steps: &[u64]) -> Group {
         let mut cursor = Cursor::start(LANE.stream);
         let mut group = Group::new(1, true, Timestamp(0), cursor.clone());
         cursor.set(LANE.origin, LANE.partition, Offset(5));
         let ordinary = CommitRequest {
-            owned_partition_epochs: &[],
+            owned_partition_epochs: &[(LANE.partition, 0)],
             cursor: &cursor,
             offset_metadata: &BTreeMap::new(),
             allow_rewind: true,
         };
         for &step in steps {
             match step {
-                0 => group.store_positions(ordinary, |_| true, Timestamp(0)),
+                0 => group.commit("", ordinary, 1, Timestamp(0)).1,
+9 => group.store_positions(ordinary, |_| true, Timestamp(0)),
                 number => group.apply_commits(&commit(number), Timestamp(0)),
             };
         }
@@ -145,7 +146,7 @@ mod tests {
     fn undo_returns_to_the_last_kept_or_ordinary_commit() {
         for (steps, kept, expected) in [
             (&[1, 2, 3][..], Some(1), 10),
-            (&[1, 2], None, 0),
+            (&[1, 2], None, 0), (&[1, 9], None, 0),
             (&[0, 1], None, 5),
             (&[1, 0, 2], Some(1), 5),
             (&[1, 0, 2, 3], Some(2), 20),

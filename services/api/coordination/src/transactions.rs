@@ -621,7 +621,7 @@ impl TransactionTable {
         match stored.state() {
             State::Open => drop(self.open_transactions.insert(key.clone(), (deadline, stored.encoded_len()))),
             State::Committing | State::Aborting => {
-                drop(self.ending_transactions.insert(key.clone(), stored.awaits_regions))
+                self.ending_transactions.insert(key.clone(), stored.awaits_regions);
             }
             State::Unspecified | State::Committed | State::Aborted => {
                 self.idle_transactional_ids

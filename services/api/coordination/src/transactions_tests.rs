@@ -25,7 +25,8 @@ fn lane(partition: u32) -> v1::Lane {
 fn add_position(partition: u32, next: u64) -> Ask {
     let lanes = vec![v1::CommittedLane { lane: Some(lane(partition)), next, ..Default::default() }];
     Ask::Add(Add {
-        positions: vec![v1::TransactionPositions { group: "g".to_owned(), lanes, commit: None }], ..Add::default()
+        positions: vec![v1::TransactionPositions { group: "g".to_owned(), lanes, commit: None }],
+        ..Add::default()
     })
 }
 

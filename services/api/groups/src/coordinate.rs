@@ -155,7 +155,9 @@ impl GroupManager {
             ApiError::new(Reason::InvalidArgument, "the request does not specify an operation")
         })?;
         Box::pin(call.inherit_from_deleted_stream(&operation)).await?;
-        call.undo_excluded_commits().await?;
+        if !matches!(operation, Ask::Reset(_) | Ask::Delete(_)) {
+call.undo_excluded_commits().await?;
+}
         match &operation {
             Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
                 let may_create_global =
@@ -253,8 +255,9 @@ impl GroupRequestContext<'_> {
         }
         let positions = manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
         let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
-        if let Some(group) = group.as_mut().filter(|_| group_record.shard != leader.id) {
-            Box::pin(self.complete_mirrored_commits(group, group_record.shard.origin)).await?;
+        if let Some(group) = group.as_mut().filter(|_| group_record.shard != leader.id)
+            && !Box::pin(self.align_with_cuts(group, group_record.shard.origin)).await? {
+            return Err(not_leader_error());
         }
         if group.is_none() && !group_record.stored_group.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
@@ -608,9 +611,12 @@ impl GroupRequestContext<'_> {
             .scan_state_rows(self.id.positions_key_prefix(), group_record.shard)
             .await
             .unwrap_or_default();
-        let Some(stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
+        let Some(mut stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
             return group;
         };
+        if Box::pin(self.align_with_cuts(&mut stored, group_record.shard.origin)).await.is_err() {
+            return group;
+        }
         let group = v1::Group {
             cursor: stored.resume_cursor(|_| true).to_bytes().into(),
             created_ms: stored.created_at.0,

@@ -137,8 +137,10 @@ impl ReadRouter {
         }
         self.apply_transaction_cuts(lane, batches, lane_end);
         let skipped_before = self.skipped_transactions_end_offset(lane);
+        // A replica that is short of a cut has yet to receive the markers that precede it.
+        let skipped = self.catalog().state().homes().decided_end(lane, Offset(u64::MAX))..skipped_before;
         for batch in batches {
-            if batch.transaction_status == TransactionStatus::Open && batch.base_offset < skipped_before {
+            if batch.transaction_status == TransactionStatus::Open && skipped.contains(&batch.base_offset) {
                 batch.transaction_status = TransactionStatus::Unknown;
             }
         }

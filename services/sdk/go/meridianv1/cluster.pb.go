@@ -4763,6 +4763,116 @@ func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
 	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
+// Request message for `FinalizeUpgrade`.
+type FinalizeUpgradeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If true, the call checks the nodes but changes nothing.
+	DryRun        bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeRequest) Reset() {
+	*x = FinalizeUpgradeRequest{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeRequest) ProtoMessage() {}
+
+func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *FinalizeUpgradeRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// Response message for `FinalizeUpgrade`.
+type FinalizeUpgradeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster's feature level before the call.
+	PreviousFeatureLevel uint32 `protobuf:"varint,1,opt,name=previous_feature_level,json=previousFeatureLevel,proto3" json:"previous_feature_level,omitempty"`
+	// The feature level of the finalised cluster.
+	TargetFeatureLevel uint32 `protobuf:"varint,2,opt,name=target_feature_level,json=targetFeatureLevel,proto3" json:"target_feature_level,omitempty"`
+	// False for a dry run, and if the upgrade was already finalised.
+	Changed       bool `protobuf:"varint,3,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeResponse) Reset() {
+	*x = FinalizeUpgradeResponse{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeResponse) ProtoMessage() {}
+
+func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
+	if x != nil {
+		return x.PreviousFeatureLevel
+	}
+	return 0
+}
+
+func (x *FinalizeUpgradeResponse) GetTargetFeatureLevel() uint32 {
+	if x != nil {
+		return x.TargetFeatureLevel
+	}
+	return 0
+}
+
+func (x *FinalizeUpgradeResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 // Request message for `RestoreRegion`.
 type RestoreRegionRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -4789,7 +4899,7 @@ type RestoreRegionRequest struct {
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4801,7 +4911,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4814,7 +4924,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -4877,7 +4987,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4889,7 +4999,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4902,7 +5012,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -5312,7 +5422,13 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x11MoveShardResponse\"3\n" +
 	"\x15SetReplicationRequest\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\"\x18\n" +
-	"\x16SetReplicationResponse\"\xe6\x01\n" +
+	"\x16SetReplicationResponse\"1\n" +
+	"\x16FinalizeUpgradeRequest\x12\x17\n" +
+	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"\x9b\x01\n" +
+	"\x17FinalizeUpgradeResponse\x124\n" +
+	"\x16previous_feature_level\x18\x01 \x01(\rR\x14previousFeatureLevel\x120\n" +
+	"\x14target_feature_level\x18\x02 \x01(\rR\x12targetFeatureLevel\x12\x18\n" +
+	"\achanged\x18\x03 \x01(\bR\achanged\"\xe6\x01\n" +
 	"\x14RestoreRegionRequest\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12\x16\n" +
@@ -5330,7 +5446,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x14REGION_STATE_JOINING\x10\x02\x12\x19\n" +
 	"\x15REGION_STATE_DRAINING\x10\x03\x12\x18\n" +
 	"\x14REGION_STATE_REMOVED\x10\x04\x12\x18\n" +
-	"\x14REGION_STATE_WITNESS\x10\x052\xba\x0f\n" +
+	"\x14REGION_STATE_WITNESS\x10\x052\xd0\x10\n" +
 	"\x0eClusterService\x12X\n" +
 	"\vGetTopology\x12\x1f.meridian.v1.GetTopologyRequest\x1a .meridian.v1.GetTopologyResponse\"\x06ڑ$\x02\b\x01\x12V\n" +
 	"\x06GetLag\x12\x1a.meridian.v1.GetLagRequest\x1a\x1b.meridian.v1.GetLagResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12\\\n" +
@@ -5359,7 +5475,9 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0eSetReplication\x12\".meridian.v1.SetReplicationRequest\x1a#.meridian.v1.SetReplicationResponse\",ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x12\n" +
 	"\x06region\x12\breplicas\x12\x96\x01\n" +
 	"\rRestoreRegion\x12!.meridian.v1.RestoreRegionRequest\x1a\".meridian.v1.RestoreRegionResponse\">ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$$\n" +
-	"\x0fregion {region}\x12\vincarnation\x12\x04lostBN\n" +
+	"\x0fregion {region}\x12\vincarnation\x12\x04lost\x12\x93\x01\n" +
+	"\x0fFinalizeUpgrade\x12#.meridian.v1.FinalizeUpgradeRequest\x1a$.meridian.v1.FinalizeUpgradeResponse\"5ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x1b\n" +
+	"\acluster\x12\adry_run*\achangedBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
 var (
@@ -5375,7 +5493,7 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
@@ -5439,15 +5557,17 @@ var file_meridian_v1_cluster_proto_goTypes = []any{
 	(*MoveShardResponse)(nil),        // 59: meridian.v1.MoveShardResponse
 	(*SetReplicationRequest)(nil),    // 60: meridian.v1.SetReplicationRequest
 	(*SetReplicationResponse)(nil),   // 61: meridian.v1.SetReplicationResponse
-	(*RestoreRegionRequest)(nil),     // 62: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 63: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 64: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 65: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 66: meridian.v1.Origin
-	(*StreamRef)(nil),                // 67: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 68: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 69: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 70: meridian.v1.PastShards
+	(*FinalizeUpgradeRequest)(nil),   // 62: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 63: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 64: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 65: meridian.v1.RestoreRegionResponse
+	(*UnreachedAddress)(nil),         // 66: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 67: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 68: meridian.v1.Origin
+	(*StreamRef)(nil),                // 69: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 70: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 71: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 72: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	8,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
@@ -5456,16 +5576,16 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	8,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
 	9,  // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	64, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	66, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
 	12, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
 	12, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
 	14, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
 	13, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
 	15, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	65, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	67, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
-	66, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	68, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
 	18, // 16: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
 	20, // 17: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
 	24, // 18: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
@@ -5488,29 +5608,29 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	31, // 35: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
 	29, // 36: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
 	30, // 37: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
-	67, // 38: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	69, // 38: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	34, // 39: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	68, // 40: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	67, // 41: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	69, // 42: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	70, // 40: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	69, // 41: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	71, // 42: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
 	37, // 43: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	68, // 44: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	67, // 45: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	65, // 46: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	70, // 44: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	69, // 45: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	67, // 46: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
 	42, // 47: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	68, // 48: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	67, // 49: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	68, // 50: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	68, // 51: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	67, // 52: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	70, // 48: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	69, // 49: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	70, // 50: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	70, // 51: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	69, // 52: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	45, // 53: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
 	48, // 54: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
 	44, // 55: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
 	51, // 56: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	66, // 57: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	68, // 57: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
 	4,  // 58: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	66, // 59: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	70, // 60: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	68, // 59: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	72, // 60: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
 	5,  // 61: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
 	10, // 62: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
 	16, // 63: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
@@ -5527,26 +5647,28 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	56, // 74: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
 	58, // 75: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
 	60, // 76: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	62, // 77: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	6,  // 78: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	11, // 79: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	17, // 80: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	27, // 81: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	33, // 82: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	36, // 83: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	41, // 84: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	39, // 85: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	44, // 86: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	47, // 87: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	50, // 88: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	53, // 89: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	55, // 90: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	57, // 91: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	59, // 92: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	61, // 93: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	63, // 94: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	78, // [78:95] is the sub-list for method output_type
-	61, // [61:78] is the sub-list for method input_type
+	64, // 77: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	62, // 78: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	6,  // 79: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	11, // 80: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	17, // 81: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	27, // 82: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	33, // 83: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	36, // 84: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	41, // 85: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	39, // 86: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	44, // 87: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	47, // 88: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	50, // 89: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	53, // 90: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	55, // 91: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	57, // 92: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	59, // 93: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	61, // 94: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	65, // 95: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	63, // 96: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	79, // [79:97] is the sub-list for method output_type
+	61, // [61:79] is the sub-list for method input_type
 	61, // [61:61] is the sub-list for extension type_name
 	61, // [61:61] is the sub-list for extension extendee
 	0,  // [0:61] is the sub-list for field type_name
@@ -5588,7 +5710,7 @@ func file_meridian_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   59,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

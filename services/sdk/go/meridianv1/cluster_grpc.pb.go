@@ -38,6 +38,7 @@ const (
 	ClusterService_MoveShard_FullMethodName        = "/meridian.v1.ClusterService/MoveShard"
 	ClusterService_SetReplication_FullMethodName   = "/meridian.v1.ClusterService/SetReplication"
 	ClusterService_RestoreRegion_FullMethodName    = "/meridian.v1.ClusterService/RestoreRegion"
+	ClusterService_FinalizeUpgrade_FullMethodName  = "/meridian.v1.ClusterService/FinalizeUpgrade"
 )
 
 // ClusterServiceClient is the client API for ClusterService service.
@@ -99,6 +100,10 @@ type ClusterServiceClient interface {
 	SetReplication(ctx context.Context, in *SetReplicationRequest, opts ...grpc.CallOption) (*SetReplicationResponse, error)
 	// Restores a region that has lost a majority of its nodes, by starting its next incarnation. Can be sent to any node.
 	RestoreRegion(ctx context.Context, in *RestoreRegionRequest, opts ...grpc.CallOption) (*RestoreRegionResponse, error)
+	// Raises the cluster to the highest feature level of the responding node's release. Afterwards, nodes of earlier
+	// releases cannot start. Fails with CATALOG_REFUSED if a node or witness runs an earlier release or is unreachable.
+	// Can be sent to any node. Idempotent. Not implemented before release 0.4.0.
+	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 }
 
 type clusterServiceClient struct {
@@ -288,6 +293,16 @@ func (c *clusterServiceClient) RestoreRegion(ctx context.Context, in *RestoreReg
 	return out, nil
 }
 
+func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinalizeUpgradeResponse)
+	err := c.cc.Invoke(ctx, ClusterService_FinalizeUpgrade_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServiceServer is the server API for ClusterService service.
 // All implementations must embed UnimplementedClusterServiceServer
 // for forward compatibility.
@@ -347,6 +362,10 @@ type ClusterServiceServer interface {
 	SetReplication(context.Context, *SetReplicationRequest) (*SetReplicationResponse, error)
 	// Restores a region that has lost a majority of its nodes, by starting its next incarnation. Can be sent to any node.
 	RestoreRegion(context.Context, *RestoreRegionRequest) (*RestoreRegionResponse, error)
+	// Raises the cluster to the highest feature level of the responding node's release. Afterwards, nodes of earlier
+	// releases cannot start. Fails with CATALOG_REFUSED if a node or witness runs an earlier release or is unreachable.
+	// Can be sent to any node. Idempotent. Not implemented before release 0.4.0.
+	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	mustEmbedUnimplementedClusterServiceServer()
 }
 
@@ -407,6 +426,9 @@ func (UnimplementedClusterServiceServer) SetReplication(context.Context, *SetRep
 }
 func (UnimplementedClusterServiceServer) RestoreRegion(context.Context, *RestoreRegionRequest) (*RestoreRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RestoreRegion not implemented")
+}
+func (UnimplementedClusterServiceServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
 }
 func (UnimplementedClusterServiceServer) mustEmbedUnimplementedClusterServiceServer() {}
 func (UnimplementedClusterServiceServer) testEmbeddedByValue()                        {}
@@ -728,6 +750,24 @@ func _ClusterService_RestoreRegion_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinalizeUpgradeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).FinalizeUpgrade(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_FinalizeUpgrade_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).FinalizeUpgrade(ctx, req.(*FinalizeUpgradeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // ClusterService_ServiceDesc is the grpc.ServiceDesc for ClusterService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -798,6 +838,10 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RestoreRegion",
 			Handler:    _ClusterService_RestoreRegion_Handler,
+		},
+		{
+			MethodName: "FinalizeUpgrade",
+			Handler:    _ClusterService_FinalizeUpgrade_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

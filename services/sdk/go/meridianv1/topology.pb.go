@@ -23,6 +23,62 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// The kind of object.
+type LeftBehind_Kind int32
+
+const (
+	LeftBehind_KIND_UNSPECIFIED LeftBehind_Kind = 0
+	// A regional consumer group.
+	LeftBehind_KIND_GROUP LeftBehind_Kind = 1
+	// A regional work queue.
+	LeftBehind_KIND_QUEUE LeftBehind_Kind = 2
+	// An open transaction, which can still commit. Reported only for planned moves.
+	LeftBehind_KIND_TRANSACTION LeftBehind_Kind = 3
+)
+
+// Enum value maps for LeftBehind_Kind.
+var (
+	LeftBehind_Kind_name = map[int32]string{
+		0: "KIND_UNSPECIFIED",
+		1: "KIND_GROUP",
+		2: "KIND_QUEUE",
+		3: "KIND_TRANSACTION",
+	}
+	LeftBehind_Kind_value = map[string]int32{
+		"KIND_UNSPECIFIED": 0,
+		"KIND_GROUP":       1,
+		"KIND_QUEUE":       2,
+		"KIND_TRANSACTION": 3,
+	}
+)
+
+func (x LeftBehind_Kind) Enum() *LeftBehind_Kind {
+	p := new(LeftBehind_Kind)
+	*p = x
+	return p
+}
+
+func (x LeftBehind_Kind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (LeftBehind_Kind) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_topology_proto_enumTypes[0].Descriptor()
+}
+
+func (LeftBehind_Kind) Type() protoreflect.EnumType {
+	return &file_meridian_v1_topology_proto_enumTypes[0]
+}
+
+func (x LeftBehind_Kind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use LeftBehind_Kind.Descriptor instead.
+func (LeftBehind_Kind) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21, 0}
+}
+
 // Request message for `AddRegion`.
 type AddRegionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -830,6 +886,330 @@ func (x *RegionStatus) GetCaughtUpInMs() uint64 {
 	return 0
 }
 
+// The events of an excluded commit in one lane.
+type ExcludedCommitPart struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	ProducerId int64                  `protobuf:"varint,1,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	// With `producer_id`, identifies the transaction across lanes and streams.
+	TransactionNumber int32 `protobuf:"varint,2,opt,name=transaction_number,json=transactionNumber,proto3" json:"transaction_number,omitempty"`
+	Lane              *Lane `protobuf:"bytes,3,opt,name=lane,proto3" json:"lane,omitempty"`
+	// Lane offset of the first event.
+	First uint64 `protobuf:"varint,4,opt,name=first,proto3" json:"first,omitempty"`
+	// Lane offset after the last event. Events of other producers can lie in between.
+	Next uint64 `protobuf:"varint,5,opt,name=next,proto3" json:"next,omitempty"`
+	// Number of events.
+	Events uint64 `protobuf:"varint,6,opt,name=events,proto3" json:"events,omitempty"`
+	// Time at which the commit marker was stored, as a hybrid logical clock.
+	CommitHlc     uint64 `protobuf:"varint,7,opt,name=commit_hlc,json=commitHlc,proto3" json:"commit_hlc,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExcludedCommitPart) Reset() {
+	*x = ExcludedCommitPart{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExcludedCommitPart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExcludedCommitPart) ProtoMessage() {}
+
+func (x *ExcludedCommitPart) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExcludedCommitPart.ProtoReflect.Descriptor instead.
+func (*ExcludedCommitPart) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ExcludedCommitPart) GetProducerId() int64 {
+	if x != nil {
+		return x.ProducerId
+	}
+	return 0
+}
+
+func (x *ExcludedCommitPart) GetTransactionNumber() int32 {
+	if x != nil {
+		return x.TransactionNumber
+	}
+	return 0
+}
+
+func (x *ExcludedCommitPart) GetLane() *Lane {
+	if x != nil {
+		return x.Lane
+	}
+	return nil
+}
+
+func (x *ExcludedCommitPart) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *ExcludedCommitPart) GetNext() uint64 {
+	if x != nil {
+		return x.Next
+	}
+	return 0
+}
+
+func (x *ExcludedCommitPart) GetEvents() uint64 {
+	if x != nil {
+		return x.Events
+	}
+	return 0
+}
+
+func (x *ExcludedCommitPart) GetCommitHlc() uint64 {
+	if x != nil {
+		return x.CommitHlc
+	}
+	return 0
+}
+
+// Request message for `ListExcludedCommits`.
+type ListExcludedCommitsRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// The previous response's `next_page_token`. Empty for the first page.
+	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListExcludedCommitsRequest) Reset() {
+	*x = ListExcludedCommitsRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListExcludedCommitsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListExcludedCommitsRequest) ProtoMessage() {}
+
+func (x *ListExcludedCommitsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListExcludedCommitsRequest.ProtoReflect.Descriptor instead.
+func (*ListExcludedCommitsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ListExcludedCommitsRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *ListExcludedCommitsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Response message for `ListExcludedCommits`.
+type ListExcludedCommitsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Parts []*ExcludedCommitPart  `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Old homes that are unreachable, or whose events and markers have not all arrived. If any page of any stream names an
+	// origin, that origin's transactions may lack parts.
+	IncompleteOrigins []*Origin `protobuf:"bytes,2,rep,name=incomplete_origins,json=incompleteOrigins,proto3" json:"incomplete_origins,omitempty"`
+	// Empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListExcludedCommitsResponse) Reset() {
+	*x = ListExcludedCommitsResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListExcludedCommitsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListExcludedCommitsResponse) ProtoMessage() {}
+
+func (x *ListExcludedCommitsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListExcludedCommitsResponse.ProtoReflect.Descriptor instead.
+func (*ListExcludedCommitsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ListExcludedCommitsResponse) GetParts() []*ExcludedCommitPart {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *ListExcludedCommitsResponse) GetIncompleteOrigins() []*Origin {
+	if x != nil {
+		return x.IncompleteOrigins
+	}
+	return nil
+}
+
+func (x *ListExcludedCommitsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// Request message for `ReadExcludedCommit`.
+type ReadExcludedCommitRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// A part from `ListExcludedCommits`.
+	Part          *ExcludedCommitPart `protobuf:"bytes,2,opt,name=part,proto3" json:"part,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadExcludedCommitRequest) Reset() {
+	*x = ReadExcludedCommitRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadExcludedCommitRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadExcludedCommitRequest) ProtoMessage() {}
+
+func (x *ReadExcludedCommitRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadExcludedCommitRequest.ProtoReflect.Descriptor instead.
+func (*ReadExcludedCommitRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ReadExcludedCommitRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *ReadExcludedCommitRequest) GetPart() *ExcludedCommitPart {
+	if x != nil {
+		return x.Part
+	}
+	return nil
+}
+
+// Response message for `ReadExcludedCommit`.
+type ReadExcludedCommitResponse struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Batches []*Batch               `protobuf:"bytes,1,rep,name=batches,proto3" json:"batches,omitempty"`
+	// If this offset is below `part.next`, repeat the call with it as `part.first`.
+	Next          uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadExcludedCommitResponse) Reset() {
+	*x = ReadExcludedCommitResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadExcludedCommitResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadExcludedCommitResponse) ProtoMessage() {}
+
+func (x *ReadExcludedCommitResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadExcludedCommitResponse.ProtoReflect.Descriptor instead.
+func (*ReadExcludedCommitResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ReadExcludedCommitResponse) GetBatches() []*Batch {
+	if x != nil {
+		return x.Batches
+	}
+	return nil
+}
+
+func (x *ReadExcludedCommitResponse) GetNext() uint64 {
+	if x != nil {
+		return x.Next
+	}
+	return 0
+}
+
 // Request message for `MoveHome`.
 type MoveHomeRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -847,7 +1227,7 @@ type MoveHomeRequest struct {
 
 func (x *MoveHomeRequest) Reset() {
 	*x = MoveHomeRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	mi := &file_meridian_v1_topology_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -859,7 +1239,7 @@ func (x *MoveHomeRequest) String() string {
 func (*MoveHomeRequest) ProtoMessage() {}
 
 func (x *MoveHomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	mi := &file_meridian_v1_topology_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -872,7 +1252,7 @@ func (x *MoveHomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveHomeRequest.ProtoReflect.Descriptor instead.
 func (*MoveHomeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MoveHomeRequest) GetStream() *StreamRef {
@@ -915,7 +1295,7 @@ type MoveHomeResponse struct {
 
 func (x *MoveHomeResponse) Reset() {
 	*x = MoveHomeResponse{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	mi := &file_meridian_v1_topology_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -927,7 +1307,7 @@ func (x *MoveHomeResponse) String() string {
 func (*MoveHomeResponse) ProtoMessage() {}
 
 func (x *MoveHomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	mi := &file_meridian_v1_topology_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -940,7 +1320,7 @@ func (x *MoveHomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveHomeResponse.ProtoReflect.Descriptor instead.
 func (*MoveHomeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MoveHomeResponse) GetStream() *Stream {
@@ -974,7 +1354,7 @@ type FailOverRegionRequest struct {
 
 func (x *FailOverRegionRequest) Reset() {
 	*x = FailOverRegionRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	mi := &file_meridian_v1_topology_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -986,7 +1366,7 @@ func (x *FailOverRegionRequest) String() string {
 func (*FailOverRegionRequest) ProtoMessage() {}
 
 func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	mi := &file_meridian_v1_topology_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -999,7 +1379,7 @@ func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailOverRegionRequest.ProtoReflect.Descriptor instead.
 func (*FailOverRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FailOverRegionRequest) GetFrom() string {
@@ -1051,13 +1431,19 @@ type FailOverRegionResponse struct {
 	GroupMoves []*HomeMove `protobuf:"bytes,8,rep,name=group_moves,json=groupMoves,proto3" json:"group_moves,omitempty"`
 	// Number of groups and queues that still have members in `from`. See `HomeMove.pending`.
 	PendingGroupCount uint64 `protobuf:"varint,9,opt,name=pending_group_count,json=pendingGroupCount,proto3" json:"pending_group_count,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Number of regional groups, regional queues and open transactions that stay in `from`.
+	LeftBehindCount uint64 `protobuf:"varint,10,opt,name=left_behind_count,json=leftBehindCount,proto3" json:"left_behind_count,omitempty"`
+	// Up to 1,000 of these, with the transactions first.
+	LeftBehind []*LeftBehind `protobuf:"bytes,11,rep,name=left_behind,json=leftBehind,proto3" json:"left_behind,omitempty"`
+	// Reasons why groups, queues or transactions may have been overlooked.
+	Warnings      []string `protobuf:"bytes,12,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FailOverRegionResponse) Reset() {
 	*x = FailOverRegionResponse{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[15]
+	mi := &file_meridian_v1_topology_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1069,7 +1455,7 @@ func (x *FailOverRegionResponse) String() string {
 func (*FailOverRegionResponse) ProtoMessage() {}
 
 func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[15]
+	mi := &file_meridian_v1_topology_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1082,7 +1468,7 @@ func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailOverRegionResponse.ProtoReflect.Descriptor instead.
 func (*FailOverRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FailOverRegionResponse) GetForced() bool {
@@ -1148,6 +1534,263 @@ func (x *FailOverRegionResponse) GetPendingGroupCount() uint64 {
 	return 0
 }
 
+func (x *FailOverRegionResponse) GetLeftBehindCount() uint64 {
+	if x != nil {
+		return x.LeftBehindCount
+	}
+	return 0
+}
+
+func (x *FailOverRegionResponse) GetLeftBehind() []*LeftBehind {
+	if x != nil {
+		return x.LeftBehind
+	}
+	return nil
+}
+
+func (x *FailOverRegionResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+// A group, queue or transaction that stays in the old region.
+type LeftBehind struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Kind   LeftBehind_Kind        `protobuf:"varint,1,opt,name=kind,proto3,enum=meridian.v1.LeftBehind_Kind" json:"kind,omitempty"`
+	Tenant string                 `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Empty for a transaction.
+	Stream string `protobuf:"bytes,3,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Name of the group or queue, or the transactional ID.
+	Name          string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeftBehind) Reset() {
+	*x = LeftBehind{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeftBehind) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeftBehind) ProtoMessage() {}
+
+func (x *LeftBehind) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeftBehind.ProtoReflect.Descriptor instead.
+func (*LeftBehind) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *LeftBehind) GetKind() LeftBehind_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return LeftBehind_KIND_UNSPECIFIED
+}
+
+func (x *LeftBehind) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *LeftBehind) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *LeftBehind) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+// Request message for `FailBackRegion`.
+type FailBackRegionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the region that was failed over.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// Only reports what the call would do.
+	DryRun        bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailBackRegionRequest) Reset() {
+	*x = FailBackRegionRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailBackRegionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailBackRegionRequest) ProtoMessage() {}
+
+func (x *FailBackRegionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailBackRegionRequest.ProtoReflect.Descriptor instead.
+func (*FailBackRegionRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *FailBackRegionRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *FailBackRegionRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// Response message for `FailBackRegion`.
+type FailBackRegionResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One entry for each region that has something to return, ordered by region ID.
+	Transfers []*RegionTransfer `protobuf:"bytes,1,rep,name=transfers,proto3" json:"transfers,omitempty"`
+	// True if at least one home or group was moved.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailBackRegionResponse) Reset() {
+	*x = FailBackRegionResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailBackRegionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailBackRegionResponse) ProtoMessage() {}
+
+func (x *FailBackRegionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailBackRegionResponse.ProtoReflect.Descriptor instead.
+func (*FailBackRegionResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *FailBackRegionResponse) GetTransfers() []*RegionTransfer {
+	if x != nil {
+		return x.Transfers
+	}
+	return nil
+}
+
+func (x *FailBackRegionResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// The moves of a failback from one region.
+type RegionTransfer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the region that the homes and groups leave.
+	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// `left_behind` covers only the streams whose homes return.
+	Result        *FailOverRegionResponse `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionTransfer) Reset() {
+	*x = RegionTransfer{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionTransfer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionTransfer) ProtoMessage() {}
+
+func (x *RegionTransfer) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionTransfer.ProtoReflect.Descriptor instead.
+func (*RegionTransfer) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *RegionTransfer) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *RegionTransfer) GetResult() *FailOverRegionResponse {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
 // The result of moving one stream's home, or one of its groups.
 type HomeMove struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1165,7 +1808,7 @@ type HomeMove struct {
 
 func (x *HomeMove) Reset() {
 	*x = HomeMove{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[16]
+	mi := &file_meridian_v1_topology_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1820,7 @@ func (x *HomeMove) String() string {
 func (*HomeMove) ProtoMessage() {}
 
 func (x *HomeMove) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[16]
+	mi := &file_meridian_v1_topology_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1833,7 @@ func (x *HomeMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeMove.ProtoReflect.Descriptor instead.
 func (*HomeMove) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *HomeMove) GetStream() *StreamRef {
@@ -1225,7 +1868,7 @@ var File_meridian_v1_topology_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\n" +
-	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x19meridian/v1/cluster.proto\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/streams.proto\"\xb6\x01\n" +
+	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x19meridian/v1/cluster.proto\x1a\x18meridian/v1/common.proto\x1a\x18meridian/v1/events.proto\x1a\x19meridian/v1/streams.proto\"\xb6\x01\n" +
 	"\x10AddRegionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bfounders\x18\x02 \x03(\rR\bfounders\x12\x16\n" +
@@ -1283,7 +1926,31 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"waitingFor\x12.\n" +
 	"\abacklog\x18\x04 \x01(\v2\x14.meridian.v1.BacklogR\abacklog\x12*\n" +
 	"\x0fcaught_up_in_ms\x18\x05 \x01(\x04H\x00R\fcaughtUpInMs\x88\x01\x01B\x12\n" +
-	"\x10_caught_up_in_ms\"\xba\x01\n" +
+	"\x10_caught_up_in_ms\"\xec\x01\n" +
+	"\x12ExcludedCommitPart\x12\x1f\n" +
+	"\vproducer_id\x18\x01 \x01(\x03R\n" +
+	"producerId\x12-\n" +
+	"\x12transaction_number\x18\x02 \x01(\x05R\x11transactionNumber\x12%\n" +
+	"\x04lane\x18\x03 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x14\n" +
+	"\x05first\x18\x04 \x01(\x04R\x05first\x12\x12\n" +
+	"\x04next\x18\x05 \x01(\x04R\x04next\x12\x16\n" +
+	"\x06events\x18\x06 \x01(\x04R\x06events\x12\x1d\n" +
+	"\n" +
+	"commit_hlc\x18\a \x01(\x04R\tcommitHlc\"k\n" +
+	"\x1aListExcludedCommitsRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\xc0\x01\n" +
+	"\x1bListExcludedCommitsResponse\x125\n" +
+	"\x05parts\x18\x01 \x03(\v2\x1f.meridian.v1.ExcludedCommitPartR\x05parts\x12B\n" +
+	"\x12incomplete_origins\x18\x02 \x03(\v2\x13.meridian.v1.OriginR\x11incompleteOrigins\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\x80\x01\n" +
+	"\x19ReadExcludedCommitRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x123\n" +
+	"\x04part\x18\x02 \x01(\v2\x1f.meridian.v1.ExcludedCommitPartR\x04part\"^\n" +
+	"\x1aReadExcludedCommitResponse\x12,\n" +
+	"\abatches\x18\x01 \x03(\v2\x12.meridian.v1.BatchR\abatches\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\x04R\x04next\"\xba\x01\n" +
 	"\x0fMoveHomeRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x14\n" +
@@ -1297,7 +1964,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xfd\x02\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xff\x03\n" +
 	"\x16FailOverRegionResponse\x12\x16\n" +
 	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x1f\n" +
 	"\vmoved_count\x18\x02 \x01(\x04R\n" +
@@ -1309,12 +1976,39 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x12failed_group_count\x18\a \x01(\x04R\x10failedGroupCount\x126\n" +
 	"\vgroup_moves\x18\b \x03(\v2\x15.meridian.v1.HomeMoveR\n" +
 	"groupMoves\x12.\n" +
-	"\x13pending_group_count\x18\t \x01(\x04R\x11pendingGroupCount\"\x80\x01\n" +
+	"\x13pending_group_count\x18\t \x01(\x04R\x11pendingGroupCount\x12*\n" +
+	"\x11left_behind_count\x18\n" +
+	" \x01(\x04R\x0fleftBehindCount\x128\n" +
+	"\vleft_behind\x18\v \x03(\v2\x17.meridian.v1.LeftBehindR\n" +
+	"leftBehind\x12\x1a\n" +
+	"\bwarnings\x18\f \x03(\tR\bwarnings\"\xd6\x01\n" +
+	"\n" +
+	"LeftBehind\x120\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x1c.meridian.v1.LeftBehind.KindR\x04kind\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x16\n" +
+	"\x06stream\x18\x03 \x01(\tR\x06stream\x12\x12\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\"R\n" +
+	"\x04Kind\x12\x14\n" +
+	"\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"KIND_GROUP\x10\x01\x12\x0e\n" +
+	"\n" +
+	"KIND_QUEUE\x10\x02\x12\x14\n" +
+	"\x10KIND_TRANSACTION\x10\x03\"H\n" +
+	"\x15FailBackRegionRequest\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"m\n" +
+	"\x16FailBackRegionResponse\x129\n" +
+	"\ttransfers\x18\x01 \x03(\v2\x1b.meridian.v1.RegionTransferR\ttransfers\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"a\n" +
+	"\x0eRegionTransfer\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\tR\x04from\x12;\n" +
+	"\x06result\x18\x02 \x01(\v2#.meridian.v1.FailOverRegionResponseR\x06result\"\x80\x01\n" +
 	"\bHomeMove\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\tR\x05group\x12\x18\n" +
-	"\apending\x18\x04 \x01(\bR\apending2\xa8\b\n" +
+	"\apending\x18\x04 \x01(\bR\apending2\xbf\v\n" +
 	"\x0fTopologyService\x12\xaa\x01\n" +
 	"\tAddRegion\x12\x1d.meridian.v1.AddRegionRequest\x1a\x1e.meridian.v1.AddRegionResponse\"^ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$D\n" +
 	"\rregion {name}\x12\bfounders\x1a\x06shards\x1a\x0fhistory_from_ms\x1a\awitness\x1a\areplace\x12\x9b\x01\n" +
@@ -1326,7 +2020,11 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\bMoveHome\x12\x1c.meridian.v1.MoveHomeRequest\x1a\x1d.meridian.v1.MoveHomeResponse\"mڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$M\n" +
 	"\x1f{stream.tenant}/{stream.stream}\x1a\x06region\x1a\x05force\x1a\x12automatic_failover*\achanged\x12\xa1\x01\n" +
 	"\x0eFailOverRegion\x12\".meridian.v1.FailOverRegionRequest\x1a#.meridian.v1.FailOverRegionResponse\"Fڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$,\n" +
-	"\rregion {from}\x12\x02to\x1a\x05force\x1a\adry_run*\achanged\x12e\n" +
+	"\rregion {from}\x12\x02to\x1a\x05force\x1a\adry_run*\achanged\x12\x98\x01\n" +
+	"\x0eFailBackRegion\x12\".meridian.v1.FailBackRegionRequest\x1a#.meridian.v1.FailBackRegionResponse\"=ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$#\n" +
+	"\x0fregion {region}\x1a\adry_run*\achanged\x12|\n" +
+	"\x13ListExcludedCommits\x12'.meridian.v1.ListExcludedCommitsRequest\x1a(.meridian.v1.ListExcludedCommitsResponse\"\x12ڑ$\x0e\x12\x04view\x1a\x06stream\x12|\n" +
+	"\x12ReadExcludedCommit\x12&.meridian.v1.ReadExcludedCommitRequest\x1a'.meridian.v1.ReadExcludedCommitResponse\"\x15ڑ$\x11\x12\aconsume\x1a\x06stream\x12e\n" +
 	"\vListRegions\x12\x1f.meridian.v1.ListRegionsRequest\x1a .meridian.v1.ListRegionsResponse\"\x13ڑ$\x0f\x12\x04view\x1a\aclusterBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
@@ -1342,62 +2040,93 @@ func file_meridian_v1_topology_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_topology_proto_rawDescData
 }
 
-var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_meridian_v1_topology_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_meridian_v1_topology_proto_goTypes = []any{
-	(*AddRegionRequest)(nil),        // 0: meridian.v1.AddRegionRequest
-	(*AddRegionResponse)(nil),       // 1: meridian.v1.AddRegionResponse
-	(*SetShardCountRequest)(nil),    // 2: meridian.v1.SetShardCountRequest
-	(*SetShardCountResponse)(nil),   // 3: meridian.v1.SetShardCountResponse
-	(*RemoveRegionRequest)(nil),     // 4: meridian.v1.RemoveRegionRequest
-	(*GetRegionRemovalRequest)(nil), // 5: meridian.v1.GetRegionRemovalRequest
-	(*RegionRemoval)(nil),           // 6: meridian.v1.RegionRemoval
-	(*RemovalLosses)(nil),           // 7: meridian.v1.RemovalLosses
-	(*LaneLoss)(nil),                // 8: meridian.v1.LaneLoss
-	(*ListRegionsRequest)(nil),      // 9: meridian.v1.ListRegionsRequest
-	(*ListRegionsResponse)(nil),     // 10: meridian.v1.ListRegionsResponse
-	(*RegionStatus)(nil),            // 11: meridian.v1.RegionStatus
-	(*MoveHomeRequest)(nil),         // 12: meridian.v1.MoveHomeRequest
-	(*MoveHomeResponse)(nil),        // 13: meridian.v1.MoveHomeResponse
-	(*FailOverRegionRequest)(nil),   // 14: meridian.v1.FailOverRegionRequest
-	(*FailOverRegionResponse)(nil),  // 15: meridian.v1.FailOverRegionResponse
-	(*HomeMove)(nil),                // 16: meridian.v1.HomeMove
-	(*Region)(nil),                  // 17: meridian.v1.Region
-	(*Backlog)(nil),                 // 18: meridian.v1.Backlog
-	(*StreamRef)(nil),               // 19: meridian.v1.StreamRef
-	(*Stream)(nil),                  // 20: meridian.v1.Stream
+	(LeftBehind_Kind)(0),                // 0: meridian.v1.LeftBehind.Kind
+	(*AddRegionRequest)(nil),            // 1: meridian.v1.AddRegionRequest
+	(*AddRegionResponse)(nil),           // 2: meridian.v1.AddRegionResponse
+	(*SetShardCountRequest)(nil),        // 3: meridian.v1.SetShardCountRequest
+	(*SetShardCountResponse)(nil),       // 4: meridian.v1.SetShardCountResponse
+	(*RemoveRegionRequest)(nil),         // 5: meridian.v1.RemoveRegionRequest
+	(*GetRegionRemovalRequest)(nil),     // 6: meridian.v1.GetRegionRemovalRequest
+	(*RegionRemoval)(nil),               // 7: meridian.v1.RegionRemoval
+	(*RemovalLosses)(nil),               // 8: meridian.v1.RemovalLosses
+	(*LaneLoss)(nil),                    // 9: meridian.v1.LaneLoss
+	(*ListRegionsRequest)(nil),          // 10: meridian.v1.ListRegionsRequest
+	(*ListRegionsResponse)(nil),         // 11: meridian.v1.ListRegionsResponse
+	(*RegionStatus)(nil),                // 12: meridian.v1.RegionStatus
+	(*ExcludedCommitPart)(nil),          // 13: meridian.v1.ExcludedCommitPart
+	(*ListExcludedCommitsRequest)(nil),  // 14: meridian.v1.ListExcludedCommitsRequest
+	(*ListExcludedCommitsResponse)(nil), // 15: meridian.v1.ListExcludedCommitsResponse
+	(*ReadExcludedCommitRequest)(nil),   // 16: meridian.v1.ReadExcludedCommitRequest
+	(*ReadExcludedCommitResponse)(nil),  // 17: meridian.v1.ReadExcludedCommitResponse
+	(*MoveHomeRequest)(nil),             // 18: meridian.v1.MoveHomeRequest
+	(*MoveHomeResponse)(nil),            // 19: meridian.v1.MoveHomeResponse
+	(*FailOverRegionRequest)(nil),       // 20: meridian.v1.FailOverRegionRequest
+	(*FailOverRegionResponse)(nil),      // 21: meridian.v1.FailOverRegionResponse
+	(*LeftBehind)(nil),                  // 22: meridian.v1.LeftBehind
+	(*FailBackRegionRequest)(nil),       // 23: meridian.v1.FailBackRegionRequest
+	(*FailBackRegionResponse)(nil),      // 24: meridian.v1.FailBackRegionResponse
+	(*RegionTransfer)(nil),              // 25: meridian.v1.RegionTransfer
+	(*HomeMove)(nil),                    // 26: meridian.v1.HomeMove
+	(*Region)(nil),                      // 27: meridian.v1.Region
+	(*Backlog)(nil),                     // 28: meridian.v1.Backlog
+	(*Lane)(nil),                        // 29: meridian.v1.Lane
+	(*StreamRef)(nil),                   // 30: meridian.v1.StreamRef
+	(*Origin)(nil),                      // 31: meridian.v1.Origin
+	(*Batch)(nil),                       // 32: meridian.v1.Batch
+	(*Stream)(nil),                      // 33: meridian.v1.Stream
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
-	17, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
-	17, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
-	7,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
-	8,  // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
-	11, // 4: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
-	17, // 5: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
-	18, // 6: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
-	19, // 7: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
-	20, // 8: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
-	16, // 9: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
-	16, // 10: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
-	19, // 11: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
-	0,  // 12: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
-	2,  // 13: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
-	4,  // 14: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
-	5,  // 15: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
-	12, // 16: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
-	14, // 17: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
-	9,  // 18: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
-	1,  // 19: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
-	3,  // 20: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
-	6,  // 21: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
-	6,  // 22: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
-	13, // 23: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
-	15, // 24: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
-	10, // 25: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
-	19, // [19:26] is the sub-list for method output_type
-	12, // [12:19] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	27, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
+	27, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
+	8,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
+	9,  // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
+	12, // 4: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
+	27, // 5: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
+	28, // 6: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
+	29, // 7: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
+	30, // 8: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
+	13, // 9: meridian.v1.ListExcludedCommitsResponse.parts:type_name -> meridian.v1.ExcludedCommitPart
+	31, // 10: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
+	30, // 11: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
+	13, // 12: meridian.v1.ReadExcludedCommitRequest.part:type_name -> meridian.v1.ExcludedCommitPart
+	32, // 13: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
+	30, // 14: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
+	33, // 15: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
+	26, // 16: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
+	26, // 17: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
+	22, // 18: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
+	0,  // 19: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
+	25, // 20: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
+	21, // 21: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
+	30, // 22: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
+	1,  // 23: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
+	3,  // 24: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
+	5,  // 25: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
+	6,  // 26: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
+	18, // 27: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
+	20, // 28: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
+	23, // 29: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
+	14, // 30: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
+	16, // 31: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
+	10, // 32: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
+	2,  // 33: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
+	4,  // 34: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
+	7,  // 35: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
+	7,  // 36: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
+	19, // 37: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
+	21, // 38: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
+	24, // 39: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
+	15, // 40: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
+	17, // 41: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
+	11, // 42: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
+	33, // [33:43] is the sub-list for method output_type
+	23, // [23:33] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -1407,22 +2136,24 @@ func file_meridian_v1_topology_proto_init() {
 	}
 	file_meridian_v1_cluster_proto_init()
 	file_meridian_v1_common_proto_init()
+	file_meridian_v1_events_proto_init()
 	file_meridian_v1_streams_proto_init()
 	file_meridian_v1_topology_proto_msgTypes[8].OneofWrappers = []any{}
 	file_meridian_v1_topology_proto_msgTypes[11].OneofWrappers = []any{}
-	file_meridian_v1_topology_proto_msgTypes[12].OneofWrappers = []any{}
+	file_meridian_v1_topology_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_topology_proto_rawDesc), len(file_meridian_v1_topology_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   17,
+			NumEnums:      1,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_meridian_v1_topology_proto_goTypes,
 		DependencyIndexes: file_meridian_v1_topology_proto_depIdxs,
+		EnumInfos:         file_meridian_v1_topology_proto_enumTypes,
 		MessageInfos:      file_meridian_v1_topology_proto_msgTypes,
 	}.Build()
 	File_meridian_v1_topology_proto = out.File

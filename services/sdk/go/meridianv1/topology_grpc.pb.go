@@ -21,13 +21,16 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	TopologyService_AddRegion_FullMethodName        = "/meridian.v1.TopologyService/AddRegion"
-	TopologyService_SetShardCount_FullMethodName    = "/meridian.v1.TopologyService/SetShardCount"
-	TopologyService_RemoveRegion_FullMethodName     = "/meridian.v1.TopologyService/RemoveRegion"
-	TopologyService_GetRegionRemoval_FullMethodName = "/meridian.v1.TopologyService/GetRegionRemoval"
-	TopologyService_MoveHome_FullMethodName         = "/meridian.v1.TopologyService/MoveHome"
-	TopologyService_FailOverRegion_FullMethodName   = "/meridian.v1.TopologyService/FailOverRegion"
-	TopologyService_ListRegions_FullMethodName      = "/meridian.v1.TopologyService/ListRegions"
+	TopologyService_AddRegion_FullMethodName           = "/meridian.v1.TopologyService/AddRegion"
+	TopologyService_SetShardCount_FullMethodName       = "/meridian.v1.TopologyService/SetShardCount"
+	TopologyService_RemoveRegion_FullMethodName        = "/meridian.v1.TopologyService/RemoveRegion"
+	TopologyService_GetRegionRemoval_FullMethodName    = "/meridian.v1.TopologyService/GetRegionRemoval"
+	TopologyService_MoveHome_FullMethodName            = "/meridian.v1.TopologyService/MoveHome"
+	TopologyService_FailOverRegion_FullMethodName      = "/meridian.v1.TopologyService/FailOverRegion"
+	TopologyService_FailBackRegion_FullMethodName      = "/meridian.v1.TopologyService/FailBackRegion"
+	TopologyService_ListExcludedCommits_FullMethodName = "/meridian.v1.TopologyService/ListExcludedCommits"
+	TopologyService_ReadExcludedCommit_FullMethodName  = "/meridian.v1.TopologyService/ReadExcludedCommit"
+	TopologyService_ListRegions_FullMethodName         = "/meridian.v1.TopologyService/ListRegions"
 )
 
 // TopologyServiceClient is the client API for TopologyService service.
@@ -67,10 +70,24 @@ type TopologyServiceClient interface {
 	MoveHome(ctx context.Context, in *MoveHomeRequest, opts ...grpc.CallOption) (*MoveHomeResponse, error)
 	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
 	// reachable, and forced if it is not. Then moves the global consumer groups and queues that are active in that region.
-	// A stream or group that cannot be moved is reported, and does not stop the others. Idempotent.
+	// A stream or group that cannot be moved is reported, and does not stop other tenants. The groups of a stream whose
+	// home cannot be moved stay with it. From feature level 14 on, the failover finishes even if the call is cancelled or
+	// its node fails. Idempotent.
 	//
 	// Fails with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable.
 	FailOverRegion(ctx context.Context, in *FailOverRegionRequest, opts ...grpc.CallOption) (*FailOverRegionResponse, error)
+	// Returns the homes, global consumer groups and queues that manual or automatic failovers took from a region, with
+	// planned moves. Omits streams whose home has since been set with `MoveHome`. Otherwise behaves like `FailOverRegion`.
+	// Not implemented before release 0.4.0.
+	//
+	// Fails with CATALOG_REFUSED if the region is unreachable, or if the feature level is below 14.
+	FailBackRegion(ctx context.Context, in *FailBackRegionRequest, opts ...grpc.CallOption) (*FailBackRegionResponse, error)
+	// Lists the Kafka transactions that an old home of a stream committed, but that a forced move excluded, so that readers
+	// treat them as aborted. Each call reads a limited amount of the stream, so any page can be empty.
+	// Not implemented before release 0.4.0.
+	ListExcludedCommits(ctx context.Context, in *ListExcludedCommitsRequest, opts ...grpc.CallOption) (*ListExcludedCommitsResponse, error)
+	// Reads the events of an excluded commit in one lane. Not implemented before release 0.4.0.
+	ReadExcludedCommit(ctx context.Context, in *ReadExcludedCommitRequest, opts ...grpc.CallOption) (*ReadExcludedCommitResponse, error)
 	// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
 	ListRegions(ctx context.Context, in *ListRegionsRequest, opts ...grpc.CallOption) (*ListRegionsResponse, error)
 }
@@ -143,6 +160,36 @@ func (c *topologyServiceClient) FailOverRegion(ctx context.Context, in *FailOver
 	return out, nil
 }
 
+func (c *topologyServiceClient) FailBackRegion(ctx context.Context, in *FailBackRegionRequest, opts ...grpc.CallOption) (*FailBackRegionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FailBackRegionResponse)
+	err := c.cc.Invoke(ctx, TopologyService_FailBackRegion_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *topologyServiceClient) ListExcludedCommits(ctx context.Context, in *ListExcludedCommitsRequest, opts ...grpc.CallOption) (*ListExcludedCommitsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListExcludedCommitsResponse)
+	err := c.cc.Invoke(ctx, TopologyService_ListExcludedCommits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *topologyServiceClient) ReadExcludedCommit(ctx context.Context, in *ReadExcludedCommitRequest, opts ...grpc.CallOption) (*ReadExcludedCommitResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReadExcludedCommitResponse)
+	err := c.cc.Invoke(ctx, TopologyService_ReadExcludedCommit_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *topologyServiceClient) ListRegions(ctx context.Context, in *ListRegionsRequest, opts ...grpc.CallOption) (*ListRegionsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListRegionsResponse)
@@ -190,10 +237,24 @@ type TopologyServiceServer interface {
 	MoveHome(context.Context, *MoveHomeRequest) (*MoveHomeResponse, error)
 	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
 	// reachable, and forced if it is not. Then moves the global consumer groups and queues that are active in that region.
-	// A stream or group that cannot be moved is reported, and does not stop the others. Idempotent.
+	// A stream or group that cannot be moved is reported, and does not stop other tenants. The groups of a stream whose
+	// home cannot be moved stay with it. From feature level 14 on, the failover finishes even if the call is cancelled or
+	// its node fails. Idempotent.
 	//
 	// Fails with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable.
 	FailOverRegion(context.Context, *FailOverRegionRequest) (*FailOverRegionResponse, error)
+	// Returns the homes, global consumer groups and queues that manual or automatic failovers took from a region, with
+	// planned moves. Omits streams whose home has since been set with `MoveHome`. Otherwise behaves like `FailOverRegion`.
+	// Not implemented before release 0.4.0.
+	//
+	// Fails with CATALOG_REFUSED if the region is unreachable, or if the feature level is below 14.
+	FailBackRegion(context.Context, *FailBackRegionRequest) (*FailBackRegionResponse, error)
+	// Lists the Kafka transactions that an old home of a stream committed, but that a forced move excluded, so that readers
+	// treat them as aborted. Each call reads a limited amount of the stream, so any page can be empty.
+	// Not implemented before release 0.4.0.
+	ListExcludedCommits(context.Context, *ListExcludedCommitsRequest) (*ListExcludedCommitsResponse, error)
+	// Reads the events of an excluded commit in one lane. Not implemented before release 0.4.0.
+	ReadExcludedCommit(context.Context, *ReadExcludedCommitRequest) (*ReadExcludedCommitResponse, error)
 	// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
 	ListRegions(context.Context, *ListRegionsRequest) (*ListRegionsResponse, error)
 	mustEmbedUnimplementedTopologyServiceServer()
@@ -223,6 +284,15 @@ func (UnimplementedTopologyServiceServer) MoveHome(context.Context, *MoveHomeReq
 }
 func (UnimplementedTopologyServiceServer) FailOverRegion(context.Context, *FailOverRegionRequest) (*FailOverRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FailOverRegion not implemented")
+}
+func (UnimplementedTopologyServiceServer) FailBackRegion(context.Context, *FailBackRegionRequest) (*FailBackRegionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FailBackRegion not implemented")
+}
+func (UnimplementedTopologyServiceServer) ListExcludedCommits(context.Context, *ListExcludedCommitsRequest) (*ListExcludedCommitsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListExcludedCommits not implemented")
+}
+func (UnimplementedTopologyServiceServer) ReadExcludedCommit(context.Context, *ReadExcludedCommitRequest) (*ReadExcludedCommitResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadExcludedCommit not implemented")
 }
 func (UnimplementedTopologyServiceServer) ListRegions(context.Context, *ListRegionsRequest) (*ListRegionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListRegions not implemented")
@@ -356,6 +426,60 @@ func _TopologyService_FailOverRegion_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _TopologyService_FailBackRegion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FailBackRegionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).FailBackRegion(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_FailBackRegion_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).FailBackRegion(ctx, req.(*FailBackRegionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _TopologyService_ListExcludedCommits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListExcludedCommitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).ListExcludedCommits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_ListExcludedCommits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).ListExcludedCommits(ctx, req.(*ListExcludedCommitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _TopologyService_ReadExcludedCommit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadExcludedCommitRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).ReadExcludedCommit(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_ReadExcludedCommit_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).ReadExcludedCommit(ctx, req.(*ReadExcludedCommitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _TopologyService_ListRegions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListRegionsRequest)
 	if err := dec(in); err != nil {
@@ -404,6 +528,18 @@ var TopologyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "FailOverRegion",
 			Handler:    _TopologyService_FailOverRegion_Handler,
+		},
+		{
+			MethodName: "FailBackRegion",
+			Handler:    _TopologyService_FailBackRegion_Handler,
+		},
+		{
+			MethodName: "ListExcludedCommits",
+			Handler:    _TopologyService_ListExcludedCommits_Handler,
+		},
+		{
+			MethodName: "ReadExcludedCommit",
+			Handler:    _TopologyService_ReadExcludedCommit_Handler,
 		},
 		{
 			MethodName: "ListRegions",

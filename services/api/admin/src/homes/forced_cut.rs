@@ -15,7 +15,7 @@ use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
 
 use super::cut::{
@@ -62,6 +62,9 @@ pub(super) async fn find_forced_cut(
     let mut logs = MirroredLogs { admin, catalog, tenant, origin, replicas };
     let rows = logs.rows(journal_shard(admin, origin, tenant), journal_key_prefix(tenant)).await?;
     let mut journal = CommitJournal::from_rows(tenant, &rows);
+    if !needs_quorum && !rows.is_empty() {
+        return Err(ApiError::new(Reason::NotReady, "the tenant's first commits arrived during the move, so it must ask the regions again"));
+    }
 
     // Streams that do not move count too, so that moving them later keeps the same transactions.
     let mut ids: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();
@@ -132,7 +135,9 @@ async fn catch_up(
                 };
                 let (reporting, silent): (Vec<_>, Vec<_>) =
                     regions_of_shard(&catalog, shard.no).partition(|region| has_reported(region.id));
-                has_reported(local_region) && (!needs_quorum || reporting.len() >= silent.len())
+                // A removed home still belongs to the majorities that confirmed its commits.
+                let is_removed = reporting.iter().chain(&silent).all(|region| region.id != old_home.region);
+                has_reported(local_region) && (!needs_quorum || reporting.len() >= silent.len() + usize::from(is_removed))
             })
         };
         if !is_enough(&reports) {

@@ -72,9 +72,9 @@ impl GroupRequestContext<'_> {
         }
     }
 
-    /// Adds the commits that the group's mirrored rows lack, before a takeover without a handover. Returns `false` if
+    /// Aligns a group that was loaded from another origin's rows with the cuts of that origin. Returns `false` if
     /// the group must wait until the home of its transactions' output has moved, because only that cut decides them.
-    pub(super) async fn complete_mirrored_commits(
+    pub(super) async fn align_with_cuts(
         &self,
         group: &mut Group,
         origin: Origin,
@@ -84,8 +84,12 @@ impl GroupRequestContext<'_> {
             return Ok(true);
         }
         let outputs = group.transactional_commits().map(|(_, id)| id.stream_id).collect();
-        if let Some(kept) = self.kept_commits(&catalog, origin, outputs).await? {
-            group.apply_commits(&kept, self.manager.clock().now());
+        let kept = self.kept_commits(&catalog, origin, outputs).await?.unwrap_or_default();
+        group.apply_commits(&kept, self.manager.clock().now());
+        for (partition, id) in excluded_commits(&catalog, group) {
+            if id.origin == Some(origin.into()) {
+                group.undo_commits(partition, Some(&kept));
+            }
         }
         Ok(group.transactional_commits().all(|(_, id)| match catalog.homes().get(StreamId(id.stream_id)) {
             Some(home) => {

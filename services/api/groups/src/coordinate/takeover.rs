@@ -228,7 +228,15 @@ impl GroupRequestContext<'_> {
             }
         }
         let (record, source) = Box::pin(self.catch_up_with_third_regions(record, from)).await?;
-        Box::pin(self.activate(&record, source, from, false)).await
+        let result = Box::pin(self.activate(&record, source, from, false)).await;
+        // Only the group's input may have been forced away from a region that is still running.
+        if matches!(result, Err(Obstacle::UndecidedCommits))
+            && self.follows_home(&record, from)
+            && let Ok((record, source)) = Box::pin(self.request_handover(&record, from)).await
+        {
+            return Box::pin(self.activate(&record, source, from, true)).await;
+        }
+        result
     }
 
     /// Succeeds if an inexact takeover may replace the handover that `obstacle` prevented.
@@ -376,7 +384,7 @@ impl GroupRequestContext<'_> {
         if latest.is_none_or(|latest| latest.term() != record.term() || latest.stored_group.deleted) {
             return Err(Obstacle::StillActive);
         }
-        if !is_exact && !Box::pin(self.complete_mirrored_commits(&mut group, record.shard.origin)).await? {
+        if !is_exact && !Box::pin(self.align_with_cuts(&mut group, record.shard.origin)).await? {
             return Err(Obstacle::UndecidedCommits);
         }
         self.apply_partition_increase(&mut group);

@@ -11,6 +11,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::{TransactionKey, positions_to_part};
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_metadata::catalog::Catalog;
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -101,10 +102,10 @@ impl GroupManager {
         let results: Vec<_> =
             futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
         results.into_iter().collect::<Result<(), _>>()?;
-        // Without a journal, other regions learn of a commit only from its markers.
+        // Only a forced move consults the journal. Otherwise, other regions learn of a commit from its markers.
         let frames = std::mem::take(&mut *marker_frames.lock());
         for (stream, frame) in frames {
-            if marker.is_committed && !transaction.journalled_streams.contains(&stream) {
+            if marker.is_committed && !NodeMutant::CommitWithoutMajority.is_enabled() {
                 retry_until_done(coordinator, &transaction.id, || self.wait_until_mirrored(stream, frame))
                     .await?;
             }

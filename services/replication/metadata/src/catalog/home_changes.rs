@@ -232,8 +232,23 @@ fn move_together(
             return Ok(false);
         }
     }
+    if let Some(cut) = moves.end.iter().filter(|end| end.transactions.is_some()).find_map(|end| catalog.stream(StreamId(end.stream_id))) {
+        restart_forced_moves(&mut changed_catalog, cut.tenant);
+    }
     *catalog = changed_catalog;
     Ok(changed)
+}
+
+/// Invalidates the cuts that are being found for a tenant, because they may keep a commit that has just been excluded.
+fn restart_forced_moves(catalog: &mut Catalog, tenant: TenantId) {
+    for (stream, home) in catalog.homes.clone().iter() {
+        if home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
+            && !home.is_ordered()
+            && catalog.stream(stream).is_some_and(|row| row.tenant == tenant)
+        {
+            catalog.homes.insert(stream, StreamHome { revision: home.revision + 1, ..StreamHome::clone(home) });
+        }
+    }
 }
 
 fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {

@@ -122,7 +122,7 @@ mod tests {
         for &step in steps {
             match step {
                 0 => group.commit("", ordinary, 1, Timestamp(0)).1,
-9 => group.store_positions(ordinary, |_| true, Timestamp(0)),
+                9 => group.store_positions(ordinary, |_| true, Timestamp(0)),
                 number => group.apply_commits(&commit(number), Timestamp(0)),
             };
         }
@@ -146,7 +146,8 @@ mod tests {
     fn undo_returns_to_the_last_kept_or_ordinary_commit() {
         for (steps, kept, expected) in [
             (&[1, 2, 3][..], Some(1), 10),
-            (&[1, 2], None, 0), (&[1, 9], None, 0),
+            (&[1, 2], None, 0),
+            (&[1, 9], None, 0),
             (&[0, 1], None, 5),
             (&[1, 0, 2], Some(1), 5),
             (&[1, 0, 2, 3], Some(2), 20),

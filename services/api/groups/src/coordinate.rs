@@ -156,8 +156,8 @@ impl GroupManager {
         })?;
         Box::pin(call.inherit_from_deleted_stream(&operation)).await?;
         if !matches!(operation, Ask::Reset(_) | Ask::Delete(_)) {
-call.undo_excluded_commits().await?;
-}
+            call.undo_excluded_commits().await?;
+        }
         match &operation {
             Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
                 let may_create_global =
@@ -256,7 +256,8 @@ impl GroupRequestContext<'_> {
         let positions = manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
         let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
         if let Some(group) = group.as_mut().filter(|_| group_record.shard != leader.id)
-            && !Box::pin(self.align_with_cuts(group, group_record.shard.origin)).await? {
+            && !Box::pin(self.align_with_cuts(group, group_record.shard.origin)).await?
+        {
             return Err(not_leader_error());
         }
         if group.is_none() && !group_record.stored_group.deleted {

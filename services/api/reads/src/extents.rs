@@ -44,7 +44,8 @@ impl ReadRouter {
     /// skipped. If the lane's origin no longer exists, returns the maximum offset.
     pub fn skipped_transactions_end_offset(&self, lane: Lane) -> Offset {
         let catalog = self.catalog().state();
-        let awaits_cut = catalog.homes().has_journal(lane.stream) && catalog.homes().get(lane.stream).is_some_and(|home| home.origin == lane.origin);
+        let awaits_cut = catalog.homes().has_journal(lane.stream)
+            && catalog.homes().get(lane.stream).is_some_and(|home| home.origin == lane.origin);
         if awaits_cut || self.has_live_origin(lane) {
             self.region().placement().skipped_transactions_end_offset(lane)
         } else {

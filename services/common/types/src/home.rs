@@ -219,7 +219,9 @@ impl StreamHome {
 
     /// Returns the span that contains a stream offset, or that follows it if the offset is in a hole.
     pub fn span_at(&self, partition: Partition, stream_offset: Offset) -> Span {
-        self.find_span_or_last(partition, |span| stream_offset < span.stream_offset(span.lane_end))
+        self.find_span_or_last(partition, |span| {
+            span.lane_start < span.lane_end && stream_offset < span.stream_offset(span.lane_end)
+        })
     }
 
     /// Returns the span that contains the event at `lane_offset`, or `None` if the event has no stream offset yet.
@@ -492,6 +494,7 @@ mod tests {
         let home = home_with_holes(&[(EU, true, 10, 0), (US, true, 10, 0)]);
         let end = |ends: Cursor| home.first_unread_offset(P0, |span| ends.next(span.origin, P0)).0;
         assert_eq!([cursor(10, 0), cursor(11, 0)].map(end), [10, 2 * HOLE_LENGTH + 11]);
+        assert_eq!(home.span_at(P0, Offset(10)).stream_start.0, 2 * HOLE_LENGTH + 10, "eu wrote nothing");
     }
 
     #[test]

@@ -63,7 +63,10 @@ pub(super) async fn find_forced_cut(
     let rows = logs.rows(journal_shard(admin, origin, tenant), journal_key_prefix(tenant)).await?;
     let mut journal = CommitJournal::from_rows(tenant, &rows);
     if !needs_quorum && !rows.is_empty() {
-        return Err(ApiError::new(Reason::NotReady, "the tenant's first commits arrived during the move, so it must ask the regions again"));
+        return Err(ApiError::new(
+            Reason::NotReady,
+            "the tenant's first commits arrived during the move, so it must ask the regions again",
+        ));
     }
 
     // Streams that do not move count too, so that moving them later keeps the same transactions.
@@ -137,7 +140,8 @@ async fn catch_up(
                     regions_of_shard(&catalog, shard.no).partition(|region| has_reported(region.id));
                 // A removed home still belongs to the majorities that confirmed its commits.
                 let is_removed = reporting.iter().chain(&silent).all(|region| region.id != old_home.region);
-                has_reported(local_region) && (!needs_quorum || reporting.len() >= silent.len() + usize::from(is_removed))
+                has_reported(local_region)
+                    && (!needs_quorum || reporting.len() >= silent.len() + usize::from(is_removed))
             })
         };
         if !is_enough(&reports) {

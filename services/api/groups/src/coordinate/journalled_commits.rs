@@ -6,6 +6,7 @@ use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_
 use meridian_coordination::group::Group;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::Catalog;
+use meridian_types::home::SegmentKind;
 use meridian_types::{Origin, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, parse_origin, v1};
 
@@ -21,6 +22,7 @@ fn excluded_commits(catalog: &Catalog, group: &Group) -> Vec<(Partition, v1::Com
 impl GroupRequestContext<'_> {
     /// Applies a committed transaction's positions, if any. Returns the group's term, or 0 if it is not active here.
     pub(super) async fn apply_journalled_commit(&self, mut commit: v1::CommitPart) -> Result<u64, ApiError> {
+        let min_term = self.min_term_after_forced_move(StreamId(commit.stream_id));
         let (term, ticket) = {
             let mut state = self.state()?;
             if state.queue_state.is_some() || self.remote_active_region_name(&state).is_some() {
@@ -36,13 +38,30 @@ impl GroupRequestContext<'_> {
                     .for_each(|lane| lane.note.clear());
             }
             let (term, changed) = (group.term, group.apply_commits(&commit, self.manager.clock().now()));
-            if !existed {
+            let raises_term = group.is_global && group.effective_term() < min_term;
+            if raises_term {
+                group.min_term = min_term;
+            }
+            if !existed || raises_term {
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             self.persist_positions(&mut state, &changed);
             (term, state.last_write_ticket)
         };
         self.wait_until_write_committed(ticket).await.map(|()| term)
+    }
+
+    /// A replaced home may have started terms of the group that are not mirrored yet. Their commits are excluded, so a
+    /// group that commits in the new home needs a term above all of them.
+    fn min_term_after_forced_move(&self, stream: StreamId) -> u64 {
+        let catalog = self.manager.catalog().state();
+        let home = catalog
+            .homes()
+            .get(stream)
+            .filter(|home| home.origin == self.manager.shard_host().local_origin());
+        let last_cut =
+            home.and_then(|home| home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced));
+        last_cut.map_or(0, |segment| u64::from(segment.term) << 32)
     }
 
     /// Moves the group back before the transactions that a forced move has excluded, so that their input is repeated.
@@ -74,11 +93,7 @@ impl GroupRequestContext<'_> {
 
     /// Aligns a group that was loaded from another origin's rows with the cuts of that origin. Returns `false` if
     /// the group must wait until the home of its transactions' output has moved, because only that cut decides them.
-    pub(super) async fn align_with_cuts(
-        &self,
-        group: &mut Group,
-        origin: Origin,
-    ) -> Result<bool, ApiError> {
+    pub(super) async fn align_with_cuts(&self, group: &mut Group, origin: Origin) -> Result<bool, ApiError> {
         let catalog = self.manager.catalog().state();
         if group.queue_settings.is_some() || catalog.homes().iter().next().is_none() {
             return Ok(true);

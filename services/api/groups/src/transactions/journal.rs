@@ -103,10 +103,8 @@ impl GroupManager {
     ) -> Result<v1::CommitPart, ApiError> {
         let stream = StreamId(part.stream_id);
         let group = GroupId { tenant, name: part.group.clone(), stream };
-        part.term = match self
-            .call_coordinator(&group, Vec::new(), Ask::JournalledCommit(Default::default()))
-            .await?
-        {
+        let output = v1::CommitPart { stream_id: id.stream_id, ..Default::default() };
+        part.term = match self.call_coordinator(&group, Vec::new(), Ask::JournalledCommit(output)).await? {
             Answer::GroupTerm(0) => {
                 let message = format!(
                     "cannot commit the transaction: group {} has moved to another region; abort it, and join the group again",

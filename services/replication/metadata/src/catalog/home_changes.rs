@@ -232,7 +232,12 @@ fn move_together(
             return Ok(false);
         }
     }
-    if let Some(cut) = moves.end.iter().filter(|end| end.transactions.is_some()).find_map(|end| catalog.stream(StreamId(end.stream_id))) {
+    if let Some(cut) = moves
+        .end
+        .iter()
+        .filter(|end| end.transactions.is_some())
+        .find_map(|end| catalog.stream(StreamId(end.stream_id)))
+    {
         restart_forced_moves(&mut changed_catalog, cut.tenant);
     }
     *catalog = changed_catalog;
@@ -246,7 +251,9 @@ fn restart_forced_moves(catalog: &mut Catalog, tenant: TenantId) {
             && !home.is_ordered()
             && catalog.stream(stream).is_some_and(|row| row.tenant == tenant)
         {
-            catalog.homes.insert(stream, StreamHome { revision: home.revision + 1, ..StreamHome::clone(home) });
+            catalog
+                .homes
+                .insert(stream, StreamHome { revision: home.revision + 1, ..StreamHome::clone(home) });
         }
     }
 }

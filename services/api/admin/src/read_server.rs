@@ -10,6 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
+use meridian_groups::peer_requests::handle_peer_group_request;
+use meridian_reads::log_ends::local_applied_ends;
 use meridian_region::Region;
 use meridian_shard::LaneRange;
 use meridian_types::{Lane, NodeId, Offset, ShardId, StreamId, TenantId, Timestamp};
@@ -380,7 +382,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         if !request.shards.is_empty() {
             let shards =
-                admin.reads().local_applied_ends(&parse_shards(&request.shards)?.into_iter().collect()).await;
+                local_applied_ends(admin.reads(), &parse_shards(&request.shards)?.into_iter().collect())
+                    .await;
             return Ok(Response::new(v1::ReadLogEndsResponse { shards, ..Default::default() }));
         }
         let region = request.lanes_of_region.and_then(|id| u16::try_from(id).ok());
@@ -423,7 +426,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         if state.node(node).is_some_and(|row| !stores_tenant(&state, row.region, TenantId(request.tenant))) {
             return Err(region_may_not_store_error(node).into());
         }
-        Ok(Response::new(admin.groups().handle_peer_group_request(request, is_same_region).await))
+        Ok(Response::new(handle_peer_group_request(admin.groups(), request, is_same_region).await))
     }
 
     async fn tell_demand(

@@ -5,7 +5,7 @@
 mod colocation;
 mod commit;
 mod failover;
-mod handover;
+pub(crate) mod handover;
 mod inherit;
 mod journalled_commits;
 mod protection;
@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
+use self::journalled_commits::{align_with_cuts, apply_journalled_commit, undo_excluded_commits};
 use super::errors::{
     CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, invalid_argument, not_a_queue_error,
     not_consumer_group_error, not_leader_error,
@@ -156,7 +157,7 @@ impl GroupManager {
         })?;
         Box::pin(call.inherit_from_deleted_stream(&operation)).await?;
         if !matches!(operation, Ask::Reset(_) | Ask::Delete(_)) {
-            call.undo_excluded_commits().await?;
+            undo_excluded_commits(&call).await?;
         }
         match &operation {
             Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
@@ -185,7 +186,7 @@ impl GroupManager {
             Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
             Ask::CommitOfTransaction(commit) => call.commit_transactional(&commit).await.map(Answer::Commit),
             Ask::JournalledCommit(commit) => {
-                call.apply_journalled_commit(commit).await.map(Answer::GroupTerm)
+                apply_journalled_commit(&call, commit).await.map(Answer::GroupTerm)
             }
             Ask::Transaction(_) | Ask::KafkaMembership(_) => {
                 Err(invalid_argument("invalid request: this operation must not specify a stream"))
@@ -256,7 +257,7 @@ impl GroupRequestContext<'_> {
         let positions = manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
         let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
         if let Some(group) = group.as_mut().filter(|_| group_record.shard != leader.id)
-            && !Box::pin(self.align_with_cuts(group, group_record.shard.origin)).await?
+            && !Box::pin(align_with_cuts(self, group, group_record.shard.origin)).await?
         {
             return Err(not_leader_error());
         }
@@ -615,7 +616,7 @@ impl GroupRequestContext<'_> {
         let Some(mut stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
             return group;
         };
-        if Box::pin(self.align_with_cuts(&mut stored, group_record.shard.origin)).await.is_err() {
+        if Box::pin(align_with_cuts(self, &mut stored, group_record.shard.origin)).await.is_err() {
             return group;
         }
         let group = v1::Group {

@@ -15,6 +15,7 @@ mod kafka_membership;
 pub mod lag;
 pub mod lookup;
 pub mod manager;
+pub mod peer_requests;
 pub mod protection;
 pub mod queue;
 pub mod queue_service;
@@ -26,3 +27,5 @@ mod share_groups;
 pub mod stats;
 pub mod transaction_log;
 pub mod transactions;
+
+pub use coordinate::handover::confirm_groups_active;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_coordination::stored::{GroupId, decode_group};
+use meridian_reads::log_ends::scan_rows_on;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
 use meridian_types::home::{SegmentKind, StreamHome};
@@ -274,7 +275,7 @@ impl GroupManager {
         prefix: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<StateRow>, ApiError>> {
         match source.node {
-            Some(node) => self.reads().scan_rows_on(node, source.shard, prefix).boxed(),
+            Some(node) => scan_rows_on(self.reads(), node, source.shard, prefix).boxed(),
             None => self.scan_state_rows(prefix, source.shard).boxed(),
         }
     }

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use meridian_gateway::Gateway;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::ReadRouter;
@@ -46,6 +47,11 @@ impl GroupManager {
     /// Returns a manager that shares this manager's state, but acts for the caller of `gateway`.
     pub fn with_gateway(&self, gateway: Gateway) -> Self {
         Self { gateway, state: self.state.clone() }
+    }
+
+    /// Whether the cluster may store handovers. Release 0.3.0 would ignore one, and keep the group active.
+    pub(crate) fn supports_handovers(&self) -> bool {
+        self.catalog().state().has_feature_level(FeatureLevel::V0_4)
     }
 
     pub fn gateway(&self) -> &Gateway {

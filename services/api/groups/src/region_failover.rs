@@ -88,7 +88,7 @@ impl ActiveGlobalGroup {
     /// Predicts the result of moving the group without force.
     pub async fn preview_move(&self, manager: &GroupManager, from: &RegionRow) -> GroupMoveOutcome {
         let group = if from.id == manager.shard_host().local_origin().region {
-            manager.local_group_status(&self.id).await.ok()
+            local_group_status(manager, &self.id).await.ok()
         } else {
             manager.group_status_in(from.id, &self.id).await.map(|status| status.group)
         };
@@ -145,7 +145,7 @@ impl ActiveGlobalGroup {
         request: v1::MoveGroupRequest,
     ) -> v1::MoveGroupResponse {
         if to == manager.shard_host().local_origin().region {
-            return manager.attempt_move_here(&self.id, request).await;
+            return attempt_move_here(manager, &self.id, request).await;
         }
         let nodes = manager.reads().nodes_in(|region| region == to);
         let request = build_coordinator_request(&self.id, Ask::MoveGroup(request));
@@ -158,126 +158,123 @@ impl ActiveGlobalGroup {
     }
 }
 
-impl GroupManager {
-    /// Makes one attempt to move a group to this region.
-    pub(crate) async fn attempt_move_here(
-        &self,
-        id: &GroupId,
-        request: v1::MoveGroupRequest,
-    ) -> v1::MoveGroupResponse {
-        let result = if self.supports_handovers() {
-            self.call_coordinator(id, Vec::new(), Ask::MoveGroup(request)).boxed().await
-        } else {
-            self.move_without_handover(id, request).boxed().await.map(Answer::GroupMove)
-        };
-        match result {
-            Ok(Answer::GroupMove(response)) => response,
-            Ok(other) => blocked_by(unexpected_response_error(&other).message),
-            Err(error) if error.reason == Reason::GroupNotFound => v1::MoveGroupResponse::default(),
-            Err(error) => blocked_by(error.message),
-        }
+/// Makes one attempt to move a group to this region.
+pub(crate) async fn attempt_move_here(
+    manager: &GroupManager,
+    id: &GroupId,
+    request: v1::MoveGroupRequest,
+) -> v1::MoveGroupResponse {
+    let result = if manager.supports_handovers() {
+        manager.call_coordinator(id, Vec::new(), Ask::MoveGroup(request)).boxed().await
+    } else {
+        move_without_handover(manager, id, request).boxed().await.map(Answer::GroupMove)
+    };
+    match result {
+        Ok(Answer::GroupMove(response)) => response,
+        Ok(other) => blocked_by(unexpected_response_error(&other).message),
+        Err(error) if error.reason == Reason::GroupNotFound => v1::MoveGroupResponse::default(),
+        Err(error) => blocked_by(error.message),
     }
+}
 
-    async fn local_group_status(&self, id: &GroupId) -> Result<v1::Group, ApiError> {
-        match self.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
-            Answer::Group(response) => Ok(response.group.unwrap_or_default()),
-            other => Err(unexpected_response_error(&other)),
-        }
+async fn local_group_status(manager: &GroupManager, id: &GroupId) -> Result<v1::Group, ApiError> {
+    match manager.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
+        Answer::Group(response) => Ok(response.group.unwrap_or_default()),
+        other => Err(unexpected_response_error(&other)),
     }
+}
 
-    /// Attempts a move below feature level 14, where either coordinator may run release 0.3.0.
-    async fn move_without_handover(
-        &self,
-        id: &GroupId,
-        request: v1::MoveGroupRequest,
-    ) -> Result<v1::MoveGroupResponse, ApiError> {
-        let (catalog, origin) = (self.catalog().state(), meridian_wire::parse_origin(request.from.as_ref())?);
-        let (Some(from), Some(shard)) =
-            (catalog.region(origin.region), catalog.shard_of_group(origin, id.tenant, &id.name))
-        else {
-            return Err(self.not_ready_error());
-        };
-        let name = &from.name;
-        let not_mirrored = blocked_by(format!(
-            "its last commits in region {name} have not been mirrored; check `meridian lag`, or use --force to \
+/// Attempts a move below feature level 14, where either coordinator may run release 0.3.0.
+async fn move_without_handover(
+    manager: &GroupManager,
+    id: &GroupId,
+    request: v1::MoveGroupRequest,
+) -> Result<v1::MoveGroupResponse, ApiError> {
+    let (catalog, origin) = (manager.catalog().state(), meridian_wire::parse_origin(request.from.as_ref())?);
+    let (Some(from), Some(shard)) =
+        (catalog.region(origin.region), catalog.shard_of_group(origin, id.tenant, &id.name))
+    else {
+        return Err(manager.not_ready_error());
+    };
+    let name = &from.name;
+    let not_mirrored = blocked_by(format!(
+        "its last commits in region {name} have not been mirrored; check `meridian lag`, or use --force to \
              process those events again"
-        ));
-        let record = self.read_group_record(id, shard.into()).await?;
-        let Some(record) = record.filter(|record| record.term() >= request.min_term) else {
-            return Ok(not_mirrored);
-        };
-        if self.has_left_region(id, &record, from).await? {
-            return Ok(v1::MoveGroupResponse::default());
-        }
-        match self.group_status_in(from.id, id).await {
-            // Leave the group in the old region while it has members there, because they would take it back within
-            // seconds.
-            Some(status)
-                if !status.group.members.is_empty()
-                    && !record.follows_home_here(self, id.stream, from.id) =>
-            {
-                return Ok(v1::MoveGroupResponse { pending: true, obstacle: String::new() });
-            }
-            _ if request.force => {}
-            Some(status) => {
-                if !self.are_commits_mirrored(id, &record, &status.group).await? {
-                    return Ok(not_mirrored);
-                }
-            }
-            None => {
-                return Ok(blocked_by(format!(
-                    "its coordinator in region {name} does not respond; try again, or use --force"
-                )));
-            }
-        }
-        // An empty update changes nothing, but like any write, it makes the coordinator consider a takeover.
-        self.call_coordinator(id, Vec::new(), Ask::Update(v1::UpdateGroupRequest::default())).await?;
-        Ok(if self.has_left_region(id, &record, from).await? {
-            v1::MoveGroupResponse::default()
-        } else {
-            blocked_by(format!("it is still active in region {name}; try again"))
-        })
+    ));
+    let record = manager.read_group_record(id, shard.into()).await?;
+    let Some(record) = record.filter(|record| record.term() >= request.min_term) else {
+        return Ok(not_mirrored);
+    };
+    if has_left_region(manager, id, &record, from).await? {
+        return Ok(v1::MoveGroupResponse::default());
     }
+    match manager.group_status_in(from.id, id).await {
+        // Leave the group in the old region while it has members there, because they would take it back within
+        // seconds.
+        Some(status)
+            if !status.group.members.is_empty() && !record.follows_home_here(manager, id.stream, from.id) =>
+        {
+            return Ok(v1::MoveGroupResponse { pending: true, obstacle: String::new() });
+        }
+        _ if request.force => {}
+        Some(status) => {
+            if !are_commits_mirrored(manager, id, &record, &status.group).await? {
+                return Ok(not_mirrored);
+            }
+        }
+        None => {
+            return Ok(blocked_by(format!(
+                "its coordinator in region {name} does not respond; try again, or use --force"
+            )));
+        }
+    }
+    // An empty update changes nothing, but like any write, it makes the coordinator consider a takeover.
+    manager.call_coordinator(id, Vec::new(), Ask::Update(v1::UpdateGroupRequest::default())).await?;
+    Ok(if has_left_region(manager, id, &record, from).await? {
+        v1::MoveGroupResponse::default()
+    } else {
+        blocked_by(format!("it is still active in region {name}; try again"))
+    })
+}
 
-    /// Returns whether the group is no longer active in `from`, whose log has `record`.
-    async fn has_left_region(
-        &self,
-        id: &GroupId,
-        record: &GroupRecord,
-        from: &RegionRow,
-    ) -> Result<bool, ApiError> {
-        let active_region = self.local_group_status(id).await?.active_region;
-        if active_region != self.local_node().region.as_str() {
-            return Ok(active_region != from.name.as_str());
-        }
-        // Check the log too, because the coordinator may not have noticed yet that `from` took the group from it.
-        let shard = self.shard_of_group(id);
-        let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
-        let rows = self.reads().read_rows_from_leaders([shard].into(), &query).await?;
-        let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
-        let local_record = stored_group.map(|stored_group| GroupRecord { shard, stored_group });
-        Ok(local_record.is_some_and(|local_record| local_record.precedence() > record.precedence()))
+/// Returns whether the group is no longer active in `from`, whose log has `record`.
+async fn has_left_region(
+    manager: &GroupManager,
+    id: &GroupId,
+    record: &GroupRecord,
+    from: &RegionRow,
+) -> Result<bool, ApiError> {
+    let active_region = local_group_status(manager, id).await?.active_region;
+    if active_region != manager.local_node().region.as_str() {
+        return Ok(active_region != from.name.as_str());
     }
+    // Check the log too, because the coordinator may not have noticed yet that `from` took the group from it.
+    let shard = manager.shard_of_group(id);
+    let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
+    let rows = manager.reads().read_rows_from_leaders([shard].into(), &query).await?;
+    let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
+    let local_record = stored_group.map(|stored_group| GroupRecord { shard, stored_group });
+    Ok(local_record.is_some_and(|local_record| local_record.precedence() > record.precedence()))
+}
 
-    /// Returns whether this region has mirrored the commits listed in `report`, the group's status in its active
-    /// region. The status omits a queue's acknowledgements, so they are assumed to be mirrored once the queue has been
-    /// idle for `MIN_QUEUE_IDLE_MS_BEFORE_MOVE`, or if its idle time is unknown (zero).
-    async fn are_commits_mirrored(
-        &self,
-        id: &GroupId,
-        record: &GroupRecord,
-        report: &v1::Group,
-    ) -> Result<bool, ApiError> {
-        if report.queue.is_some() {
-            return Ok(!(1..MIN_QUEUE_IDLE_MS_BEFORE_MOVE).contains(&report.queue_idle_ms));
-        }
-        let positions = self.scan_state_rows(id.positions_key_prefix(), record.shard).await?;
-        let mirrored = Group::from_rows(&record.stored_group, &positions, std::time::Instant::now());
-        let (Some(mirrored), Ok(reported)) = (mirrored, Cursor::from_bytes(&report.cursor)) else {
-            return Ok(false);
-        };
-        // Compare in both directions, because a commit or a reset can move a position backwards.
-        let mirrored = mirrored.resume_cursor(|_| true);
-        Ok(mirrored.has_reached(&reported) && reported.has_reached(&mirrored))
+/// Returns whether this region has mirrored the commits listed in `report`, the group's status in its active
+/// region. The status omits a queue's acknowledgements, so they are assumed to be mirrored once the queue has been
+/// idle for `MIN_QUEUE_IDLE_MS_BEFORE_MOVE`, or if its idle time is unknown (zero).
+async fn are_commits_mirrored(
+    manager: &GroupManager,
+    id: &GroupId,
+    record: &GroupRecord,
+    report: &v1::Group,
+) -> Result<bool, ApiError> {
+    if report.queue.is_some() {
+        return Ok(!(1..MIN_QUEUE_IDLE_MS_BEFORE_MOVE).contains(&report.queue_idle_ms));
     }
+    let positions = manager.scan_state_rows(id.positions_key_prefix(), record.shard).await?;
+    let mirrored = Group::from_rows(&record.stored_group, &positions, std::time::Instant::now());
+    let (Some(mirrored), Ok(reported)) = (mirrored, Cursor::from_bytes(&report.cursor)) else {
+        return Ok(false);
+    };
+    // Compare in both directions, because a commit or a reset can move a position backwards.
+    let mirrored = mirrored.resume_cursor(|_| true);
+    Ok(mirrored.has_reached(&reported) && reported.has_reached(&mirrored))
 }

@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::stored::GroupId;
 use meridian_region::LeaderLocation;
-use meridian_types::{NodeId, RegionId, StreamId, StreamName, TenantId};
+use meridian_types::{NodeId, RegionId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use v1::ask_group_request::Ask;
@@ -61,7 +61,7 @@ impl GroupManager {
         Box::pin(self.send_to_coordinator(id, request)).await
     }
 
-    async fn send_to_coordinator(
+    pub(crate) async fn send_to_coordinator(
         &self,
         id: &GroupId,
         request: v1::AskGroupRequest,
@@ -100,40 +100,8 @@ impl GroupManager {
         }
     }
 
-    /// Handles a group request from another node. A request from this region is served only if this node is the group's
-    /// coordinator. A request from another region is forwarded to the coordinator, because the sender does not know
-    /// this region's leaders.
-    pub async fn handle_peer_group_request(
-        &self,
-        request: v1::AskGroupRequest,
-        is_same_region: bool,
-    ) -> v1::AskGroupResponse {
-        if request.in_region > 0 {
-            return self.relay_group_query(request).await;
-        }
-        let (tenant, stream) = (TenantId(request.tenant), StreamId(request.stream_id));
-        let id = GroupId { tenant, name: request.group.clone(), stream };
-        let response = match &request.ask {
-            _ if StreamName::new(id.name.as_str()).is_err() => {
-                Err(ApiError::new(Reason::BadName, "invalid group name"))
-            }
-            _ if is_same_region => self.handle_as_coordinator(id, request).await,
-            Some(Ask::Get(_) | Ask::HandOver(_)) => self.send_to_coordinator(&id, request).await,
-            Some(Ask::MoveGroup(request)) => {
-                Ok(Answer::GroupMove(Box::pin(self.attempt_move_here(&id, *request)).await))
-            }
-            _ => Err(ApiError::new(
-                Reason::PeerRefused,
-                "cannot change the group: the request came from a node in another region, and such nodes \
-                 can only read or move the group",
-            )),
-        };
-        let response = response.unwrap_or_else(|error| Answer::Error(error.into()));
-        v1::AskGroupResponse { answer: Some(response), in_region: 0 }
-    }
-
     /// Relays a query for a region that cannot reach the target region directly.
-    async fn relay_group_query(&self, request: v1::AskGroupRequest) -> v1::AskGroupResponse {
+    pub(crate) async fn relay_group_query(&self, request: v1::AskGroupRequest) -> v1::AskGroupResponse {
         let target_region_id = request.in_region;
         let nodes = self.reads().nodes_in(|region| u32::from(region.0) == target_region_id);
         // Clear `in_region`, so that the target node answers the request itself instead of relaying it again.

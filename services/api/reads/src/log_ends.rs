@@ -28,143 +28,140 @@ pub struct RegionLogEnds {
     pub confirmed: BTreeSet<ShardId>,
 }
 
-impl ReadRouter {
-    /// Reports how far this node has applied those of `shards` that it serves.
-    pub async fn local_applied_ends(&self, shards: &BTreeSet<ShardId>) -> Vec<v1::ShardLogEnd> {
-        let mut reports = Vec::new();
-        for &shard in shards.iter().filter(|shard| self.region().serves_reads(**shard)) {
-            reports.push(async move {
-                let confirmed = self.confirm_leadership(shard).await;
-                let end = self.shard_host().get(shard)?.progress().applied_seq.0;
-                Some(v1::ShardLogEnd { shard: Some(shard.into()), end, confirmed, ..Default::default() })
-            });
-        }
-        join_all(reports).await.into_iter().flatten().collect()
+/// Reports how far this node has applied those of `shards` that it serves.
+pub async fn local_applied_ends(reads: &ReadRouter, shards: &BTreeSet<ShardId>) -> Vec<v1::ShardLogEnd> {
+    let mut reports = Vec::new();
+    for &shard in shards.iter().filter(|shard| reads.region().serves_reads(**shard)) {
+        reports.push(async move {
+            let confirmed = reads.confirm_leadership(shard).await;
+            let end = reads.shard_host().get(shard)?.progress().applied_seq.0;
+            Some(v1::ShardLogEnd { shard: Some(shard.into()), end, confirmed, ..Default::default() })
+        });
     }
+    join_all(reports).await.into_iter().flatten().collect()
+}
 
-    /// Returns each shard's end on a node, and whether the node is its confirmed leader. Empty if the node fails.
-    async fn applied_ends_on(&self, node: NodeId, shards: &BTreeSet<ShardId>) -> Vec<(ShardId, Seq, bool)> {
-        let reports = if node == self.local_node().node {
-            self.local_applied_ends(shards).await
+/// Returns each shard's end on a node, and whether the node is its confirmed leader. Empty if the node fails.
+async fn applied_ends_on(
+    reads: &ReadRouter,
+    node: NodeId,
+    shards: &BTreeSet<ShardId>,
+) -> Vec<(ShardId, Seq, bool)> {
+    let reports = if node == reads.local_node().node {
+        local_applied_ends(reads, shards).await
+    } else {
+        reads.peers().log_end_positions(node, None, shards).await.unwrap_or_default().shards
+    };
+    let parse = |report: v1::ShardLogEnd| {
+        let shard = ShardId::try_from(&report.shard?).ok().filter(|shard| shards.contains(shard))?;
+        Some((shard, Seq(report.end), report.confirmed))
+    };
+    reports.into_iter().filter_map(parse).collect()
+}
+
+/// Asks the nodes of a region for the ends of those of `shards` that it stores, until their leaders have responded.
+pub async fn log_ends_in(
+    reads: &ReadRouter,
+    region: RegionId,
+    shards: &BTreeSet<ShardId>,
+    timeout: Duration,
+) -> RegionLogEnds {
+    let (catalog, deadline, mut result) =
+        (reads.catalog().state(), Instant::now() + timeout, RegionLogEnds::default());
+    let shards: BTreeSet<_> =
+        shards.iter().copied().filter(|shard| catalog.may_store_shard(region, shard.no)).collect();
+    let nodes = reads.nodes_in(|other| other == region);
+    let mut responses: FuturesUnordered<_> =
+        nodes.into_iter().map(|node| applied_ends_on(reads, node, &shards)).collect();
+    while result.confirmed != shards
+        && let Ok(Some(reports)) = timeout_at(deadline, responses.next()).await
+    {
+        for (shard, seq, is_confirmed) in reports {
+            let end = result.ends.entry(shard).or_default();
+            *end = seq.max(*end);
+            result.confirmed.extend(is_confirmed.then_some(shard));
+        }
+    }
+    result
+}
+
+/// Calls [`log_ends_in`] for several regions at once.
+pub async fn log_ends_by_region(
+    reads: &ReadRouter,
+    shards: &BTreeSet<ShardId>,
+    is_asked: impl Fn(RegionId) -> bool,
+    timeout: Duration,
+) -> BTreeMap<RegionId, RegionLogEnds> {
+    let regions: BTreeSet<RegionId> =
+        reads.catalog().state().nodes().map(|node| node.region).filter(|region| is_asked(*region)).collect();
+    let query = |region| async move { (region, log_ends_in(reads, region, shards, timeout).await) };
+    join_all(regions.into_iter().map(query)).await.into_iter().collect()
+}
+
+/// Returns, for each shard, a node of this region that has applied it up to the seq, or `None` if one is behind.
+pub async fn replicas_at(
+    reads: &ReadRouter,
+    wanted: &BTreeMap<ShardId, Seq>,
+) -> Option<BTreeMap<ShardId, NodeId>> {
+    let mut shards_by_node: BTreeMap<NodeId, BTreeSet<ShardId>> = BTreeMap::new();
+    let mut nodes = BTreeMap::new();
+    for (&shard, &seq) in wanted {
+        let replicas = reads.region().readable_replicas(shard);
+        if replicas.is_locally_readable && reads.shard_host().get(shard)?.progress().applied_seq >= seq {
+            nodes.insert(shard, reads.local_node().node);
         } else {
-            self.peers().log_end_positions(node, None, shards).await.unwrap_or_default().shards
+            shards_by_node.entry(replicas.leader?).or_default().insert(shard);
+        }
+    }
+    for (node, shards) in shards_by_node {
+        let ends = Box::pin(applied_ends_on(reads, node, &shards)).await.into_iter();
+        nodes.extend(ends.filter(|(shard, seq, _)| *seq >= wanted[shard]).map(|(shard, ..)| (shard, node)));
+    }
+    (nodes.len() == wanted.len()).then_some(nodes)
+}
+
+/// Returns the extents of a stream's lanes in one shard, from exactly this node of the region.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if the node does not serve the shard.
+pub async fn extents_on(
+    reads: &ReadRouter,
+    node: NodeId,
+    shard: ShardId,
+    stream: StreamId,
+) -> Result<Vec<StoredLaneExtent>, ApiError> {
+    if node == reads.local_node().node {
+        return reads.local_lane_extents(stream, vec![shard], None).await;
+    }
+    match reads.peers().lane_extents(node, stream, &[shard], None).await {
+        Ok(response) if response.not_here.is_empty() => extents_from_wire(&response),
+        _ => Err(reads.shard_unreachable_error(shard)),
+    }
+}
+
+/// Returns a shard's rows whose keys start with `prefix`, from exactly this node of the region.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if the node does not serve the shard.
+pub async fn scan_rows_on(
+    reads: &ReadRouter,
+    node: NodeId,
+    shard: ShardId,
+    prefix: Vec<u8>,
+) -> Result<Vec<StateRow>, ApiError> {
+    let mut query = StateRowQuery { key_prefix: prefix, after_key: None, max_rows_per_shard: ROWS_PER_PAGE };
+    let mut rows = Vec::new();
+    loop {
+        let mut response = if node == reads.local_node().node {
+            reads.read_local_rows(vec![shard], query.clone()).await?
+        } else {
+            reads.read_remote_rows(node, vec![shard], &query).await.unwrap_or_default().0
         };
-        let parse = |report: v1::ShardLogEnd| {
-            let shard = ShardId::try_from(&report.shard?).ok().filter(|shard| shards.contains(shard))?;
-            Some((shard, Seq(report.end), report.confirmed))
-        };
-        reports.into_iter().filter_map(parse).collect()
-    }
-
-    /// Asks the nodes of a region for the ends of those of `shards` that it stores, until their leaders have responded.
-    pub async fn log_ends_in(
-        &self,
-        region: RegionId,
-        shards: &BTreeSet<ShardId>,
-        timeout: Duration,
-    ) -> RegionLogEnds {
-        let (catalog, deadline, mut result) =
-            (self.catalog().state(), Instant::now() + timeout, RegionLogEnds::default());
-        let shards: BTreeSet<_> =
-            shards.iter().copied().filter(|shard| catalog.may_store_shard(region, shard.no)).collect();
-        let nodes = self.nodes_in(|other| other == region);
-        let mut responses: FuturesUnordered<_> =
-            nodes.into_iter().map(|node| self.applied_ends_on(node, &shards)).collect();
-        while result.confirmed != shards
-            && let Ok(Some(reports)) = timeout_at(deadline, responses.next()).await
-        {
-            for (shard, seq, is_confirmed) in reports {
-                let end = result.ends.entry(shard).or_default();
-                *end = seq.max(*end);
-                result.confirmed.extend(is_confirmed.then_some(shard));
-            }
-        }
-        result
-    }
-
-    /// Calls [`Self::log_ends_in`] for several regions at once.
-    pub async fn log_ends_by_region(
-        &self,
-        shards: &BTreeSet<ShardId>,
-        is_asked: impl Fn(RegionId) -> bool,
-        timeout: Duration,
-    ) -> BTreeMap<RegionId, RegionLogEnds> {
-        let regions: BTreeSet<RegionId> = self
-            .catalog()
-            .state()
-            .nodes()
-            .map(|node| node.region)
-            .filter(|region| is_asked(*region))
-            .collect();
-        let query = |region| async move { (region, self.log_ends_in(region, shards, timeout).await) };
-        join_all(regions.into_iter().map(query)).await.into_iter().collect()
-    }
-
-    /// Returns, for each shard, a node of this region that has applied it up to the seq, or `None` if one is behind.
-    pub async fn replicas_at(&self, wanted: &BTreeMap<ShardId, Seq>) -> Option<BTreeMap<ShardId, NodeId>> {
-        let mut shards_by_node: BTreeMap<NodeId, BTreeSet<ShardId>> = BTreeMap::new();
-        let mut nodes = BTreeMap::new();
-        for (&shard, &seq) in wanted {
-            let replicas = self.region().readable_replicas(shard);
-            if replicas.is_locally_readable && self.shard_host().get(shard)?.progress().applied_seq >= seq {
-                nodes.insert(shard, self.local_node().node);
-            } else {
-                shards_by_node.entry(replicas.leader?).or_default().insert(shard);
-            }
-        }
-        for (node, shards) in shards_by_node {
-            let ends = Box::pin(self.applied_ends_on(node, &shards)).await.into_iter();
-            nodes.extend(
-                ends.filter(|(shard, seq, _)| *seq >= wanted[shard]).map(|(shard, ..)| (shard, node)),
-            );
-        }
-        (nodes.len() == wanted.len()).then_some(nodes)
-    }
-
-    /// Returns the extents of a stream's lanes in one shard, from exactly this node of the region.
-    ///
-    /// # Errors
-    /// SHARD_UNREACHABLE if the node does not serve the shard.
-    pub async fn extents_on(
-        &self,
-        node: NodeId,
-        shard: ShardId,
-        stream: StreamId,
-    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
-        if node == self.local_node().node {
-            return self.local_lane_extents(stream, vec![shard], None).await;
-        }
-        match self.peers().lane_extents(node, stream, &[shard], None).await {
-            Ok(response) if response.not_here.is_empty() => extents_from_wire(&response),
-            _ => Err(self.shard_unreachable_error(shard)),
-        }
-    }
-
-    /// Returns a shard's rows whose keys start with `prefix`, from exactly this node of the region.
-    ///
-    /// # Errors
-    /// SHARD_UNREACHABLE if the node does not serve the shard.
-    pub async fn scan_rows_on(
-        &self,
-        node: NodeId,
-        shard: ShardId,
-        prefix: Vec<u8>,
-    ) -> Result<Vec<StateRow>, ApiError> {
-        let mut query =
-            StateRowQuery { key_prefix: prefix, after_key: None, max_rows_per_shard: ROWS_PER_PAGE };
-        let mut rows = Vec::new();
-        loop {
-            let mut response = if node == self.local_node().node {
-                self.read_local_rows(vec![shard], query.clone()).await?
-            } else {
-                self.read_remote_rows(node, vec![shard], &query).await.unwrap_or_default().0
-            };
-            let (_, page) = response.pop().ok_or_else(|| self.shard_unreachable_error(shard))?;
-            query.after_key = page.get(ROWS_PER_PAGE - 1).map(|row| row.key.to_vec());
-            rows.extend(page);
-            if query.after_key.is_none() {
-                return Ok(rows);
-            }
+        let (_, page) = response.pop().ok_or_else(|| reads.shard_unreachable_error(shard))?;
+        query.after_key = page.get(ROWS_PER_PAGE - 1).map(|row| row.key.to_vec());
+        rows.extend(page);
+        if query.after_key.is_none() {
+            return Ok(rows);
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use meridian_access::Resource;
 use meridian_coordination::transactions::MAX_TRANSACTIONAL_ID_BYTES;
+use meridian_groups::confirm_groups_active;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{StreamId, StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -79,7 +80,7 @@ impl ProtocolSession {
         let request = v1::TransactionRequest { principal, is_privileged, ..request };
         let response = groups.call_transaction_coordinator(tenant, request).await?;
         if response.refusal() == v1::transaction_response::Refusal::Unspecified {
-            groups.confirm_groups_active(tenant, &positions).await?;
+            confirm_groups_active(&groups, tenant, &positions).await?;
         }
         Ok(response)
     }

@@ -13,6 +13,7 @@ use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
 use meridian_reads::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
+use meridian_reads::log_ends::{log_ends_in, replicas_at};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
 use meridian_types::home::StreamHome;
@@ -172,7 +173,7 @@ pub(super) async fn find_planned_cut(
     let (tenant, origin) = (streams[0].0.tenant, streams[0].1.origin);
     if has_commits(admin, origin, tenant).await? {
         let shards = journal_shard(admin, origin, tenant).into_iter().collect();
-        let journal = admin.reads().log_ends_in(origin.region, &shards, SHARD_QUERY_TIMEOUT).await;
+        let journal = log_ends_in(admin.reads(), origin.region, &shards, SHARD_QUERY_TIMEOUT).await;
         if let Some(shard) = shards.difference(&journal.confirmed).next() {
             return Err(admin.reads().shard_unreachable_error(*shard));
         }
@@ -200,7 +201,7 @@ pub(super) async fn wait_for_replicas(
 ) -> BTreeMap<ShardId, NodeId> {
     let mut interval = INITIAL_MIRROR_POLL_INTERVAL;
     loop {
-        if let Some(replicas) = admin.reads().replicas_at(ends).await {
+        if let Some(replicas) = replicas_at(admin.reads(), ends).await {
             return replicas;
         }
         back_off(&mut interval).await;

@@ -11,7 +11,7 @@ use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_groups::transactions::journal::{is_excluded, needed_lane_ends};
 use meridian_metadata::catalog::{Catalog, FeatureLevel, StreamRow, regions_of_shard};
 use meridian_reads::extents::StoredLaneExtent;
-use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT};
+use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT, extents_on, log_ends_by_region, scan_rows_on};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
@@ -124,7 +124,7 @@ async fn catch_up(
         let (catalog, unreachable) =
             (admin.catalog().state(), admin.unreachable_home_regions().lock().clone());
         let is_asked = |region| region != old_home.region || !unreachable.contains(&region);
-        let mut reports = admin.reads().log_ends_by_region(shards, is_asked, survey_timeout).await;
+        let mut reports = log_ends_by_region(admin.reads(), shards, is_asked, survey_timeout).await;
         let is_enough = |reports: &BTreeMap<RegionId, RegionLogEnds>| {
             shards.iter().all(|shard| {
                 // Nodes of release 0.3.0 do not confirm their reports.
@@ -177,7 +177,7 @@ impl MirroredLogs<'_> {
         prefix: Vec<u8>,
     ) -> Result<Vec<meridian_storage::StateRow>, ApiError> {
         match shard.and_then(|shard| self.replicas.get_key_value(&shard)) {
-            Some((&shard, &node)) => Box::pin(self.admin.reads().scan_rows_on(node, shard, prefix)).await,
+            Some((&shard, &node)) => Box::pin(scan_rows_on(self.admin.reads(), node, shard, prefix)).await,
             None => Ok(Vec::new()),
         }
     }
@@ -187,7 +187,7 @@ impl MirroredLogs<'_> {
         queries: Vec<(StreamId, ShardId)>,
     ) -> Result<BTreeMap<Lane, StoredLaneExtent>, ApiError> {
         let query = |(stream, shard): (StreamId, ShardId)| {
-            self.admin.reads().extents_on(self.replicas[&shard], shard, stream)
+            extents_on(self.admin.reads(), self.replicas[&shard], shard, stream)
         };
         let extents =
             futures::stream::iter(queries).map(query).buffer_unordered(MAX_CONCURRENT_STREAM_QUERIES);

@@ -7,7 +7,6 @@
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, try_join_all};
 use meridian_coordination::stored::GroupId;
-use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{RegionId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::ask_group_request::Ask;
@@ -36,33 +35,26 @@ fn refusal(state: &GroupState, min_term: u64) -> Option<Status> {
     queue.is_some_and(|queue| queue.has_failed_jobs()).then_some(Status::PendingDeadLetters)
 }
 
-impl GroupManager {
-    /// Whether the cluster may store handovers. Release 0.3.0 would ignore one, and keep the group active.
-    pub(crate) fn supports_handovers(&self) -> bool {
-        self.catalog().state().has_feature_level(FeatureLevel::V0_4)
+/// Confirms that the groups are active in this region, after their offsets were added to a transaction. Any later
+/// handover waits for that transaction.
+///
+/// # Errors
+/// NOT_READY if a group is active in another region.
+pub async fn confirm_groups_active(
+    manager: &GroupManager,
+    tenant: TenantId,
+    positions: &[v1::TransactionPositions],
+) -> Result<(), ApiError> {
+    if !manager.supports_handovers() {
+        return Ok(());
     }
-
-    /// Confirms that the groups are active in this region, after their offsets were added to a transaction. Any later
-    /// handover waits for that transaction.
-    ///
-    /// # Errors
-    /// NOT_READY if a group is active in another region.
-    pub async fn confirm_groups_active(
-        &self,
-        tenant: TenantId,
-        positions: &[v1::TransactionPositions],
-    ) -> Result<(), ApiError> {
-        if !self.supports_handovers() {
-            return Ok(());
-        }
-        let mut calls = Vec::new();
-        for positions in positions {
-            let Some(lane) = positions.lanes.first().and_then(|first| first.lane) else { continue };
-            let id = GroupId { tenant, name: positions.group.clone(), stream: StreamId(lane.stream_id) };
-            calls.push(async move { self.call_coordinator(&id, Vec::new(), Ask::ConfirmActive(true)).await });
-        }
-        try_join_all(calls).await.map(drop)
+    let mut calls = Vec::new();
+    for positions in positions {
+        let Some(lane) = positions.lanes.first().and_then(|first| first.lane) else { continue };
+        let id = GroupId { tenant, name: positions.group.clone(), stream: StreamId(lane.stream_id) };
+        calls.push(async move { manager.call_coordinator(&id, Vec::new(), Ask::ConfirmActive(true)).await });
     }
+    try_join_all(calls).await.map(drop)
 }
 
 impl GroupRequestContext<'_> {

@@ -6,6 +6,7 @@ use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_
 use meridian_coordination::group::Group;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::Catalog;
+use meridian_reads::log_ends::{replicas_at, scan_rows_on};
 use meridian_types::home::SegmentKind;
 use meridian_types::{Origin, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, parse_origin, v1};
@@ -19,151 +20,150 @@ fn excluded_commits(catalog: &Catalog, group: &Group) -> Vec<(Partition, v1::Com
     group.transactional_commits().filter(|(_, id)| catalog.homes().excludes_commit(id)).collect()
 }
 
-impl GroupRequestContext<'_> {
-    /// Applies a committed transaction's positions, if any. Returns the group's term, or 0 if it is not active here.
-    pub(super) async fn apply_journalled_commit(&self, mut commit: v1::CommitPart) -> Result<u64, ApiError> {
-        let min_term = self.min_term_after_forced_move(StreamId(commit.stream_id));
-        let (term, ticket) = {
-            let mut state = self.state()?;
-            if state.queue_state.is_some() || self.remote_active_region_name(&state).is_some() {
-                return Ok(0);
-            }
-            let (group, existed) =
-                self.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
-            if group.offset_metadata_bytes > MAX_OFFSET_METADATA_BYTES_PER_GROUP {
-                commit
-                    .positions
-                    .values_mut()
-                    .flat_map(|commit| &mut commit.lanes)
-                    .for_each(|lane| lane.note.clear());
-            }
-            let (term, changed) = (group.term, group.apply_commits(&commit, self.manager.clock().now()));
-            let raises_term = group.is_global && group.effective_term() < min_term;
-            if raises_term {
-                group.min_term = min_term;
-            }
-            if !existed || raises_term {
-                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
-            }
-            self.persist_positions(&mut state, &changed);
-            (term, state.last_write_ticket)
-        };
-        self.wait_until_write_committed(ticket).await.map(|()| term)
-    }
+/// Applies a committed transaction's positions, if any. Returns the group's term, or 0 if it is not active here.
+pub(super) async fn apply_journalled_commit(
+    call: &GroupRequestContext<'_>,
+    mut commit: v1::CommitPart,
+) -> Result<u64, ApiError> {
+    let min_term = min_term_after_forced_move(call, StreamId(commit.stream_id));
+    let (term, ticket) = {
+        let mut state = call.state()?;
+        if state.queue_state.is_some() || call.remote_active_region_name(&state).is_some() {
+            return Ok(0);
+        }
+        let (group, existed) =
+            call.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
+        if group.offset_metadata_bytes > MAX_OFFSET_METADATA_BYTES_PER_GROUP {
+            commit
+                .positions
+                .values_mut()
+                .flat_map(|commit| &mut commit.lanes)
+                .for_each(|lane| lane.note.clear());
+        }
+        let (term, changed) = (group.term, group.apply_commits(&commit, call.manager.clock().now()));
+        let raises_term = group.is_global && group.effective_term() < min_term;
+        if raises_term {
+            group.min_term = min_term;
+        }
+        if !existed || raises_term {
+            call.coordinator.persist_group(&call.id, &mut state, &call.group_cell);
+        }
+        persist_positions(call, &mut state, &changed);
+        (term, state.last_write_ticket)
+    };
+    call.wait_until_write_committed(ticket).await.map(|()| term)
+}
 
-    /// A replaced home may have started terms of the group that are not mirrored yet. Their commits are excluded, so a
-    /// group that commits in the new home needs a term above all of them.
-    fn min_term_after_forced_move(&self, stream: StreamId) -> u64 {
-        let catalog = self.manager.catalog().state();
-        let home = catalog
-            .homes()
-            .get(stream)
-            .filter(|home| home.origin == self.manager.shard_host().local_origin());
-        let last_cut =
-            home.and_then(|home| home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced));
-        last_cut.map_or(0, |segment| u64::from(segment.term) << 32)
-    }
+/// A replaced home may have started terms of the group that are not mirrored yet. Their commits are excluded, so a
+/// group that commits in the new home needs a term above all of them.
+fn min_term_after_forced_move(call: &GroupRequestContext<'_>, stream: StreamId) -> u64 {
+    let catalog = call.manager.catalog().state();
+    let home =
+        catalog.homes().get(stream).filter(|home| home.origin == call.manager.shard_host().local_origin());
+    let last_cut =
+        home.and_then(|home| home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced));
+    last_cut.map_or(0, |segment| u64::from(segment.term) << 32)
+}
 
-    /// Moves the group back before the transactions that a forced move has excluded, so that their input is repeated.
-    pub(super) async fn undo_excluded_commits(&self) -> Result<(), ApiError> {
-        let catalog = self.manager.catalog().state();
-        let find = |state: &GroupState| {
-            state.group.iter().flat_map(|group| excluded_commits(&catalog, group)).collect::<Vec<_>>()
-        };
-        loop {
-            let Some(&(_, id)) = find(&*self.state()?).first() else { return Ok(()) };
-            let kept = Box::pin(self.kept_commits(
-                &catalog,
-                parse_origin(id.origin.as_ref())?,
-                [id.stream_id].into(),
-            ))
-            .await?;
-            let mut state = self.state()?;
-            let same_cut = find(&state)
-                .into_iter()
-                .filter(|(_, other)| (other.origin, other.stream_id) == (id.origin, id.stream_id));
-            let partitions: Vec<Partition> = same_cut.map(|(partition, _)| partition).collect();
-            if let Some(group) = &mut state.group {
-                tracing::warn!(group = %self.id.name, "undid the offset commits of transactions that a forced move excluded");
-                partitions.iter().for_each(|partition| group.undo_commits(*partition, kept.as_ref()));
-            }
-            self.persist_positions(&mut state, &partitions);
+/// Moves the group back before the transactions that a forced move has excluded, so that their input is repeated.
+pub(super) async fn undo_excluded_commits(call: &GroupRequestContext<'_>) -> Result<(), ApiError> {
+    let catalog = call.manager.catalog().state();
+    let find = |state: &GroupState| {
+        state.group.iter().flat_map(|group| excluded_commits(&catalog, group)).collect::<Vec<_>>()
+    };
+    loop {
+        let Some(&(_, id)) = find(&*call.state()?).first() else { return Ok(()) };
+        let kept =
+            Box::pin(kept_commits(call, &catalog, parse_origin(id.origin.as_ref())?, [id.stream_id].into()))
+                .await?;
+        let mut state = call.state()?;
+        let same_cut = find(&state)
+            .into_iter()
+            .filter(|(_, other)| (other.origin, other.stream_id) == (id.origin, id.stream_id));
+        let partitions: Vec<Partition> = same_cut.map(|(partition, _)| partition).collect();
+        if let Some(group) = &mut state.group {
+            tracing::warn!(group = %call.id.name, "undid the offset commits of transactions that a forced move excluded");
+            partitions.iter().for_each(|partition| group.undo_commits(*partition, kept.as_ref()));
+        }
+        persist_positions(call, &mut state, &partitions);
+    }
+}
+
+/// Aligns a group that was loaded from another origin's rows with the cuts of that origin. Returns `false` if
+/// the group must wait until the home of its transactions' output has moved, because only that cut decides them.
+pub(super) async fn align_with_cuts(
+    call: &GroupRequestContext<'_>,
+    group: &mut Group,
+    origin: Origin,
+) -> Result<bool, ApiError> {
+    let catalog = call.manager.catalog().state();
+    if group.queue_settings.is_some() || catalog.homes().iter().next().is_none() {
+        return Ok(true);
+    }
+    let outputs = group.transactional_commits().map(|(_, id)| id.stream_id).collect();
+    let kept = kept_commits(call, &catalog, origin, outputs).await?.unwrap_or_default();
+    group.apply_commits(&kept, call.manager.clock().now());
+    for (partition, id) in excluded_commits(&catalog, group) {
+        if id.origin == Some(origin.into()) {
+            group.undo_commits(partition, Some(&kept));
         }
     }
+    Ok(group.transactional_commits().all(|(_, id)| match catalog.homes().get(StreamId(id.stream_id)) {
+        Some(home) => {
+            (home.origin != origin || origin == call.manager.shard_host().local_origin())
+                && u64::from(home.term) >= id.home_term
+        }
+        None => catalog.is_stream_deleted(StreamId(id.stream_id)),
+    }))
+}
 
-    /// Aligns a group that was loaded from another origin's rows with the cuts of that origin. Returns `false` if
-    /// the group must wait until the home of its transactions' output has moved, because only that cut decides them.
-    pub(super) async fn align_with_cuts(&self, group: &mut Group, origin: Origin) -> Result<bool, ApiError> {
-        let catalog = self.manager.catalog().state();
-        if group.queue_settings.is_some() || catalog.homes().iter().next().is_none() {
-            return Ok(true);
-        }
-        let outputs = group.transactional_commits().map(|(_, id)| id.stream_id).collect();
-        let kept = self.kept_commits(&catalog, origin, outputs).await?.unwrap_or_default();
-        group.apply_commits(&kept, self.manager.clock().now());
-        for (partition, id) in excluded_commits(&catalog, group) {
-            if id.origin == Some(origin.into()) {
-                group.undo_commits(partition, Some(&kept));
-            }
-        }
-        Ok(group.transactional_commits().all(|(_, id)| match catalog.homes().get(StreamId(id.stream_id)) {
-            Some(home) => {
-                (home.origin != origin || origin == self.manager.shard_host().local_origin())
-                    && u64::from(home.term) >= id.home_term
-            }
-            None => catalog.is_stream_deleted(StreamId(id.stream_id)),
-        }))
+/// Returns the group's last positions in the journal of `origin` that no cut has excluded.
+///
+/// # Errors
+/// NOT_READY unless the journal is mirrored up to the cuts of the group's input and of the `outputs`.
+async fn kept_commits(
+    call: &GroupRequestContext<'_>,
+    catalog: &Catalog,
+    origin: Origin,
+    mut outputs: BTreeSet<u64>,
+) -> Result<Option<v1::CommitPart>, ApiError> {
+    let (tenant, reads) = (call.id.tenant, call.manager.reads());
+    let Some(shard) = catalog.shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME) else {
+        return Ok(None);
+    };
+    let replicas = replicas_at(reads, &[(shard, Default::default())].into()).await;
+    let node = replicas.ok_or_else(|| reads.shard_unreachable_error(shard))?[&shard];
+    let mut journal = CommitJournal::from_rows(
+        tenant,
+        &scan_rows_on(reads, node, shard, journal_key_prefix(tenant)).await?,
+    );
+    journal.settle(|commit| {
+        if is_excluded(catalog, origin, &commit.record) { Verdict::Exclude } else { Verdict::Keep }
+    });
+    let mut kept = journal.settled(call.id.stream, &call.id.name).cloned();
+    if let Some(kept) = &mut kept {
+        // A cut lacks settled commits only if a majority of the regions was lost.
+        kept.positions.retain(|_, commit| commit.id.is_some_and(|id| !catalog.homes().excludes_commit(&id)));
+        outputs.extend(kept.positions.values().filter_map(|commit| Some(commit.id?.stream_id)));
     }
-
-    /// Returns the group's last positions in the journal of `origin` that no cut has excluded.
-    ///
-    /// # Errors
-    /// NOT_READY unless the journal is mirrored up to the cuts of the group's input and of the `outputs`.
-    async fn kept_commits(
-        &self,
-        catalog: &Catalog,
-        origin: Origin,
-        mut outputs: BTreeSet<u64>,
-    ) -> Result<Option<v1::CommitPart>, ApiError> {
-        let (tenant, reads) = (self.id.tenant, self.manager.reads());
-        let Some(shard) = catalog.shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME) else {
-            return Ok(None);
-        };
-        let replicas = reads.replicas_at(&[(shard, Default::default())].into()).await;
-        let node = replicas.ok_or_else(|| reads.shard_unreachable_error(shard))?[&shard];
-        let mut journal = CommitJournal::from_rows(
-            tenant,
-            &reads.scan_rows_on(node, shard, journal_key_prefix(tenant)).await?,
+    let streams = outputs.into_iter().map(StreamId).chain([call.id.stream]);
+    if streams
+        .flat_map(|stream| catalog.homes().transaction_cuts(stream, origin))
+        .any(|cut| cut.journal_end > journal.last_number())
+    {
+        let message = format!(
+            "the offsets of group {} are not known yet, because the last commits of region {} have not been mirrored; try again",
+            call.id.name,
+            catalog.origin_name(origin)
         );
-        journal.settle(|commit| {
-            if is_excluded(catalog, origin, &commit.record) { Verdict::Exclude } else { Verdict::Keep }
-        });
-        let mut kept = journal.settled(self.id.stream, &self.id.name).cloned();
-        if let Some(kept) = &mut kept {
-            // A cut lacks settled commits only if a majority of the regions was lost.
-            kept.positions
-                .retain(|_, commit| commit.id.is_some_and(|id| !catalog.homes().excludes_commit(&id)));
-            outputs.extend(kept.positions.values().filter_map(|commit| Some(commit.id?.stream_id)));
-        }
-        let streams = outputs.into_iter().map(StreamId).chain([self.id.stream]);
-        if streams
-            .flat_map(|stream| catalog.homes().transaction_cuts(stream, origin))
-            .any(|cut| cut.journal_end > journal.last_number())
-        {
-            let message = format!(
-                "the offsets of group {} are not known yet, because the last commits of region {} have not been mirrored; try again",
-                self.id.name,
-                catalog.origin_name(origin)
-            );
-            return Err(ApiError::new(Reason::NotReady, message));
-        }
-        Ok(kept)
+        return Err(ApiError::new(Reason::NotReady, message));
     }
+    Ok(kept)
+}
 
-    fn persist_positions(&self, state: &mut GroupState, partitions: &[Partition]) {
-        if let Some(group) = state.group.as_ref().filter(|_| !partitions.is_empty()) {
-            let rows = partitions.iter().filter_map(|partition| group.positions_row(&self.id, *partition));
-            state.last_write_ticket = self.coordinator.row_writer.enqueue(rows.collect());
-        }
+fn persist_positions(call: &GroupRequestContext<'_>, state: &mut GroupState, partitions: &[Partition]) {
+    if let Some(group) = state.group.as_ref().filter(|_| !partitions.is_empty()) {
+        let rows = partitions.iter().filter_map(|partition| group.positions_row(&call.id, *partition));
+        state.last_write_ticket = call.coordinator.row_writer.enqueue(rows.collect());
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use meridian_coordination::group::{Group, TimeAndPartitionHlcs};
 use meridian_metadata::catalog::RegionState;
-use meridian_reads::log_ends::SURVEY_TIMEOUT;
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_by_region, replicas_at};
 use meridian_types::{Origin, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 use tokio::sync::OwnedMutexGuard;
@@ -19,6 +19,7 @@ use v1::hand_over_group_response::Status;
 
 use super::GroupRequestContext;
 use super::failover::TAKEOVER_TIMEOUT;
+use crate::coordinate::journalled_commits::align_with_cuts;
 use crate::errors::{group_not_found_error, not_leader_error};
 use crate::lookup::{GroupRecord, RowSource};
 use crate::routing::build_coordinator_request;
@@ -328,7 +329,7 @@ impl GroupRequestContext<'_> {
     async fn wait_for_replica(&self, shard: ShardId, seq: Seq, timeout: Duration) -> Option<RowSource> {
         let (wanted, deadline) = (BTreeMap::from([(shard, seq)]), Instant::now() + timeout);
         loop {
-            if let Some(nodes) = Box::pin(self.manager.reads().replicas_at(&wanted)).await {
+            if let Some(nodes) = Box::pin(replicas_at(self.manager.reads(), &wanted)).await {
                 return Some(RowSource { shard, node: Some(*nodes.get(&shard)?) });
             }
             if Instant::now() >= deadline {
@@ -352,7 +353,7 @@ impl GroupRequestContext<'_> {
             let is_third_region = move |region: RegionId| region != from && region != local_region;
             let shards = BTreeSet::from([shard]);
             let regions =
-                self.manager.reads().log_ends_by_region(&shards, is_third_region, SURVEY_TIMEOUT).await;
+                log_ends_by_region(self.manager.reads(), &shards, is_third_region, SURVEY_TIMEOUT).await;
             let end = regions.values().filter_map(|region| region.ends.get(&shard).copied()).max();
             if let Some(end) = end
                 && let Some(source) = self.wait_for_replica(shard, end, CATCH_UP_TIMEOUT).await
@@ -384,7 +385,7 @@ impl GroupRequestContext<'_> {
         if latest.is_none_or(|latest| latest.term() != record.term() || latest.stored_group.deleted) {
             return Err(Obstacle::StillActive);
         }
-        if !is_exact && !Box::pin(self.align_with_cuts(&mut group, record.shard.origin)).await? {
+        if !is_exact && !Box::pin(align_with_cuts(self, &mut group, record.shard.origin)).await? {
             return Err(Obstacle::UndecidedCommits);
         }
         self.apply_partition_increase(&mut group);

@@ -10,7 +10,7 @@ use meridian_coordination::transactions::{TransactionKey, TransactionTable, posi
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_metadata::catalog::{Catalog, regions_of_shard};
-use meridian_reads::log_ends::SURVEY_TIMEOUT;
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Origin, Partition, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -57,208 +57,198 @@ pub fn needed_lane_ends(catalog: &Catalog, origin: Origin, record: &v1::CommitRe
     ends
 }
 
-impl GroupManager {
-    /// Describes an open transaction for the journal. Returns `None` if it writes to no stream that has one.
-    pub(super) async fn describe_commit(
-        &self,
-        tenant: TenantId,
-        transaction: &v1::StoredTransaction,
-    ) -> Result<Option<v1::CommitRecord>, ApiError> {
-        let (catalog, origin) = (self.catalog().state(), self.shard_host().local_origin());
-        let mut written: BTreeMap<StreamId, BTreeSet<u32>> = BTreeMap::new();
-        for lane in
-            transaction.lanes.iter().filter(|lane| catalog.homes().has_journal(StreamId(lane.stream_id)))
+/// Describes an open transaction for the journal. Returns `None` if it writes to no stream that has one.
+pub(super) async fn describe_commit(
+    manager: &GroupManager,
+    tenant: TenantId,
+    transaction: &v1::StoredTransaction,
+) -> Result<Option<v1::CommitRecord>, ApiError> {
+    let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
+    let mut written: BTreeMap<StreamId, BTreeSet<u32>> = BTreeMap::new();
+    for lane in transaction.lanes.iter().filter(|lane| catalog.homes().has_journal(StreamId(lane.stream_id)))
+    {
+        written.entry(StreamId(lane.stream_id)).or_default().insert(lane.partition);
+    }
+    let producer = transaction.producer.unwrap_or_default().id;
+    let describe_events = |(stream, partitions): (StreamId, BTreeSet<u32>)| {
+        let term = catalog.homes().get(stream).map_or(0, |home| home.term.into());
+        async move {
+            let mut lanes = lane_bounds(manager, stream, partitions).await?;
+            lanes.values_mut().for_each(|lane| lane.producer_ends = [(producer, lane.end)].into());
+            Ok::<_, ApiError>(v1::CommitPart { stream_id: stream.0, term, lanes, ..Default::default() })
+        }
+    };
+    let mut parts = try_join_all(written.into_iter().map(describe_events)).await?;
+    let Some(id) = parts.first().map(|part| commit_id(origin, part)) else { return Ok(None) };
+    let must_wait = required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1
+        && !NodeMutant::CommitWithoutMajority.is_enabled();
+    let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();
+    groups.retain(|part| !part.positions.is_empty() && !catalog.is_stream_deleted(StreamId(part.stream_id)));
+    parts.extend(
+        try_join_all(groups.into_iter().map(|part| describe_positions(manager, tenant, part, id))).await?,
+    );
+    let waiting_id = if must_wait { transaction.id.clone() } else { String::new() };
+    Ok(Some(v1::CommitRecord { number: 0, parts, waiting_id }))
+}
+
+async fn describe_positions(
+    manager: &GroupManager,
+    tenant: TenantId,
+    mut part: v1::CommitPart,
+    id: v1::CommitId,
+) -> Result<v1::CommitPart, ApiError> {
+    let stream = StreamId(part.stream_id);
+    let group = GroupId { tenant, name: part.group.clone(), stream };
+    let output = v1::CommitPart { stream_id: id.stream_id, ..Default::default() };
+    part.term = match manager.call_coordinator(&group, Vec::new(), Ask::JournalledCommit(output)).await? {
+        Answer::GroupTerm(0) => {
+            let message = format!(
+                "cannot commit the transaction: group {} has moved to another region; abort it, and join the group again",
+                group.name
+            );
+            return Err(ApiError::new(Reason::PlacementRefused, message));
+        }
+        Answer::GroupTerm(term) => term,
+        other => return Err(unexpected_response_error(&other)),
+    };
+    let inputs = lane_bounds(manager, stream, part.positions.keys().copied().collect()).await?;
+    for (partition, commit) in &mut part.positions {
+        commit.id = Some(v1::CommitId { group_term: part.term, ..id });
+        commit.input_end = inputs.get(partition).map_or(0, |lane| lane.end);
+    }
+    Ok(part)
+}
+
+/// Returns the stable and end offsets of this region's lanes of a home stream, which cover every acknowledged batch.
+async fn lane_bounds(
+    manager: &GroupManager,
+    stream: StreamId,
+    partitions: BTreeSet<u32>,
+) -> Result<BTreeMap<u32, v1::LaneCommits>, ApiError> {
+    let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
+    let lanes = partitions.iter().map(|&partition| Lane { stream, partition: Partition(partition), origin });
+    let shards = lanes
+        .filter(|_| catalog.homes().get(stream).is_some())
+        .filter_map(|lane| catalog.shard_of(lane))
+        .collect();
+    let extents = Box::pin(manager.reads().leader_confirmed_extents(stream, shards)).await?.into_iter();
+    let bounds = extents.filter(|extent| partitions.contains(&extent.lane.partition.0)).map(|extent| {
+        let (stable, end) = (extent.last_stable_offset.0, extent.end_offset.0);
+        (extent.lane.partition.0, v1::LaneCommits { stable, end, producer_ends: BTreeMap::new() })
+    });
+    Ok(bounds.collect())
+}
+
+/// Waits until other regions have a waiting commit, and settles it. If that fails, the monitor settles it later.
+pub(super) async fn settle_waiting_commit(
+    manager: &GroupManager,
+    coordinator: &Arc<Coordinator>,
+    table: &Mutex<TransactionTable>,
+    (tenant, id): &TransactionKey,
+    deadline: Instant,
+) {
+    look_up_log_ends(manager, coordinator, table, *tenant).await;
+    let commit =
+        table.lock().journal(*tenant).pending().find(|commit| commit.record.waiting_id == *id).cloned();
+    let Some(PendingCommit { record, log_ends: Some(log_ends), .. }) = commit else { return };
+    for (shard, seq) in log_ends {
+        let regions = needed_copies(&manager.catalog().state(), shard, &record) as u32;
+        manager
+            .gateway()
+            .wait_for_regions(FramePosition { shard, seq, tenant_and_hlc: None }, regions, deadline)
+            .await;
+    }
+    settle_commits(manager, coordinator, table, *tenant).await;
+}
+
+/// Finds the log positions that other regions must reach for each new record.
+pub(super) async fn look_up_log_ends(
+    manager: &GroupManager,
+    coordinator: &Coordinator,
+    table: &Mutex<TransactionTable>,
+    tenant: TenantId,
+) {
+    let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
+    let mut shards_by_number: Vec<(u64, BTreeSet<ShardId>)> = Vec::new();
+    for PendingCommit { record, .. } in
+        table.lock().journal(tenant).pending().filter(|commit| commit.log_ends.is_none())
+    {
+        if record
+            .parts
+            .iter()
+            .any(|part| manager.check_knows_stream(&catalog, StreamId(part.stream_id)).is_err())
         {
-            written.entry(StreamId(lane.stream_id)).or_default().insert(lane.partition);
+            continue;
         }
-        let producer = transaction.producer.unwrap_or_default().id;
-        let describe_events = |(stream, partitions): (StreamId, BTreeSet<u32>)| {
-            let term = catalog.homes().get(stream).map_or(0, |home| home.term.into());
-            async move {
-                let mut lanes = self.lane_bounds(stream, partitions).await?;
-                lanes.values_mut().for_each(|lane| lane.producer_ends = [(producer, lane.end)].into());
-                Ok::<_, ApiError>(v1::CommitPart { stream_id: stream.0, term, lanes, ..Default::default() })
-            }
-        };
-        let mut parts = try_join_all(written.into_iter().map(describe_events)).await?;
-        let Some(id) = parts.first().map(|part| commit_id(origin, part)) else { return Ok(None) };
-        let must_wait = required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1
-            && !NodeMutant::CommitWithoutMajority.is_enabled();
-        let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();
-        groups.retain(|part| {
-            !part.positions.is_empty() && !catalog.is_stream_deleted(StreamId(part.stream_id))
-        });
-        parts.extend(
-            try_join_all(groups.into_iter().map(|part| self.describe_positions(tenant, part, id))).await?,
-        );
-        let waiting_id = if must_wait { transaction.id.clone() } else { String::new() };
-        Ok(Some(v1::CommitRecord { number: 0, parts, waiting_id }))
-    }
-
-    async fn describe_positions(
-        &self,
-        tenant: TenantId,
-        mut part: v1::CommitPart,
-        id: v1::CommitId,
-    ) -> Result<v1::CommitPart, ApiError> {
-        let stream = StreamId(part.stream_id);
-        let group = GroupId { tenant, name: part.group.clone(), stream };
-        let output = v1::CommitPart { stream_id: id.stream_id, ..Default::default() };
-        part.term = match self.call_coordinator(&group, Vec::new(), Ask::JournalledCommit(output)).await? {
-            Answer::GroupTerm(0) => {
-                let message = format!(
-                    "cannot commit the transaction: group {} has moved to another region; abort it, and join the group again",
-                    group.name
-                );
-                return Err(ApiError::new(Reason::PlacementRefused, message));
-            }
-            Answer::GroupTerm(term) => term,
-            other => return Err(unexpected_response_error(&other)),
-        };
-        let inputs = self.lane_bounds(stream, part.positions.keys().copied().collect()).await?;
-        for (partition, commit) in &mut part.positions {
-            commit.id = Some(v1::CommitId { group_term: part.term, ..id });
-            commit.input_end = inputs.get(partition).map_or(0, |lane| lane.end);
-        }
-        Ok(part)
-    }
-
-    /// Returns the stable and end offsets of this region's lanes of a home stream, which cover every acknowledged batch.
-    async fn lane_bounds(
-        &self,
-        stream: StreamId,
-        partitions: BTreeSet<u32>,
-    ) -> Result<BTreeMap<u32, v1::LaneCommits>, ApiError> {
-        let (catalog, origin) = (self.catalog().state(), self.shard_host().local_origin());
         let lanes =
-            partitions.iter().map(|&partition| Lane { stream, partition: Partition(partition), origin });
-        let shards = lanes
-            .filter(|_| catalog.homes().get(stream).is_some())
-            .filter_map(|lane| catalog.shard_of(lane))
-            .collect();
-        let extents = Box::pin(self.reads().leader_confirmed_extents(stream, shards)).await?.into_iter();
-        let bounds = extents.filter(|extent| partitions.contains(&extent.lane.partition.0)).map(|extent| {
-            let (stable, end) = (extent.last_stable_offset.0, extent.end_offset.0);
-            (extent.lane.partition.0, v1::LaneCommits { stable, end, producer_ends: BTreeMap::new() })
-        });
-        Ok(bounds.collect())
+            needed_lane_ends(&catalog, origin, record).into_iter().map(|(lane, _)| catalog.shard_of(lane));
+        let groups = record.parts.iter().filter(|part| !part.group.is_empty());
+        let shards = lanes.chain(groups.map(|part| catalog.shard_of_group(origin, tenant, &part.group)));
+        shards_by_number
+            .push((record.number, shards.flatten().chain([coordinator.shard_leader.id]).collect()));
     }
+    let (writer, all_shards) =
+        (&coordinator.row_writer, shards_by_number.iter().flat_map(|(_, shards)| shards).copied().collect());
+    if shards_by_number.is_empty() || writer.wait_committed(writer.last_queued_ticket()).await.is_err() {
+        return;
+    }
+    let logs = log_ends_in(manager.reads(), origin.region, &all_shards, SURVEY_TIMEOUT).await;
+    for (number, shards) in
+        shards_by_number.into_iter().filter(|(_, shards)| shards.is_subset(&logs.confirmed))
+    {
+        table
+            .lock()
+            .journal(tenant)
+            .set_log_ends(number, shards.into_iter().map(|shard| (shard, logs.ends[&shard])).collect());
+    }
+}
 
-    /// Waits until other regions have a waiting commit, and settles it. If that fails, the monitor settles it later.
-    pub(super) async fn settle_waiting_commit(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        table: &Mutex<TransactionTable>,
-        (tenant, id): &TransactionKey,
-        deadline: Instant,
-    ) {
-        self.look_up_log_ends(coordinator, table, *tenant).await;
-        let commit =
-            table.lock().journal(*tenant).pending().find(|commit| commit.record.waiting_id == *id).cloned();
-        let Some(PendingCommit { record, log_ends: Some(log_ends), .. }) = commit else { return };
-        for (shard, seq) in log_ends {
-            let regions = needed_copies(&self.catalog().state(), shard, &record) as u32;
-            self.gateway()
-                .wait_for_regions(FramePosition { shard, seq, tenant_and_hlc: None }, regions, deadline)
-                .await;
+/// Settles the records that a majority of the regions stores, and deletes those that a forced move has excluded.
+pub(super) async fn settle_commits(
+    manager: &GroupManager,
+    coordinator: &Arc<Coordinator>,
+    table: &Mutex<TransactionTable>,
+    tenant: TenantId,
+) {
+    let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
+    let mut mirrored = BTreeMap::new();
+    for PendingCommit { record, log_ends, .. } in table.lock().journal(tenant).pending() {
+        let is_mirrored =
+            |(&shard, &seq)| copies(manager, &catalog, shard, seq) >= needed_copies(&catalog, shard, record);
+        if log_ends.as_ref().is_some_and(|ends| ends.iter().all(is_mirrored)) {
+            mirrored.insert(record.number, log_ends.clone());
         }
-        self.settle_commits(coordinator, table, *tenant).await;
     }
+    // A forced move that the barrier does not reveal begins later, and so finds these records in some region.
+    if !mirrored.is_empty() && manager.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await.is_err() {
+        mirrored.clear();
+    }
+    let catalog = manager.catalog().state();
+    let is_being_cut = |part: &v1::CommitPart| {
+        let home = catalog.homes().get(StreamId(part.stream_id)).filter(|home| home.origin == origin);
+        home.and_then(|home| home.pending_move).is_some_and(|pending_move| pending_move.is_forced)
+    };
+    let judge = |PendingCommit { record, log_ends, .. }: &PendingCommit| {
+        if is_excluded(&catalog, origin, record) {
+            Verdict::Exclude
+        } else if mirrored.get(&record.number) == Some(log_ends) && !written_parts(record).any(is_being_cut) {
+            Verdict::Keep
+        } else {
+            Verdict::Wait
+        }
+    };
+    manager.update_transactions(coordinator, table, |table, now| table.settle_commits(tenant, judge, now));
+}
 
-    /// Finds the log positions that other regions must reach for each new record.
-    pub(super) async fn look_up_log_ends(
-        &self,
-        coordinator: &Coordinator,
-        table: &Mutex<TransactionTable>,
-        tenant: TenantId,
-    ) {
-        let (catalog, origin) = (self.catalog().state(), self.shard_host().local_origin());
-        let mut shards_by_number: Vec<(u64, BTreeSet<ShardId>)> = Vec::new();
-        for PendingCommit { record, .. } in
-            table.lock().journal(tenant).pending().filter(|commit| commit.log_ends.is_none())
-        {
-            if record
-                .parts
-                .iter()
-                .any(|part| self.check_knows_stream(&catalog, StreamId(part.stream_id)).is_err())
-            {
-                continue;
-            }
-            let lanes = needed_lane_ends(&catalog, origin, record)
-                .into_iter()
-                .map(|(lane, _)| catalog.shard_of(lane));
-            let groups = record.parts.iter().filter(|part| !part.group.is_empty());
-            let shards = lanes.chain(groups.map(|part| catalog.shard_of_group(origin, tenant, &part.group)));
-            shards_by_number
-                .push((record.number, shards.flatten().chain([coordinator.shard_leader.id]).collect()));
-        }
-        let (writer, all_shards) = (
-            &coordinator.row_writer,
-            shards_by_number.iter().flat_map(|(_, shards)| shards).copied().collect(),
-        );
-        if shards_by_number.is_empty() || writer.wait_committed(writer.last_queued_ticket()).await.is_err() {
-            return;
-        }
-        let logs = self.reads().log_ends_in(origin.region, &all_shards, SURVEY_TIMEOUT).await;
-        for (number, shards) in
-            shards_by_number.into_iter().filter(|(_, shards)| shards.is_subset(&logs.confirmed))
-        {
-            table
-                .lock()
-                .journal(tenant)
-                .set_log_ends(number, shards.into_iter().map(|shard| (shard, logs.ends[&shard])).collect());
-        }
-    }
-
-    /// Settles the records that a majority of the regions stores, and deletes those that a forced move has excluded.
-    pub(super) async fn settle_commits(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        table: &Mutex<TransactionTable>,
-        tenant: TenantId,
-    ) {
-        let (catalog, origin) = (self.catalog().state(), self.shard_host().local_origin());
-        let mut mirrored = BTreeMap::new();
-        for PendingCommit { record, log_ends, .. } in table.lock().journal(tenant).pending() {
-            let is_mirrored =
-                |(&shard, &seq)| self.copies(&catalog, shard, seq) >= needed_copies(&catalog, shard, record);
-            if log_ends.as_ref().is_some_and(|ends| ends.iter().all(is_mirrored)) {
-                mirrored.insert(record.number, log_ends.clone());
-            }
-        }
-        // A forced move that the barrier does not reveal begins later, and so finds these records in some region.
-        if !mirrored.is_empty() && self.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await.is_err() {
-            mirrored.clear();
-        }
-        let catalog = self.catalog().state();
-        let is_being_cut = |part: &v1::CommitPart| {
-            let home = catalog.homes().get(StreamId(part.stream_id)).filter(|home| home.origin == origin);
-            home.and_then(|home| home.pending_move).is_some_and(|pending_move| pending_move.is_forced)
-        };
-        let judge = |PendingCommit { record, log_ends, .. }: &PendingCommit| {
-            if is_excluded(&catalog, origin, record) {
-                Verdict::Exclude
-            } else if mirrored.get(&record.number) == Some(log_ends)
-                && !written_parts(record).any(is_being_cut)
-            {
-                Verdict::Keep
-            } else {
-                Verdict::Wait
-            }
-        };
-        self.update_transactions(coordinator, table, |table, now| table.settle_commits(tenant, judge, now));
-    }
-
-    /// Returns the number of regions that store a frame of this region and that a forced move can ask for it.
-    fn copies(&self, catalog: &Catalog, shard: ShardId, seq: Seq) -> usize {
-        let mirrors = self.mirrored_positions().regions_with_frame(shard, seq);
-        let regions = regions_of_shard(catalog, shard.no);
-        regions
-            .filter(|region| {
-                region.id == shard.origin.region || mirrors.iter().any(|name| name == region.name.as_str())
-            })
-            .count()
-    }
+/// Returns the number of regions that store a frame of this region and that a forced move can ask for it.
+fn copies(manager: &GroupManager, catalog: &Catalog, shard: ShardId, seq: Seq) -> usize {
+    let mirrors = manager.mirrored_positions().regions_with_frame(shard, seq);
+    let regions = regions_of_shard(catalog, shard.no);
+    regions
+        .filter(|region| {
+            region.id == shard.origin.region || mirrors.iter().any(|name| name == region.name.as_str())
+        })
+        .count()
 }
 
 fn needed_copies(catalog: &Catalog, shard: ShardId, record: &v1::CommitRecord) -> usize {

@@ -30,7 +30,7 @@ use v1::transaction_request::Ask as Operation;
 use v1::transaction_response::Refusal;
 
 use self::completion::unconfirmed_commit_error;
-use self::journal::required_regions;
+use self::journal::{describe_commit, required_regions, settle_waiting_commit};
 use super::errors::commit_error_to_api;
 use super::group_service::unexpected_response_error;
 use super::lookup::wait_until_commits_applied;
@@ -117,7 +117,7 @@ impl GroupManager {
         let mut record = None;
         if let Some(open) = committed.as_ref().filter(|stored| stored.state() == State::Open) {
             self.check_may_commit(&catalog, open)?;
-            record = Box::pin(self.describe_commit(tenant, open)).await?;
+            record = Box::pin(describe_commit(self, tenant, open)).await?;
         }
         let mut apply_request = || {
             self.update_transactions(coordinator, transactions, |table, now| {
@@ -148,7 +148,7 @@ impl GroupManager {
             let awaits_regions = transactions.lock().get(&key).is_some_and(|stored| stored.awaits_regions);
             let completion = async {
                 if awaits_regions {
-                    Box::pin(self.settle_waiting_commit(coordinator, transactions, &key, deadline)).await;
+                    Box::pin(settle_waiting_commit(self, coordinator, transactions, &key, deadline)).await;
                 }
                 let _ = completions.wait_for(|()| !transactions.lock().is_ending(&key)).await;
             };

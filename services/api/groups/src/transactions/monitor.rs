@@ -13,7 +13,7 @@ use v1::transaction_request::{Ask, Lingering};
 
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
-use super::journal::required_regions;
+use super::journal::{look_up_log_ends, required_regions, settle_commits};
 use crate::manager::GroupManager;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
@@ -50,8 +50,8 @@ impl GroupManager {
                 });
                 for tenant in tenants {
                     tasks.push(async move {
-                        self.look_up_log_ends(coordinator, table, tenant).await;
-                        self.settle_commits(coordinator, table, tenant).await;
+                        look_up_log_ends(self, coordinator, table, tenant).await;
+                        settle_commits(self, coordinator, table, tenant).await;
                     });
                 }
             }

@@ -3,8 +3,6 @@
 //! Every move of a home counts as a failover, unless `AssignHome` began it. The command that finishes the move also
 //! updates the home's path, so no crash can separate the two.
 
-use meridian_types::feature_level::FeatureLevel;
-use meridian_types::home::StreamHome;
 use meridian_types::{StreamId, Timestamp};
 use meridian_wire::v1;
 
@@ -93,23 +91,4 @@ fn locate_groups(
         });
     }
     Ok(())
-}
-
-impl Catalog {
-    /// Updates the failover path of a stream whose move has ended. Must be called before `new_home` is stored.
-    pub(super) fn record_ended_move(&mut self, stream: StreamId, new_home: &StreamHome) {
-        let Some(old_home) = self.homes.home_of_any_stream(stream) else { return };
-        if !self.has_feature_level(FeatureLevel::V0_4) {
-            return;
-        }
-        self.failovers.update_paths(stream, |paths| {
-            let was_assigned = paths.assigned_revision.take() == Some(old_home.revision);
-            if was_assigned && new_home.term > old_home.term {
-                paths.keep_home();
-            } else {
-                paths.home.locate(old_home.origin.region, Some(new_home.origin.region));
-                paths.home.locate(new_home.origin.region, None);
-            }
-        });
-    }
 }

@@ -328,9 +328,26 @@ fn end_home_move(
         }
         _ => home.cancel_move(),
     }
-    catalog.record_ended_move(stream.id, &home);
+    record_ended_move(catalog, stream.id, &home);
     catalog.homes.insert(stream.id, home);
     Ok(true)
+}
+
+/// Updates the failover path of a stream whose move has ended. Must be called before `new_home` is stored.
+fn record_ended_move(catalog: &mut Catalog, stream: StreamId, new_home: &StreamHome) {
+    let Some(old_home) = catalog.homes.home_of_any_stream(stream) else { return };
+    if !catalog.has_feature_level(FeatureLevel::V0_4) {
+        return;
+    }
+    catalog.failovers.update_paths(stream, |paths| {
+        let was_assigned = paths.assigned_revision.take() == Some(old_home.revision);
+        if was_assigned && new_home.term > old_home.term {
+            paths.keep_home();
+        } else {
+            paths.home.locate(old_home.origin.region, Some(new_home.origin.region));
+            paths.home.locate(new_home.origin.region, None);
+        }
+    });
 }
 
 fn set_kafka_defaults(catalog: &mut Catalog, row: v1::CatalogKafkaDefaults) -> Result<bool, CatalogError> {

@@ -9,7 +9,7 @@ use futures::future::join;
 use meridian_metadata::catalog::{
     Catalog, FailoverOperation, FailoverPath, RegionRow, StreamRow, check_home_region,
 };
-use meridian_reads::log_ends::SURVEY_TIMEOUT;
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, replicas_at};
 use meridian_reads::residency::stores_tenant;
 use meridian_types::home::Move;
 use meridian_types::{RegionId, ShardId, StreamId};
@@ -250,13 +250,13 @@ impl Transfer<'_> {
         }
         let mut shards: BTreeSet<ShardId> = self.catalog.shards_of(self.from.origin()).collect();
         shards.retain(|shard| self.catalog.may_store_shard(local_region, shard.no));
-        let wanted = Box::pin(reads.log_ends_in(from, &shards, SURVEY_TIMEOUT)).await;
+        let wanted = Box::pin(log_ends_in(reads, from, &shards, SURVEY_TIMEOUT)).await;
         if wanted.ends.is_empty() {
             // Nodes of release 0.3.0 may not answer this query, which is no sign of lag.
             return !are_failovers_recorded(self.admin);
         }
         let catch_up = async {
-            while Box::pin(reads.replicas_at(&wanted.ends)).await.is_none() {
+            while Box::pin(replicas_at(reads, &wanted.ends)).await.is_none() {
                 sleep(MIRROR_POLL_INTERVAL).await;
             }
         };

@@ -541,6 +541,14 @@ fn data_with_home_streams_opens() {
     let _ = cluster.run_cli(&["stream", "move", "orders", "--to", "us"]).assert_success();
 }
 
+/// Opens the archive of `tests/stored/pack-failover.sh`, which has a commit journal, a cut and a stored failover.
+#[test]
+fn data_after_a_failover_opens() {
+    let cluster = open_cluster_from_release("level-14-failover");
+    check_recorded_commands(&cluster);
+    let _ = cluster.run_cli(&["region", "failback", "us", "--yes"]).assert_success();
+}
+
 /// Opens the archive of `tests/stored/pack-ordered.sh`, whose order records are from three terms.
 #[test]
 fn data_with_ordered_streams_opens() {

@@ -19,8 +19,9 @@ record() {
 }
 
 # Starts the regions us, eu and ap.
+# shellcheck disable=SC2120 # Further options of `meridian dev` are optional.
 start() {
-    start_dev "$release" "$data" --processes --base-port 35000 --regions us,eu,ap --wan us-eu=1ms,us-ap=1ms,eu-ap=1ms
+    start_dev "$release" "$data" --processes --base-port 35000 --regions us,eu,ap --wan us-eu=1ms,us-ap=1ms,eu-ap=1ms "$@"
 }
 
 # Writes the archive. Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.

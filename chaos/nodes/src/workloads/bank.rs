@@ -101,7 +101,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let region = context
         .within_bound("the restarted processor", Box::pin(bank.run_processor(region, input_end)))
         .await?;
-    let ledgers = context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region))).await?;
+    let ledgers = context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region, input_end))).await?;
     let mut listed = Ok(());
     if bank.is_home() {
         bank.history.borrow_mut().may_exclude_commits = context.cluster.plan.min_regions == 1;
@@ -398,7 +398,7 @@ impl<'a> Bank<'a> {
     }
 
     /// Writes an end marker behind all transfers, and reads every region up to the markers.
-    async fn read_ledgers(&self, mut home: &'static str) -> Vec<Ledger> {
+    async fn read_ledgers(&self, mut home: &'static str, input_end: i64) -> Vec<Ledger> {
         if !self.is_home() {
             let origins: BTreeSet<&'static str> =
                 self.history.borrow().transfers.iter().map(|transfer| transfer.region).collect();
@@ -413,12 +413,13 @@ impl<'a> Bank<'a> {
         loop {
             attempt += 1;
             let marker = format!("{END_MARKER_PREFIX}{attempt}");
-            home = self.write_marker(home, &marker).await;
-            let markers = [(home, marker)];
-            if timeout(HOME_READ_TIMEOUT, self.read_regions(&markers)).await.is_ok() {
+            let markers = [(self.write_marker(home, &marker).await, marker)];
+            if markers[0].0 == home && timeout(HOME_READ_TIMEOUT, self.read_regions(&markers)).await.is_ok() {
                 return self.read_regions(&markers).await;
             }
             self.context.count("bank: end marker written again");
+            // The processor finished in a replaced home, so the move has excluded its last commits.
+            home = Box::pin(self.run_processor(markers[0].0, input_end)).await;
         }
     }
 

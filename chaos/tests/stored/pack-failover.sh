@@ -48,6 +48,6 @@ for region in us eu ap; do record . consume payments --until-latest --region "$r
 record . stream describe payments
 record . transaction excluded --region eu
 record '{active_region, lag: {events: .lag.events}}' group describe orders billing --region eu
-record '{moved, moved_groups}' region failback us --dry-run
+record '{transfers: [.transfers[] | {moved, moved_groups}]}' region failback us --dry-run
 stop_dev
 pack

@@ -101,7 +101,8 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let region = context
         .within_bound("the restarted processor", Box::pin(bank.run_processor(region, input_end)))
         .await?;
-    let ledgers = context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region, input_end))).await?;
+    let ledgers =
+        context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region, input_end))).await?;
     let mut listed = Ok(());
     if bank.is_home() {
         bank.history.borrow_mut().may_exclude_commits = context.cluster.plan.min_regions == 1;

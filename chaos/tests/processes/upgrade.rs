@@ -125,7 +125,8 @@ fn cluster_can_be_downgraded_until_finalised() {
     loaded.kill_and_fail_over("us", "eu");
     run_until_success(&loaded.cluster, "upgrade finalize --dry-run");
     wait_until("`check` reports the pending finalisation", WAIT_TIMEOUT, || {
-        let report = String::from_utf8_lossy(&run(&loaded.cluster, "check").stdout).into_owned();
+        let report =
+            String::from_utf8_lossy(&run(&loaded.cluster, "check --skip development").stdout).into_owned();
         if report.contains("meridian upgrade finalize") { Ok(()) } else { Err(report) }
     });
 

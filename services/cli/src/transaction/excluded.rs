@@ -69,12 +69,16 @@ pub async fn run(args: Args) -> CommandOutcome {
     let regions = topology.regions.into_iter().chain(topology.removed_regions);
     let regions: RegionNames =
         regions.filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name))).collect();
-    let mut commits = Box::pin(list_commits(admin, &regions)).await?;
+    let (mut commits, is_complete) = Box::pin(list_commits(admin, &regions)).await?;
     commits
         .retain(|commit| args.stream.as_ref().is_none_or(|stream| commit.event_counts.contains_key(stream)));
     if args.events {
         for commit in commits {
             Box::pin(print_events(admin, commit, &regions, args.allow_incomplete)).await?;
+        }
+        if !is_complete && !args.allow_incomplete {
+            let message = "the export may lack transactions; try again when all events of the old home have arrived, or pass --allow-incomplete";
+            return Err(CommandFailure { exit_code: CommandExitCode::Unreachable, message: message.into() });
         }
     } else if args.json {
         output::print_json(&commits)?;
@@ -104,8 +108,11 @@ pub async fn run(args: Args) -> CommandOutcome {
     Ok(CommandExitCode::Ok)
 }
 
-/// Returns the excluded commits of all of the tenant's home streams, oldest first.
-async fn list_commits(admin: &Admin, regions: &RegionNames) -> Result<Vec<ExcludedCommit>, CommandFailure> {
+/// Returns the excluded commits of all of the tenant's home streams, oldest first, and whether the list is complete.
+async fn list_commits(
+    admin: &Admin,
+    regions: &RegionNames,
+) -> Result<(Vec<ExcludedCommit>, bool), CommandFailure> {
     let has_moved = |stream: &v1::Stream| stream.home.as_ref().is_some_and(|home| !home.segments.is_empty());
     let names = admin.list_streams().await?.into_iter().filter(has_moved).filter_map(|stream| stream.name);
     let list = |name: v1::StreamRef| async move {
@@ -163,7 +170,7 @@ async fn list_commits(admin: &Admin, regions: &RegionNames) -> Result<Vec<Exclud
     }
     let mut commits = Vec::from_iter(commits.into_values());
     commits.sort_by_key(|commit| commit.committed_at_ms);
-    Ok(commits)
+    Ok((commits, has_all_streams && incomplete_origins.is_empty()))
 }
 
 async fn print_events(

@@ -6,7 +6,7 @@ use meridian_wire::v1::{CatalogTransactionCut, CommitId, LaneCommits};
 
 use super::homes::StreamHomes;
 
-/// What the cuts decide about a transactional batch.
+/// The outcome of a transactional batch after forced moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutOutcome {
     /// The transaction's marker decides.

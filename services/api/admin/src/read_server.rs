@@ -33,6 +33,7 @@ use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, transaction_status_to_wire};
 use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEvents};
 use meridian_reads::node_report::node_report;
+use meridian_reads::receipt_exchange::send_receipts;
 use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
@@ -381,14 +382,30 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         if !request.shards.is_empty() {
-            let shards =
-                local_applied_ends(admin.reads(), &parse_shards(&request.shards)?.into_iter().collect())
-                    .await;
+            let shards = local_applied_ends(
+                admin.reads(),
+                &parse_shards(&request.shards)?.into_iter().collect(),
+                request.domain_revision,
+            )
+            .await;
             return Ok(Response::new(v1::ReadLogEndsResponse { shards, ..Default::default() }));
         }
         let region = request.lanes_of_region.and_then(|id| u16::try_from(id).ok());
         let lanes_of = region.map(meridian_types::RegionId);
         Ok(Response::new(crate::operate::drain::local_log_ends(&admin, lanes_of).await?))
+    }
+
+    type WatchReceiptsStream = ReceiverStream<Result<v1::WatchReceiptsResponse, Status>>;
+
+    async fn watch_receipts(
+        &self,
+        request: Request<v1::WatchReceiptsRequest>,
+    ) -> Result<Response<Self::WatchReceiptsStream>, Status> {
+        let (admin, _) =
+            self.authenticate_any_region(request.get_ref().call.as_ref(), request.extensions())?;
+        let (responses, response_rx) = mpsc::channel(1);
+        tokio::spawn(send_receipts(admin.reads().clone(), responses));
+        Ok(Response::new(ReceiverStream::new(response_rx)))
     }
 
     async fn find_frame(

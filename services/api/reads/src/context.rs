@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::erased_arc::ErasedArc;
 use crate::node_info::NodeInfo;
+use crate::receipts::Receipts;
 
 /// The components that the node starts before its API services.
 pub struct NodeComponents {
@@ -40,6 +41,7 @@ pub struct NodeComponents {
 
 struct Inner {
     components: NodeComponents,
+    receipts: Receipts,
     is_ready: AtomicBool,
     serves_reads: AtomicBool,
     draining: watch::Sender<bool>,
@@ -60,6 +62,7 @@ impl NodeContext {
         components.metrics.node_info.get_or_create(&label).set(1);
         Self(ErasedArc::new(Inner {
             components,
+            receipts: Receipts::default(),
             is_ready: AtomicBool::new(false),
             serves_reads: AtomicBool::new(false),
             draining: watch::Sender::new(false),
@@ -163,6 +166,10 @@ impl NodeContext {
 
     pub fn mirrored_positions(&self) -> &DurableMarks {
         &self.0.components.mirrored_positions
+    }
+
+    pub fn receipts(&self) -> &Receipts {
+        &self.0.receipts
     }
 
     pub fn shared_clock(&self) -> Arc<dyn Clock> {

@@ -5,6 +5,7 @@
 //! in a loop.
 
 pub mod backlog;
+pub mod confirmation;
 pub mod confirmed_ends;
 pub mod context;
 pub mod digest_progress;
@@ -30,6 +31,8 @@ pub mod overview_state;
 pub mod peers;
 pub mod read_source;
 pub mod reads;
+pub mod receipt_exchange;
+pub mod receipts;
 pub mod remote_ranges;
 pub mod residency;
 pub mod routed_read;

@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use meridian_storage::StateRow;
 use meridian_types::{NodeId, RegionId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::extents::{StoredLaneExtent, extents_from_wire};
 use crate::reads::ReadRouter;
@@ -28,12 +28,20 @@ pub struct RegionLogEnds {
     pub confirmed: BTreeSet<ShardId>,
 }
 
-/// Reports how far this node has applied those of `shards` that it serves.
-pub async fn local_applied_ends(reads: &ReadRouter, shards: &BTreeSet<ShardId>) -> Vec<v1::ShardLogEnd> {
+/// Reports how far this node has applied those of `shards` that it serves. If a report is confirmed, the region's
+/// receipts for all later frames have at least `domain_revision`.
+pub async fn local_applied_ends(
+    reads: &ReadRouter,
+    shards: &BTreeSet<ShardId>,
+    domain_revision: u64,
+) -> Vec<v1::ShardLogEnd> {
+    let mut applied = reads.catalog().watch_applied_entry_count();
+    let fence = applied.wait_for(|_| reads.catalog().state().homes().domain_revision() >= domain_revision);
+    let is_fenced = timeout(SURVEY_TIMEOUT / 2, fence).await.is_ok_and(|result| result.is_ok());
     let mut reports = Vec::new();
     for &shard in shards.iter().filter(|shard| reads.region().serves_reads(**shard)) {
         reports.push(async move {
-            let confirmed = reads.confirm_leadership(shard).await;
+            let confirmed = is_fenced && reads.confirm_leadership(shard).await;
             let end = reads.shard_host().get(shard)?.progress().applied_seq.0;
             Some(v1::ShardLogEnd { shard: Some(shard.into()), end, confirmed, ..Default::default() })
         });
@@ -48,7 +56,7 @@ async fn applied_ends_on(
     shards: &BTreeSet<ShardId>,
 ) -> Vec<(ShardId, Seq, bool)> {
     let reports = if node == reads.local_node().node {
-        local_applied_ends(reads, shards).await
+        local_applied_ends(reads, shards, 0).await
     } else {
         reads.peers().log_end_positions(node, None, shards).await.unwrap_or_default().shards
     };

@@ -462,10 +462,20 @@ impl PeerReadClient<'_> {
     ) -> Result<v1::ReadLogEndsResponse, PeerError> {
         let lanes_of_region = lanes_of.map(|region| region.0.into());
         let shards = only_shards.iter().copied().map(v1::ShardRef::from).collect();
-        let request = v1::ReadLogEndsRequest { call: self.call_header(node), lanes_of_region, shards };
+        let domain_revision = self.0.catalog().state().homes().domain_revision();
+        let request =
+            v1::ReadLogEndsRequest { call: self.call_header(node), lanes_of_region, shards, domain_revision };
         let mut client = self.client(node)?;
         self.await_unless_unreachable(node, async { Ok(client.read_log_ends(request).await?.into_inner()) })
             .await
+    }
+
+    pub(crate) async fn watch_receipts(
+        self,
+        node: NodeId,
+    ) -> Result<tonic::Streaming<v1::WatchReceiptsResponse>, PeerError> {
+        let request = v1::WatchReceiptsRequest { call: self.call_header(node) };
+        Ok(self.client(node)?.watch_receipts(request).await?.into_inner())
     }
 
     /// Starts watching `node` for new events of a stream. `notify` is signalled on each update.

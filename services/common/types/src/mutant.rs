@@ -161,6 +161,12 @@ pub enum NodeMutant {
     CommitWithoutMajority,
     /// A forced move keeps a commit whose events are not all mirrored.
     CutNotClosed,
+    /// A failover domain confirms a write that only its home stores.
+    ConfirmedByHomeAlone,
+    /// A receipt counts although its region already knew of a move.
+    ReceiptsNotFenced,
+    /// The new home of a failover domain cuts at its own mirror, without asking the other regions.
+    CutWithoutSurvey,
 }
 
 impl NodeMutant {

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{failover_voters, possible_homes};
+use meridian_metadata::catalog::{failover_voters, possible_homes, regions_of_domain};
 use meridian_types::RegionId;
 use meridian_types::home::Move;
 use tokio::time::Instant;
 
-use super::failover_records::fail_over_automatically;
+use super::failover_records::{fail_over_automatically, fail_over_domain};
 use super::mover::is_placement_leader;
 use super::probes::{REGION_UNREACHABLE_TIMEOUT, observer_reaches_region};
 use crate::admin::Admin;
@@ -45,7 +45,8 @@ pub async fn run_automatic_failover(admin: Admin) {
             .homes()
             .iter()
             .filter(|(_, home)| home.automatic_failover)
-            .map(|(_, home)| home.origin.region);
+            .map(|(_, home)| home.origin.region)
+            .chain(catalog.homes().domains().map(|domain| domain.home.region));
         let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
         let probed_at = Instant::now();
         let probes = regions
@@ -90,10 +91,22 @@ async fn take_over_homes(
 ) {
     let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
     let voter_count = failover_voters(&catalog).count();
+    let requested = Move { to: local_region, is_forced: true };
+    let domains = catalog.homes().domains().filter(|domain| {
+        let candidates = regions_of_domain(&catalog, domain.tenant).into_iter();
+        domain.home.region == failed_region
+            && domain.is_in_sync()
+            && !domain.pending_move.is_some_and(|pending_move| pending_move.is_forced)
+            && choose_next_home(voter_count, voters_unable_to_reach, candidates) == Some(local_region)
+    });
+    for domain in domains {
+        tokio::spawn(fail_over_domain(admin.clone(), domain.clone(), requested));
+    }
     let mut moves = Vec::new();
     for (stream, home) in catalog.homes().iter() {
         if let Some(row) = catalog.stream(stream)
             && home.automatic_failover
+            && catalog.domain_of_home_stream(stream).is_none()
             && home.origin.region == failed_region
             && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
             && choose_next_home(
@@ -105,7 +118,7 @@ async fn take_over_homes(
             moves.push((row.clone(), Some(home.revision)));
         }
     }
-    let results = fail_over_automatically(admin, &moves, Move { to: local_region, is_forced: true }).await;
+    let results = fail_over_automatically(admin, &moves, requested).await;
     if let Some(error) = results.into_iter().find_map(Result::err) {
         tracing::warn!(%error, "automatic failover of a stream's home failed; retrying");
     }

@@ -10,12 +10,14 @@ use meridian_gateway::audit::changes::AuditedCallOutcome;
 use meridian_groups::region_failover::{ActiveGlobalGroup, list_active_groups};
 use meridian_groups::region_inventory::list_stored_groups;
 use meridian_metadata::catalog::{
-    CatalogChange, CommandOutcome, FailoverChange, FailoverOperation, FeatureLevel, StreamRow,
+    CatalogChange, CommandOutcome, DomainChange, FailoverChange, FailoverDomain, FailoverOperation,
+    FeatureLevel, StreamRow, domain_move_to_wire,
 };
 use meridian_types::home::Move;
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, v1};
 
+use super::domain_mover::propose_domain_change;
 use super::mover::{explain_catalog_unavailable, move_together};
 use crate::admin::Admin;
 
@@ -122,6 +124,21 @@ pub(super) async fn fail_over_automatically(
         tokio::spawn(audit_unattended_failover(admin.clone(), operation, "automatic", Ok(())));
     }
     results
+}
+
+/// Begins the move of a failover domain whose home has failed, and audits it.
+pub(super) async fn fail_over_domain(admin: Admin, domain: Arc<FailoverDomain>, requested: Move) {
+    match propose_domain_change(&admin, &domain, DomainChange::BeginMove(domain_move_to_wire(requested)))
+        .await
+    {
+        Ok(true) => {
+            let operation =
+                FailoverOperation { region: domain.home.region, to: requested.to, is_forced: true };
+            audit_unattended_failover(admin, operation, "automatic", Ok(())).await;
+        }
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "automatic failover of a tenant's home failed; retrying"),
+    }
 }
 
 async fn record_groups_of_streams(admin: Admin, streams: BTreeSet<StreamId>, operation: FailoverOperation) {

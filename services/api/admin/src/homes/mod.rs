@@ -5,6 +5,8 @@
 
 pub mod automatic_failover;
 pub(crate) mod cut;
+mod domain_cut;
+pub mod domain_mover;
 pub mod excluded_commits;
 pub(crate) mod failover_records;
 mod forced_cut;

@@ -24,12 +24,12 @@ use super::voters::{OutdatedVoterDetector, find_cut_and_next_voters};
 use crate::admin::Admin;
 
 /// A move that has not finished after this time is cancelled, so that the old home can continue.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after [`MOVE_TIMEOUT`] a request still waits for the move to be cancelled.
 const MOVE_CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const MAX_CONCURRENT_MOVES: usize = 32;
-const HOME_MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const MOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(super) const HOME_MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const MOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of streams that are checked for late events per [`HOME_MOVE_POLL_INTERVAL`].
 const STREAMS_PER_LATE_EVENT_CHECK: usize = 100;
 
@@ -201,6 +201,7 @@ fn next_move_step(
     pending_for: Duration,
 ) -> Option<HomeMoveStep> {
     match home.pending_move {
+        _ if catalog.domain_of_home_stream(stream).is_some() => None,
         Some(_) if pending_for >= MOVE_TIMEOUT => Some(HomeMoveStep::Cancel),
         Some(pending_move) => (pending_move.to == region).then_some(HomeMoveStep::Finish),
         None if catalog.origin_has_ended(home.origin) => {
@@ -393,6 +394,7 @@ pub async fn run_late_event_appender(admin: Admin) {
             *stream > last_checked
                 && (home.term > 1 || lacks_journal(*stream))
                 && !home.is_ordered()
+                && catalog.domain_of(*stream).is_none()
                 && home.accepts_events_from(origin)
         };
         let due: Vec<_> = catalog.homes().iter().filter(is_due).take(STREAMS_PER_LATE_EVENT_CHECK).collect();

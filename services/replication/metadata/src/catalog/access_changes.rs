@@ -6,6 +6,7 @@ use meridian_access::{Permission, PrincipalKind, PrincipalName, Role};
 use meridian_types::{TenantId, TenantName, Timestamp};
 
 use super::command::AccessChange;
+use super::domain_changes::delete_domain;
 use super::error::{CatalogError, CatalogErrorCode as Code};
 use super::metering::LifecycleChange;
 use super::reply::{CommandOutcome, Reply};
@@ -158,6 +159,7 @@ impl Catalog {
             );
         }
         self.tenants.remove_mut(&id);
+        delete_domain(self, id);
         self.homes.kafka_defaults.remove_mut(&id);
         self.tenant_ids_by_name.remove_mut(name);
         self.access.remove_tenant(name);

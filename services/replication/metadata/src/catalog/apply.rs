@@ -17,6 +17,7 @@ use super::billing_changes::{change_billing, required_billing_feature_level};
 use super::command::{BootstrapCluster, CatalogChange, Command, CreateStream, HomeChange, UpdateStream};
 use super::convert::settings_from_wire;
 use super::deletions::{record_deletion_progress, record_stream_deletion};
+use super::domain_changes::{add_stream_to_domain, change_domain, check_covered_stream};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::failover_changes::change_failovers;
 use super::fields::{check_labels, invalid_name_error};
@@ -56,7 +57,9 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::PutShareGroup(_) => FeatureLevel::V0_3,
         CatalogChange::Region(_) | CatalogChange::RemoveRegion(..) => FeatureLevel::V0_3,
         CatalogChange::UpdateLink(_) => FeatureLevel::V0_3,
-        CatalogChange::Homes(command) if matches!(command.change, Some(HomeChange::MoveTogether(_))) => {
+        CatalogChange::Homes(command)
+            if matches!(command.change, Some(HomeChange::MoveTogether(_) | HomeChange::Domain(_))) =>
+        {
             FeatureLevel::V0_4
         }
         CatalogChange::Failovers(_) => FeatureLevel::V0_4,
@@ -168,6 +171,7 @@ impl Catalog {
             CatalogChange::Schemas(command) => change_schemas(self, *command, at),
             CatalogChange::Homes(command) => match command.change {
                 Some(HomeChange::CreateStream(create)) => self.create_home_stream(create, at),
+                Some(HomeChange::Domain(change)) => change_domain(self, change, at),
                 change => change_homes(self, change, at),
             },
             CatalogChange::RaiseFeatureLevel(level) => self.raise_feature_level(level),
@@ -299,6 +303,12 @@ impl Catalog {
             check_stream_quota(self, tenant, 1, settings.partitions)?;
             self.billing.fact_outbox.check_capacity()?;
         }
+        // The dead letters of an excluded stream are excluded too.
+        let is_covered =
+            source.map_or(self.homes.domain(tenant), |source| self.domain_of(source.id)).is_some();
+        if is_covered {
+            check_covered_stream(name.as_str(), &settings)?;
+        }
         let id = StreamId(self.next_stream_id);
         let past_partition_counts = vec![];
         let (version, created_at) = (1, at);
@@ -321,6 +331,7 @@ impl Catalog {
         let ids_by_name = self.stream_ids_by_name.get(&tenant).cloned().unwrap_or_default().insert(name, id);
         self.stream_ids_by_name.insert_mut(tenant, ids_by_name);
         update_tenant_partition_count(self, tenant, 0, stream.settings.partitions);
+        add_stream_to_domain(self, &stream, is_covered);
         record_stream_creation(self, &stream, at);
         Ok(CommandOutcome::StreamCreated { stream, is_new: true })
     }
@@ -353,6 +364,9 @@ impl Catalog {
         }
         if settings == stream.settings {
             return Ok(CommandOutcome::StreamUpdated(stream));
+        }
+        if self.domain_of(id).is_some() {
+            check_covered_stream(stream.name.as_str(), &settings)?;
         }
         check_stream_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
         update_stream_shard_set(self, &stream, &settings, at)?;

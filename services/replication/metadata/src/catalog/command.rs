@@ -10,6 +10,7 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
+pub use meridian_wire::v1::catalog_domain_change::Change as DomainChange;
 pub use meridian_wire::v1::catalog_failover_change::Change as FailoverChange;
 pub use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 use uuid::Uuid;
@@ -106,6 +107,15 @@ impl CatalogChange {
     /// A command for failovers.
     pub fn from_failover_change(change: FailoverChange) -> Self {
         Self::Failovers(Box::new(v1::CatalogFailoverChange { change: Some(change) }))
+    }
+
+    /// A command for a tenant's failover domain. With a `revision`, it has no effect if the domain has changed since.
+    pub fn from_domain_change(tenant: TenantId, revision: Option<u64>, change: DomainChange) -> Self {
+        Self::from_home_change(HomeChange::Domain(v1::CatalogDomainChange {
+            tenant_id: tenant.0,
+            revision,
+            change: Some(change),
+        }))
     }
 
     /// A command for home streams.

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::home::{Move, StreamHome};
+use meridian_types::home::{Move, SegmentKind, StreamHome};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{RegionId, ShardNo, StreamId, TenantId, Timestamp, listed};
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 
+use super::domains::FailoverDomain;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{field_to_u16, parse_cursor};
 use super::homes::voters_from_wire;
@@ -22,7 +23,7 @@ use super::state::Catalog;
 /// Minimum number of regions and witnesses for failover, so that a majority remains when one is lost.
 const MIN_FAILOVER_LOCATIONS: usize = 3;
 
-fn stream_home_error(message: String) -> CatalogError {
+pub(super) fn stream_home_error(message: String) -> CatalogError {
     catalog_error(Code::Home, message)
 }
 
@@ -68,7 +69,7 @@ pub fn check_home_region<'a>(
     })
 }
 
-fn check_automatic_failover(catalog: &Catalog, is_enabled: bool) -> Result<(), CatalogError> {
+pub(super) fn check_automatic_failover(catalog: &Catalog, is_enabled: bool) -> Result<(), CatalogError> {
     let locations = failover_voters(catalog).count();
     if is_enabled && locations < MIN_FAILOVER_LOCATIONS {
         return Err(stream_home_error(format!(
@@ -123,7 +124,10 @@ pub(super) fn add_stream_home(
     settings: &v1::HomeSettings,
 ) -> Result<(), CatalogError> {
     let CommandOutcome::StreamCreated { stream, is_new } = outcome else { return Ok(()) };
-    if *is_new {
+    if *is_new && !settings.global_order && catalog.domain_of(stream.id).is_some() {
+        // The stream already has its domain's home. Ignoring the requested one lets applications start after a failover.
+    } else if *is_new {
+        catalog.homes.remove(stream.id);
         let origin = check_home_region(catalog, stream, &settings.region)?.origin();
         let mut home = StreamHome::new(origin, settings.automatic_failover || settings.global_order);
         if settings.global_order {
@@ -169,10 +173,15 @@ pub fn require_stream_home(
     Ok((stream.clone(), StreamHome::clone(home)))
 }
 
-/// Applies any `HomeChange` except the creation of a stream.
+/// Applies any `HomeChange` except the creation of a stream and the change of a domain.
 pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, now: Timestamp) -> Reply {
     let changed = match change {
         Some(HomeChange::BeginMove(begin)) => begin_home_move(catalog, begin)?,
+        Some(HomeChange::EndMove(end))
+            if catalog.domain_of_home_stream(StreamId(end.stream_id)).is_some() =>
+        {
+            false
+        }
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
         Some(HomeChange::MoveTogether(moves)) => move_together(catalog, moves, now)?,
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
@@ -185,12 +194,19 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
                     stream.name
                 )));
             }
+            if changed && catalog.domain_of(stream.id).is_some() {
+                return Err(stream_home_error(format!(
+                    "cannot switch off the automatic failover of stream {}: its tenant survives the loss of a region; \
+                     run `meridian tenant update --survive none` first",
+                    stream.name
+                )));
+            }
             check_automatic_failover(catalog, enabled && changed)?;
             catalog.homes.insert(stream.id, StreamHome { automatic_failover: enabled, ..home });
             changed
         }
         Some(HomeChange::SetKafkaDefaults(row)) => set_kafka_defaults(catalog, row)?,
-        Some(HomeChange::CreateStream(_)) | None => {
+        Some(HomeChange::CreateStream(_) | HomeChange::Domain(_)) | None => {
             return Err(malformed_error("the command contains no change of a home"));
         }
     };
@@ -198,7 +214,7 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
 }
 
 /// Records that a home stream's commits are journalled from now on, and the cut that ended its previous term.
-fn start_journalled_term(
+pub(super) fn start_journalled_term(
     catalog: &mut Catalog,
     stream: StreamId,
     home: &StreamHome,
@@ -227,7 +243,8 @@ fn move_together(
         changed |= begin_home_move(&mut changed_catalog, begin)?;
     }
     for end in moves.end.iter().filter(|end| revision_of(end.stream_id).is_some()) {
-        changed = end_home_move(&mut changed_catalog, end, now)?;
+        changed = catalog.domain_of_home_stream(StreamId(end.stream_id)).is_none()
+            && end_home_move(&mut changed_catalog, end, now)?;
         if !changed {
             return Ok(false);
         }
@@ -258,6 +275,59 @@ fn restart_forced_moves(catalog: &mut Catalog, tenant: TenantId) {
     }
 }
 
+/// Returns the regions that can be the home of a tenant's failover domain, in order of preference.
+pub fn regions_of_domain(catalog: &Catalog, tenant: TenantId) -> Vec<RegionId> {
+    let first_shard =
+        catalog.tenant(tenant).and_then(|row| row.shard_set_shards).map_or(0, |shards| shards.first);
+    let mut regions: Vec<RegionId> =
+        regions_of_shard(catalog, ShardNo(first_shard)).map(|region| region.id).collect();
+    if let Some(domain) = catalog.homes.domain(tenant) {
+        regions.sort_by_key(|region| {
+            domain.preferred_regions.iter().take_while(|other| *other != region).count()
+        });
+    }
+    regions
+}
+
+pub(super) fn store_domain(catalog: &mut Catalog, domain: FailoverDomain) {
+    let revision = catalog.revision + 1;
+    catalog.homes.domain_revision = revision;
+    catalog.homes.domains.insert_mut(domain.tenant, Arc::new(FailoverDomain { revision, ..domain }));
+}
+
+/// Begins the move of a domain and all of its home streams.
+pub(super) fn begin_domain_move(
+    catalog: &mut Catalog,
+    domain: FailoverDomain,
+    requested: Move,
+) -> Result<bool, CatalogError> {
+    let is_at_target =
+        catalog.region(requested.to).is_some_and(|region| domain.is_active_in(region.origin()));
+    if domain.pending_move == Some(requested) || (is_at_target && domain.has_started()) {
+        return Ok(false);
+    }
+    let tenant = domain.tenant;
+    let obstacle = if !regions_of_domain(catalog, tenant).contains(&requested.to) {
+        "the target is not one of its active regions; choose another region"
+    } else if domain.pending_move.is_some()
+        && !(requested.is_forced && domain.has_started() && requested.to != domain.home.region)
+    {
+        "it is already moving; wait for that move"
+    } else if catalog.home_streams_of_domain(tenant).any(|(_, home)| home.term == u16::MAX) {
+        "one of its streams has moved too often; copy that stream's events to a new stream"
+    } else {
+        store_domain(catalog, FailoverDomain { pending_move: Some(requested), ..domain });
+        for (row, home) in catalog.clone().home_streams_of_domain(tenant) {
+            let mut home = StreamHome::clone(home);
+            home.begin_move(requested);
+            catalog.homes.insert(row.id, home);
+        }
+        return Ok(true);
+    };
+    let name = catalog.tenant(tenant).map(|row| row.name.to_string()).unwrap_or_default();
+    Err(stream_home_error(format!("cannot move the home of tenant {name}: {obstacle}")))
+}
+
 fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {
     let (stream, mut home) = require_stream_home(catalog, StreamId(begin.stream_id))?;
     let requested = Move { to: RegionId(field_to_u16("region", begin.region)?), is_forced: begin.forced };
@@ -269,6 +339,9 @@ fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result
     let name_of =
         |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
     check_home_region(catalog, &stream, &name_of(requested.to))?;
+    if let Some(domain) = catalog.domain_of_home_stream(stream.id) {
+        return begin_domain_move(catalog, FailoverDomain::clone(domain), requested);
+    }
     // Reject the request if another move is pending. A pending move to the current home may be replaced, because it
     // only appends late events, which the requested move also does.
     if let Some(other) =
@@ -292,7 +365,7 @@ fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result
     Ok(true)
 }
 
-fn end_home_move(
+pub(super) fn end_home_move(
     catalog: &mut Catalog,
     end: &v1::CatalogEndMove,
     now: Timestamp,
@@ -321,7 +394,15 @@ fn end_home_move(
                 }
             }
             home.finish_move(region.origin(), &ends, now);
-            if catalog.has_feature_level(FeatureLevel::V0_4) {
+            // Nothing past a domain's cut was acknowledged or read, so its offsets need no hole.
+            if catalog.domain_of_home_stream(stream.id).is_some_and(|domain| domain.has_started()) {
+                if let Some(late) = home.segments.last().filter(|segment| segment.kind == SegmentKind::Late) {
+                    let mut terms =
+                        catalog.homes.quarantined_terms.get(&stream.id).cloned().unwrap_or_default();
+                    terms.push(late.term.into());
+                    catalog.homes.quarantined_terms.insert_mut(stream.id, terms);
+                }
+            } else if catalog.has_feature_level(FeatureLevel::V0_4) {
                 home.add_hole_after_cut(stream.settings.partitions);
             }
             start_journalled_term(catalog, stream.id, &home, end.transactions.clone());

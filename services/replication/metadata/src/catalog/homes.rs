@@ -1,14 +1,16 @@
 //! Stores the home region of each home stream and ordered stream, and each tenant's default settings for Kafka clients.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use meridian_types::home::{Move, Segment, SegmentKind, StreamHome};
-use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
+use meridian_types::{Lane, Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
+use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind as WireKind;
-use meridian_wire::{parse_origin, v1};
 use rpds::RedBlackTreeMapSync;
 
+use super::domains::{FailoverDomain, origin_from_wire};
 use super::error::{CatalogError, malformed_error};
 use super::fields::field_to_u16;
 
@@ -19,6 +21,9 @@ pub struct StreamHomes {
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     pub(super) transaction_cuts: RedBlackTreeMapSync<StreamId, v1::CatalogTransactionCuts>,
     pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
+    pub(super) quarantined_terms: RedBlackTreeMapSync<StreamId, Vec<u32>>,
+    pub(super) domains: RedBlackTreeMapSync<TenantId, Arc<FailoverDomain>>,
+    pub(super) domain_revision: u64,
 }
 
 // The messages contain no floating-point numbers.
@@ -59,6 +64,40 @@ impl StreamHomes {
         self.home_streams.remove_mut(&stream);
         self.ordered_streams.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);
+        self.quarantined_terms.remove_mut(&stream);
+    }
+
+    /// Returns a tenant's failover domain, if the tenant survives the loss of a region.
+    pub fn domain(&self, tenant: TenantId) -> Option<&Arc<FailoverDomain>> {
+        self.domains.get(&tenant)
+    }
+
+    pub fn domains(&self) -> impl Iterator<Item = &Arc<FailoverDomain>> {
+        self.domains.values()
+    }
+
+    pub fn has_domains(&self) -> bool {
+        !self.domains.is_empty()
+    }
+
+    /// The catalog revision of the last change to any failover domain.
+    pub fn domain_revision(&self) -> u64 {
+        self.domain_revision
+    }
+
+    /// Iterates over the offsets that an earlier home of a failover domain wrote past a cut, and that its return has
+    /// placed in the stream's order. These events were never acknowledged, and no reader may receive them.
+    pub fn quarantined_ranges(&self, lane: Lane) -> impl Iterator<Item = Range<Offset>> {
+        let stream =
+            self.quarantined_terms.get(&lane.stream).and_then(|terms| Some((terms, self.get(lane.stream)?)));
+        stream.into_iter().flat_map(move |(terms, home)| {
+            home.spans(lane.partition)
+                .filter(move |span| {
+                    span.is_late && span.origin == lane.origin && span.lane_start < span.lane_end
+                })
+                .filter(|span| terms.contains(&home.segments[span.segment_index].term.into()))
+                .map(|span| span.lane_start..span.lane_end)
+        })
     }
 
     /// Returns the defaults for a tenant's Kafka clients, if it has any.
@@ -67,20 +106,25 @@ impl StreamHomes {
     }
 
     pub(super) fn write_to_snapshot(&self, state: &mut v1::CatalogState) {
-        state.homes = self
-            .iter()
-            .map(|(stream, home)| home_to_wire(stream, home, self.transaction_cuts.get(&stream)))
-            .collect();
+        state.homes = self.iter().map(|(stream, home)| home_to_wire(stream, home, self)).collect();
         let to_wire = |(tenant, defaults): (&TenantId, &v1::KafkaDefaults)| v1::CatalogKafkaDefaults {
             tenant_id: tenant.0,
             defaults: Some(*defaults),
         };
+        state.domains = self.domains().map(|domain| domain.to_wire()).collect();
+        state.domain_revision = self.domain_revision;
         state.kafka_defaults = self.kafka_defaults.iter().map(to_wire).collect();
     }
 
     pub(super) fn from_snapshot(state: &v1::CatalogState) -> Result<Self, CatalogError> {
-        let mut homes = Self::default();
+        let mut homes = Self { domain_revision: state.domain_revision, ..Self::default() };
+        for row in &state.domains {
+            homes.domains.insert_mut(TenantId(row.tenant_id), Arc::new(FailoverDomain::from_wire(row)?));
+        }
         for home in &state.homes {
+            if !home.quarantined_terms.is_empty() {
+                homes.quarantined_terms.insert_mut(StreamId(home.stream_id), home.quarantined_terms.clone());
+            }
             homes.insert(StreamId(home.stream_id), home_from_wire(home)?);
             if let Some(cuts) = &home.transaction_cuts {
                 homes.transaction_cuts.insert_mut(StreamId(home.stream_id), cuts.clone());
@@ -102,11 +146,7 @@ pub const fn segment_kind_to_wire(kind: SegmentKind) -> WireKind {
     }
 }
 
-fn home_to_wire(
-    stream: StreamId,
-    home: &StreamHome,
-    cuts: Option<&v1::CatalogTransactionCuts>,
-) -> v1::CatalogHome {
+fn home_to_wire(stream: StreamId, home: &StreamHome, homes: &StreamHomes) -> v1::CatalogHome {
     let segments = home.segments.iter().map(|segment| v1::CatalogSegment {
         origin: Some(segment.origin.into()),
         term: segment.term.into(),
@@ -123,23 +163,20 @@ fn home_to_wire(
         moving_to: home.pending_move.map(|pending_move| pending_move.to.0.into()),
         move_is_forced: home.pending_move.is_some_and(|pending_move| pending_move.is_forced),
         segments: segments.collect(),
-        transaction_cuts: cuts.cloned(),
+        transaction_cuts: homes.transaction_cuts.get(&stream).cloned(),
+        quarantined_terms: homes.quarantined_terms.get(&stream).cloned().unwrap_or_default(),
         voters: home.voters.iter().map(|voter| (*voter).into()).collect(),
     }
 }
 
 pub(super) fn voters_from_wire(voters: &[v1::Origin]) -> Result<BTreeSet<Origin>, CatalogError> {
-    let parse = |voter| parse_origin(Some(voter)).map_err(|error| malformed_error(error.to_string()));
-    voters.iter().map(parse).collect()
+    voters.iter().map(Some).map(origin_from_wire).collect()
 }
 
 fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
-    let origin = |origin: Option<&v1::Origin>| {
-        parse_origin(origin).map_err(|error| malformed_error(error.to_string()))
-    };
     let segment = |segment: &v1::CatalogSegment| {
         Ok(Segment {
-            origin: origin(segment.origin.as_ref())?,
+            origin: origin_from_wire(segment.origin.as_ref())?,
             term: field_to_u16("term", segment.term)?,
             kind: match segment.kind() {
                 WireKind::Planned => SegmentKind::Planned,
@@ -155,7 +192,7 @@ fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
     };
     let moving_to = home.moving_to.map(|region| field_to_u16("region", region)).transpose()?;
     Ok(StreamHome {
-        origin: origin(home.origin.as_ref())?,
+        origin: origin_from_wire(home.origin.as_ref())?,
         term: field_to_u16("term", home.term)?,
         revision: home.revision,
         automatic_failover: home.automatic_failover,

@@ -63,7 +63,7 @@ impl StateMachine for Catalog {
             Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
             Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
             Ok(Some(Change::ChangeHomes(v1::CatalogHomeChange {
-                change: Some(HomeChange::MoveTogether(_)),
+                change: Some(HomeChange::MoveTogether(_) | HomeChange::Domain(_)),
             }))) => MAX_MOVE_COMMAND_BYTES,
             _ => MAX_COMMAND_BYTES,
         }

@@ -14,6 +14,8 @@ mod billing_changes;
 mod command;
 mod convert;
 mod deletions;
+mod domain_changes;
+mod domains;
 mod drain;
 mod error;
 mod failover_changes;
@@ -59,15 +61,17 @@ pub use billing::{BillingState, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_RATE_CARD_BYTES, format_invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
-    FailoverChange, HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
+    DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
 };
+pub use domain_changes::{check_may_survive, majority_of_domain};
+pub use domains::{FailoverDomain, domain_move_to_wire, log_ends_to_wire};
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
 pub use error::{CatalogError, CatalogErrorCode};
 pub use failovers::{FAILOVER_EXPIRY, FailoverOperation, FailoverPath, Failovers, StoredFailover};
 pub use fields::check_name;
 pub use home_changes::{
-    check_home_region, failover_voters, possible_homes, regions_of_shard, require_stream_home,
-    survives_region_loss,
+    check_home_region, failover_voters, possible_homes, regions_of_domain, regions_of_shard,
+    require_stream_home, survives_region_loss,
 };
 pub use homes::{StreamHomes, segment_kind_to_wire};
 pub use links::{LinkPause, LinkSettings, UpdateLink};

@@ -3,11 +3,16 @@
 //! A region's default shards, numbered from 0, belong to no shard set and are stored in all regions. The shards of a
 //! shard set have the same numbers in every region.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_types::home::StreamHome;
 use meridian_types::limits::SHARDS;
-use meridian_types::{Lane, Origin, Priority, RegionId, RegionName, ShardId, ShardNo, ShardRange, TenantId};
+use meridian_types::{
+    Lane, Origin, Priority, RegionId, RegionName, ShardId, ShardNo, ShardRange, StreamId, TenantId,
+};
 
+use super::domains::FailoverDomain;
 use super::rows::StreamRow;
 use super::shard_set_rows::{ShardSetMembership, ShardSetRow};
 use super::state::Catalog;
@@ -136,6 +141,40 @@ impl Catalog {
             .event_storing_regions()
             .filter(|row| members.get(&row.id) == Some(&ShardSetMembership::Active));
         Some(active.map(|row| row.name.clone()).collect())
+    }
+
+    /// Returns the failover domain that covers a home stream or an ordered stream.
+    pub fn domain_of(&self, stream: StreamId) -> Option<&Arc<FailoverDomain>> {
+        if !self.homes.has_domains() {
+            return None;
+        }
+        self.homes
+            .domain(self.stream(stream)?.tenant)
+            .filter(|domain| !domain.excluded_streams.contains(&stream))
+    }
+
+    /// Returns the failover domain with which a home stream moves.
+    pub fn domain_of_home_stream(&self, stream: StreamId) -> Option<&Arc<FailoverDomain>> {
+        self.domain_of(stream).filter(|_| self.homes.get(stream).is_some())
+    }
+
+    /// Iterates over the home streams that move with a tenant's failover domain.
+    pub fn home_streams_of_domain(
+        &self,
+        tenant: TenantId,
+    ) -> impl Iterator<Item = (&Arc<StreamRow>, &Arc<StreamHome>)> {
+        let covered = self.streams_of(tenant, None).filter(|row| self.domain_of(row.id).is_some());
+        covered.filter_map(|row| Some((row, self.homes.get(row.id)?)))
+    }
+
+    /// Returns the shards in which `origin` stores the streams, groups and transactions of a tenant's failover domain.
+    pub fn shards_of_domain(&self, tenant: TenantId, origin: Origin) -> BTreeSet<ShardId> {
+        let covered = self.streams_of(tenant, None).filter(|row| self.domain_of(row.id).is_some());
+        let mut sets: Vec<_> = covered.map(|row| row.shard_set_shards).collect();
+        sets.extend(self.tenant(tenant).map(|row| row.shard_set_shards));
+        sets.dedup();
+        let ranges = sets.into_iter().filter_map(|set| self.shard_range(origin, set));
+        ranges.flat_map(ShardRange::iter).map(|no| ShardId { origin, no }).collect()
     }
 
     pub fn priority_of(&self, no: ShardNo) -> Priority {

@@ -1,0 +1,128 @@
+//! Finds the cut that ends a term of a failover domain. It contains every write that was or can still be confirmed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt as _, TryStreamExt as _};
+use meridian_metadata::catalog::{Catalog, FailoverDomain, log_ends_to_wire, regions_of_domain};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, extents_on, log_ends_in};
+use meridian_types::mutant::NodeMutant;
+use meridian_types::{Lane, NodeId, Origin, Partition, RegionId, Seq, ShardId};
+use meridian_wire::{ApiError, v1};
+
+use super::cut::{MAX_CONCURRENT_STREAM_QUERIES, choose_cut_offsets, wait_for_replicas};
+use crate::admin::Admin;
+
+const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+type LogEnds = BTreeMap<ShardId, Seq>;
+
+/// Asks a region until the leader of each shard has applied this node's catalog and has reported its log's end.
+pub(super) async fn fenced_log_ends(admin: &Admin, region: RegionId, shards: &BTreeSet<ShardId>) -> LogEnds {
+    let mut timeout = SURVEY_TIMEOUT;
+    loop {
+        let report = Box::pin(log_ends_in(admin.reads(), region, shards, timeout)).await;
+        if report.confirmed == *shards {
+            return report.ends;
+        }
+        timeout += SURVEY_TIMEOUT;
+        tokio::time::sleep(SURVEY_RETRY_DELAY).await;
+    }
+}
+
+/// Returns the cut for the pending move of `domain` to this region. Waits without a timeout.
+///
+/// # Errors
+/// A shard of this region is unreachable.
+pub(super) async fn find_domain_cut(
+    admin: &Admin,
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+) -> Result<v1::CatalogDomainCut, ApiError> {
+    let local = admin.shard_host().local_origin();
+    let shards_of = |origin| catalog.shards_of_domain(domain.tenant, origin);
+    // This region's own lanes can continue past an earlier cut.
+    let mut origins = BTreeSet::from([domain.home, local]);
+    if domain.has_started() {
+        catch_up_with_home(admin, catalog, domain).await;
+    } else {
+        origins.extend(catalog.regions().flat_map(|region| region.origins()));
+        for region in catalog
+            .event_storing_regions()
+            .filter(|region| catalog.nodes().any(|node| node.region == region.id))
+        {
+            let mut shards = shards_of(region.origin());
+            shards.retain(|shard| !catalog.shard_has_ended(*shard));
+            wait_for_replicas(admin, &fenced_log_ends(admin, region.id, &shards).await).await;
+        }
+    }
+    // The end of an ended log may have been lost with its region, so it counts as far as this region has it.
+    let (ended, mut log_ends): (LogEnds, LogEnds) = domain
+        .log_ends
+        .iter()
+        .filter(|(shard, _)| catalog.may_store_shard(local.region, shard.no))
+        .partition(|(shard, _)| catalog.shard_has_ended(**shard));
+    wait_for_replicas(admin, &log_ends).await;
+
+    let shards = origins.iter().copied().flat_map(shards_of).chain(ended.into_keys()).collect();
+    let replicas = wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards).await).await;
+    let streams = cut_streams(admin, catalog, domain, &origins, &replicas).await?;
+    // The mirrors may have grown meanwhile, and the next home needs every event of the segments.
+    log_ends.extend(fenced_log_ends(admin, local.region, &shards).await);
+    log_ends.retain(|_, seq| *seq > Seq::ZERO);
+    Ok(v1::CatalogDomainCut { streams, log_ends: log_ends_to_wire(&log_ends) })
+}
+
+/// A confirmed write has the receipts of the home and of other regions. It is therefore enough to fence and fetch the
+/// home, or else so many other regions that one of them has each write.
+async fn catch_up_with_home(admin: &Admin, catalog: &Catalog, domain: &FailoverDomain) {
+    let shards = &catalog.shards_of_domain(domain.tenant, domain.home);
+    let fetch = |region| async move {
+        wait_for_replicas(admin, &fenced_log_ends(admin, region, shards).await).await;
+    };
+    let is_home_gone = shards.iter().any(|shard| catalog.shard_has_ended(*shard));
+    let mirrors =
+        regions_of_domain(catalog, domain.tenant).into_iter().filter(|region| *region != domain.home.region);
+    let mirrors: FuturesUnordered<_> = mirrors.map(fetch).collect();
+    let needed = match NodeMutant::CutWithoutSurvey.is_enabled() {
+        true => 0,
+        false => mirrors.len().saturating_sub(domain.guaranteed_copies.saturating_sub(2) as usize),
+    };
+    let is_forced = domain.pending_move.is_some_and(|requested| requested.is_forced);
+    tokio::select! {
+        () = fetch(domain.home.region), if !is_home_gone => {}
+        _ = mirrors.take(needed).count(), if is_home_gone || (is_forced && domain.is_in_sync()) => {}
+    }
+}
+
+/// Cuts the lanes of `origins` at their ends in `replicas`.
+async fn cut_streams(
+    admin: &Admin,
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+    origins: &BTreeSet<Origin>,
+    replicas: &BTreeMap<ShardId, NodeId>,
+) -> Result<Vec<v1::CatalogEndMove>, ApiError> {
+    let mut cuts = Vec::new();
+    for (row, home) in catalog.home_streams_of_domain(domain.tenant) {
+        let mut shards = BTreeSet::new();
+        for &origin in home.origins().intersection(origins) {
+            let lanes = (0..row.settings.partitions).map(|index| Lane {
+                stream: row.id,
+                partition: Partition(index),
+                origin,
+            });
+            shards.extend(lanes.filter_map(|lane| catalog.shard_of(lane)));
+        }
+        cuts.push(async move {
+            let mut extents = Vec::new();
+            for shard in shards {
+                extents.extend(Box::pin(extents_on(admin.reads(), replicas[&shard], shard, row.id)).await?);
+            }
+            let ends = choose_cut_offsets(row.id, home, false, &extents).to_bytes().into();
+            Ok(v1::CatalogEndMove { stream_id: row.id.0, ends, ..Default::default() })
+        });
+    }
+    futures::stream::iter(cuts).buffered(MAX_CONCURRENT_STREAM_QUERIES).try_collect().await
+}

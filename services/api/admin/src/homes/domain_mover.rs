@@ -1,0 +1,157 @@
+//! Finishes the moves of failover domains to this region, and records how many regions store the writes of the domains
+//! whose home it is. Runs on the region's placement leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_metadata::catalog::{
+    CatalogChange, CommandOutcome, DomainChange, FailoverDomain, domain_move_to_wire, majority_of_domain,
+    regions_of_domain,
+};
+use meridian_types::TenantId;
+use meridian_types::home::Move;
+use meridian_wire::{ApiError, v1};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::domain_cut::{fenced_log_ends, find_domain_cut};
+use super::mover::{HOME_MOVE_POLL_INTERVAL, MOVE_RETRY_DELAY, MOVE_TIMEOUT, is_placement_leader};
+use super::probes::{REGION_UNREACHABLE_TIMEOUT, is_region_reachable};
+use crate::admin::Admin;
+
+/// A region that lags by more than this is not required again yet, because it would stall the writes.
+const MAX_REJOINING_LAG: Duration = Duration::from_secs(1);
+
+/// Proposes a change that has no effect if the domain has changed meanwhile. Returns whether it had one.
+pub(crate) async fn propose_domain_change(
+    admin: &Admin,
+    domain: &FailoverDomain,
+    change: DomainChange,
+) -> Result<bool, ApiError> {
+    let change = CatalogChange::from_domain_change(domain.tenant, Some(domain.revision), change);
+    Ok(Box::pin(admin.gateway().propose_change(change)).await? == CommandOutcome::HomesChanged(true))
+}
+
+/// Runs one task for the current revision of each domain. Never returns.
+pub async fn run_domain_moves(admin: Admin) {
+    let (mut applied, mut tasks) = (admin.catalog().watch_applied_entry_count(), JoinSet::new());
+    let mut running: BTreeMap<TenantId, (Arc<FailoverDomain>, AbortHandle)> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            Ok(()) = applied.changed() => {}
+            Some(_) = tasks.join_next() => {}
+            () = sleep(HOME_MOVE_POLL_INTERVAL) => {}
+        }
+        let (catalog, is_leader) = (admin.catalog().state(), is_placement_leader(&admin));
+        for (tenant, (previous, task)) in running.extract_if(.., |tenant, (domain, _)| {
+            !is_leader || catalog.homes().domain(*tenant) != Some(domain)
+        }) {
+            task.abort();
+            if let Some((row, domain)) = catalog.tenant(tenant).zip(catalog.homes().domain(tenant))
+                && domain.home == admin.shard_host().local_origin()
+            {
+                if domain.term != previous.term {
+                    tracing::info!(tenant = %row.name, from = catalog.origin_name(previous.home), "this region is now the tenant's home");
+                }
+                match (previous.is_in_sync(), domain.is_in_sync()) {
+                    (true, false) => {
+                        tracing::warn!(tenant = %row.name, "no other region is in sync, so this region acknowledges the tenant's writes alone")
+                    }
+                    (false, true) => {
+                        tracing::info!(tenant = %row.name, "another region is in sync, so the tenant survives the loss of a region")
+                    }
+                    _ => {}
+                }
+            }
+        }
+        for domain in catalog.homes().domains().filter(|_| is_leader) {
+            running
+                .entry(domain.tenant)
+                .or_insert_with(|| (domain.clone(), tasks.spawn(advance(admin.clone(), domain.clone()))));
+        }
+    }
+}
+
+async fn advance(admin: Admin, domain: Arc<FailoverDomain>) {
+    let move_deadline = Instant::now() + MOVE_TIMEOUT;
+    loop {
+        let step = async {
+            match Box::pin(next_change(&admin, &domain, move_deadline)).await? {
+                Some(change) => propose_domain_change(&admin, &domain, change).await,
+                None => Ok(false),
+            }
+        };
+        if let Err(error) = step.await {
+            tracing::debug!(tenant = %domain.tenant, %error, "failed to change a failover domain; retrying");
+        }
+        sleep(if domain.pending_move.is_some() { MOVE_RETRY_DELAY } else { HOME_MOVE_POLL_INTERVAL }).await;
+    }
+}
+
+async fn next_change(
+    admin: &Admin,
+    domain: &FailoverDomain,
+    move_deadline: Instant,
+) -> Result<Option<DomainChange>, ApiError> {
+    let (catalog, local) = (admin.catalog().state(), admin.shard_host().local_origin());
+    if let Some(requested) = domain.pending_move {
+        if requested.to == local.region
+            && Instant::now() < move_deadline
+            && let Ok(cut) = timeout_at(move_deadline, find_domain_cut(admin, &catalog, domain)).await
+        {
+            return Ok(Some(DomainChange::EndMove(cut?)));
+        }
+        sleep_until(move_deadline).await;
+        return Ok(Some(DomainChange::CancelMove(true)));
+    }
+    let regions = regions_of_domain(&catalog, domain.tenant);
+    if catalog.origin_has_ended(domain.home) {
+        let successor = regions.into_iter().min_by_key(|region| *region != domain.home.region);
+        let takeover = domain_move_to_wire(Move { to: local.region, is_forced: true });
+        return Ok((successor == Some(local.region)).then_some(DomainChange::BeginMove(takeover)));
+    }
+    if domain.home != local {
+        return Ok(None);
+    }
+    let (required, guaranteed) = (domain.required_copies, domain.guaranteed_copies);
+    let majority = majority_of_domain(&catalog, domain.tenant);
+    let only_mirror =
+        regions.iter().copied().find(|region| *region != local.region).filter(|_| regions.len() == 2);
+    let copies = if required > majority {
+        Some((majority, guaranteed.min(majority)))
+    } else if required < majority {
+        let is_reachable = match only_mirror {
+            Some(region) => is_region_reachable(admin, region).await,
+            None => true,
+        };
+        (is_reachable && are_copies_current(admin, domain, majority, MAX_REJOINING_LAG).await)
+            .then_some((majority, guaranteed))
+    } else if guaranteed == required && only_mirror.is_none() {
+        None
+    } else if are_copies_current(admin, domain, required, REGION_UNREACHABLE_TIMEOUT).await {
+        (guaranteed < required).then_some((required, required))
+    } else {
+        only_mirror.map(|_| (1, 1))
+    };
+    Ok(copies.map(|(required, guaranteed)| {
+        DomainChange::SetCopies(v1::CatalogDomainCopies { required, guaranteed })
+    }))
+}
+
+/// Whether `copies` regions store, within `max_lag`, everything that could be confirmed before this revision.
+async fn are_copies_current(admin: &Admin, domain: &FailoverDomain, copies: u32, max_lag: Duration) -> bool {
+    let catalog = admin.catalog().state();
+    let ends =
+        fenced_log_ends(admin, domain.home.region, &catalog.shards_of_domain(domain.tenant, domain.home))
+            .await;
+    let catch_up = async {
+        for (shard, end) in ends {
+            let mut receipts = admin.receipts().watch(shard);
+            while admin.receipts().stored_seq(&catalog, shard, copies) < Some(end) {
+                let _ = receipts.changed().await;
+            }
+        }
+    };
+    timeout(max_lag, catch_up).await.is_ok()
+}

@@ -1,0 +1,113 @@
+//! Waits until a write to a failover domain is sure to survive the loss of a region.
+
+use std::time::Duration;
+
+use meridian_metadata::catalog::{Catalog, FailoverDomain};
+use meridian_types::{Lane, Offset, Seq, ShardId, TenantId};
+use meridian_wire::{ApiError, Reason};
+use tokio::time::{Instant, timeout_at};
+
+use crate::context::NodeContext;
+
+const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The reason why a stored write was not confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unconfirmed {
+    /// The write may still be confirmed later.
+    TimedOut,
+    /// The write's term has ended. The new home knows whether it has the write.
+    HomeMoved,
+}
+
+impl From<Unconfirmed> for ApiError {
+    fn from(error: Unconfirmed) -> Self {
+        let (reason, message) = match error {
+            Unconfirmed::TimedOut => (
+                Reason::DeadlineExceeded,
+                "the write is not confirmed, because too few regions stored it in time; it may still take effect. Try again, and check `meridian lag`",
+            ),
+            Unconfirmed::HomeMoved => (
+                Reason::NotLeader,
+                "the write is not confirmed, because the tenant's home has moved; try again",
+            ),
+        };
+        ApiError::new(reason, message).retry_after(CLIENT_RETRY_DELAY)
+    }
+}
+
+/// Waits until `is_confirmed`, which must need at least the domain's required copies of the frame.
+async fn wait_until(
+    node: &NodeContext,
+    tenant: TenantId,
+    (shard, seq): (ShardId, Seq),
+    deadline: Instant,
+    is_confirmed: impl Fn(&Catalog, &FailoverDomain) -> Result<bool, Unconfirmed>,
+) -> Result<(), Unconfirmed> {
+    let mut next_chance = None;
+    loop {
+        let catalog = node.catalog().state();
+        let domain = catalog.homes().domain(tenant).ok_or(Unconfirmed::HomeMoved)?;
+        if is_confirmed(&catalog, domain)? {
+            return Ok(());
+        }
+        // Check again after registering, so that no receipt is missed.
+        match next_chance.take() {
+            None => next_chance = Some(node.receipts().next_chance(shard, domain.required_copies, seq)),
+            Some(chance) => drop(timeout_at(deadline, chance).await.map_err(|_| Unconfirmed::TimedOut)?),
+        }
+    }
+}
+
+/// Waits until the state rows up to `frame`, which this region wrote as the home in `term`, are confirmed.
+///
+/// # Errors
+/// The deadline has passed, or the term has ended.
+pub async fn confirm_rows(
+    node: &NodeContext,
+    tenant: TenantId,
+    term: u64,
+    frame: (ShardId, Seq),
+    deadline: Instant,
+) -> Result<(), Unconfirmed> {
+    let (shard, seq) = frame;
+    wait_until(node, tenant, frame, deadline, |catalog, domain| {
+        if domain.term != term || domain.home != shard.origin {
+            return Err(Unconfirmed::HomeMoved);
+        }
+        Ok(node.receipts().confirmed_seq(catalog, domain, shard) >= Some(seq))
+    })
+    .await
+}
+
+/// Waits until the batch at `offset`, which is in frame `seq`, is confirmed. Any node can wait for any region's lane.
+/// Succeeds at once unless a failover domain covers the stream.
+///
+/// # Errors
+/// The deadline has passed, or the batch is past a cut.
+pub async fn confirm_batch(
+    node: &NodeContext,
+    lane: Lane,
+    offset: Offset,
+    seq: Seq,
+    deadline: Instant,
+) -> Result<(), Unconfirmed> {
+    let catalog = node.catalog().state();
+    let Some(tenant) = catalog.domain_of(lane.stream).map(|domain| domain.tenant) else { return Ok(()) };
+    let shard = catalog.shard_of(lane).ok_or(Unconfirmed::HomeMoved)?;
+    wait_until(node, tenant, (shard, seq), deadline, |catalog, domain| {
+        let is_confirmed_by_home = || node.receipts().confirmed_seq(catalog, domain, shard) >= Some(seq);
+        match catalog.homes().get(lane.stream) {
+            // No cut excludes the events of an ordered stream, but only the home may confirm them alone.
+            None => Ok(is_confirmed_by_home()
+                || node.receipts().stored_seq(catalog, shard, domain.required_copies.max(2)) >= Some(seq)),
+            Some(_) if catalog.homes().quarantined_ranges(lane).any(|range| range.contains(&offset)) => {
+                Err(Unconfirmed::HomeMoved)
+            }
+            Some(home) if offset < home.ordered_end(lane.partition, lane.origin) => Ok(true),
+            Some(home) if home.origin != lane.origin => Err(Unconfirmed::HomeMoved),
+            Some(_) => Ok(is_confirmed_by_home()),
+        }
+    })
+    .await
+}

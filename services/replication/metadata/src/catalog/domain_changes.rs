@@ -1,0 +1,263 @@
+//! Validates and applies the commands for failover domains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_types::home::{Move, StreamHome};
+use meridian_types::{Cursor, RegionId, StreamId, TenantId, Timestamp, listed};
+use meridian_wire::v1;
+
+use super::command::DomainChange;
+use super::domains::{FailoverDomain, domain_move_from_wire, log_ends_from_wire, regions_from_wire};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::fields::field_to_u16;
+use super::home_changes::{
+    begin_domain_move, check_automatic_failover, end_home_move, regions_of_domain, start_journalled_term,
+    store_domain, stream_home_error,
+};
+use super::reply::{CommandOutcome, Reply};
+use super::rows::{StreamRow, StreamSettings};
+use super::state::Catalog;
+
+const MAX_STREAMS_IN_MESSAGE: usize = 50;
+
+pub(super) fn change_domain(
+    catalog: &mut Catalog,
+    command: v1::CatalogDomainChange,
+    now: Timestamp,
+) -> Reply {
+    let tenant = TenantId(command.tenant_id);
+    let current = catalog.homes.domain(tenant).map(|domain| FailoverDomain::clone(domain));
+    if command.revision.is_some() && command.revision != current.as_ref().map(|domain| domain.revision) {
+        return Ok(CommandOutcome::HomesChanged(false));
+    }
+    let change =
+        command.change.ok_or_else(|| malformed_error("the command contains no change of a domain"))?;
+    let mut next = catalog.clone();
+    match (change, current) {
+        (DomainChange::Put(settings), None) => create_domain(&mut next, tenant, &settings)?,
+        (_, None) => {}
+        (DomainChange::Put(settings), Some(domain)) => update_domain(&mut next, domain, &settings)?,
+        (DomainChange::Delete(_), Some(domain)) => {
+            end_move(&mut next, domain, None, now)?;
+            delete_domain(&mut next, tenant);
+        }
+        (DomainChange::BeginMove(requested), Some(domain)) => {
+            begin_domain_move(&mut next, domain, domain_move_from_wire(requested)?)?;
+        }
+        (DomainChange::EndMove(cut), Some(domain)) => end_move(&mut next, domain, Some(cut), now)?,
+        (DomainChange::CancelMove(_), Some(domain)) => end_move(&mut next, domain, None, now)?,
+        (DomainChange::SetCopies(copies), Some(domain)) => set_copies(&mut next, domain, copies)?,
+    }
+    let changed = next.homes.domain_revision != catalog.homes.domain_revision;
+    *catalog = next;
+    Ok(CommandOutcome::HomesChanged(changed))
+}
+
+/// Checks everything that a new failover domain needs, except that its streams have one home.
+///
+/// # Errors
+/// The cluster or the tenant has too few regions, or a stream that is not excluded cannot be covered.
+pub fn check_may_survive(
+    catalog: &Catalog,
+    tenant: TenantId,
+    excluded: &BTreeSet<StreamId>,
+) -> Result<(), CatalogError> {
+    let Some(name) = catalog.tenant(tenant).filter(|_| tenant != TenantId::SYSTEM).map(|row| &row.name)
+    else {
+        return Err(catalog_error(
+            Code::TenantNotFound,
+            format!("tenant {tenant} does not exist, or is the system tenant"),
+        ));
+    };
+    check_automatic_failover(catalog, true)?;
+    if regions_of_domain(catalog, tenant).len() < 2 {
+        return Err(stream_home_error(format!(
+            "tenant {name} cannot survive the loss of a region, because only one region stores it; use a tenant with two or more regions"
+        )));
+    }
+    let uncovered: Vec<_> = catalog
+        .streams_of(tenant, None)
+        .filter(|row| !excluded.contains(&row.id))
+        .filter(|row| catalog.homes.home_of_any_stream(row.id).is_none() || !row.settings.regions.is_empty())
+        .collect();
+    if uncovered.is_empty() {
+        return Ok(());
+    }
+    let mut names: Vec<String> =
+        uncovered.iter().take(MAX_STREAMS_IN_MESSAGE).map(|row| row.name.to_string()).collect();
+    names.extend(
+        (uncovered.len() > names.len()).then(|| format!("and {} more", uncovered.len() - names.len())),
+    );
+    Err(stream_home_error(format!(
+        "tenant {name} cannot survive the loss of a region, because these streams have no home or have regions of their own: {}. \
+         Delete them, or leave them out with --exclude-streams",
+        listed(&names)
+    )))
+}
+
+fn create_domain(
+    catalog: &mut Catalog,
+    tenant: TenantId,
+    settings: &v1::CatalogDomainSettings,
+) -> Result<(), CatalogError> {
+    let excluded_streams = settings.excluded_streams.iter().copied().map(StreamId).collect();
+    check_may_survive(catalog, tenant, &excluded_streams)?;
+    let region = RegionId(field_to_u16("region", settings.home_region)?);
+    let home = catalog
+        .region(region)
+        .ok_or_else(|| malformed_error(format!("region {region} does not exist")))?
+        .origin();
+    let is_elsewhere =
+        |stream| catalog.homes.get(stream).is_some_and(|other| !other.accepts_events_from(home));
+    if let Some(row) = catalog
+        .streams_of(tenant, None)
+        .find(|row| !excluded_streams.contains(&row.id) && is_elsewhere(row.id))
+    {
+        return Err(stream_home_error(format!(
+            "the home of stream {} is moving, or is not region {}; try again",
+            row.name,
+            catalog.origin_name(home)
+        )));
+    }
+    let domain = FailoverDomain {
+        tenant,
+        home,
+        term: 0,
+        revision: 0,
+        pending_move: None,
+        preferred_regions: regions_from_wire(&settings.preferred_regions)?,
+        excluded_streams,
+        required_copies: majority_of_domain(catalog, tenant),
+        guaranteed_copies: 1,
+        log_ends: BTreeMap::new(),
+    };
+    begin_domain_move(catalog, domain, Move { to: region, is_forced: false }).map(drop)
+}
+
+/// Returns the number of regions that form a majority of a failover domain's regions.
+pub fn majority_of_domain(catalog: &Catalog, tenant: TenantId) -> u32 {
+    regions_of_domain(catalog, tenant).len() as u32 / 2 + 1
+}
+
+fn update_domain(
+    catalog: &mut Catalog,
+    domain: FailoverDomain,
+    settings: &v1::CatalogDomainSettings,
+) -> Result<(), CatalogError> {
+    if let Some(row) = settings
+        .excluded_streams
+        .iter()
+        .map(|id| StreamId(*id))
+        .filter(|id| !domain.excluded_streams.contains(id))
+        .find_map(|id| catalog.stream(id))
+    {
+        return Err(stream_home_error(format!(
+            "cannot exclude stream {}, which is already covered; run `meridian tenant update --survive none` first",
+            row.name
+        )));
+    }
+    let preferred_regions = regions_from_wire(&settings.preferred_regions)?;
+    if preferred_regions != domain.preferred_regions {
+        store_domain(catalog, FailoverDomain { preferred_regions, ..domain });
+    }
+    Ok(())
+}
+
+pub(super) fn delete_domain(catalog: &mut Catalog, tenant: TenantId) {
+    if catalog.homes.domains.remove_mut(&tenant) {
+        catalog.homes.domain_revision = catalog.revision + 1;
+    }
+}
+
+/// Finishes the pending move at `cut`, or cancels it. Cancelling the first move deletes the domain.
+fn end_move(
+    catalog: &mut Catalog,
+    mut domain: FailoverDomain,
+    cut: Option<v1::CatalogDomainCut>,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
+    let Some(requested) = domain.pending_move.take() else { return Ok(()) };
+    let regions = regions_of_domain(catalog, domain.tenant);
+    let target = catalog
+        .region(requested.to)
+        .filter(|region| regions.contains(&region.id))
+        .map(|region| region.origin());
+    let mut ends = None;
+    if let Some((cut, target)) = cut.zip(target) {
+        (domain.home, domain.term, domain.log_ends) =
+            (target, catalog.revision + 1, log_ends_from_wire(&cut.log_ends)?);
+        if requested.is_forced && regions.len() <= 2 {
+            (domain.required_copies, domain.guaranteed_copies) = (1, 1);
+        }
+        ends = Some(
+            cut.streams.into_iter().map(|end| (StreamId(end.stream_id), end)).collect::<BTreeMap<_, _>>(),
+        );
+    }
+    for (row, home) in catalog.clone().home_streams_of_domain(domain.tenant) {
+        let no_new_events =
+            || v1::CatalogEndMove { ends: Cursor::start(row.id).to_bytes().into(), ..Default::default() };
+        let end = ends.as_mut().map(|ends| ends.remove(&row.id).unwrap_or_else(no_new_events));
+        if end.is_some() && !home.automatic_failover {
+            catalog.homes.insert(row.id, StreamHome { automatic_failover: true, ..StreamHome::clone(home) });
+        }
+        end_home_move(
+            catalog,
+            &v1::CatalogEndMove { stream_id: row.id.0, revision: home.revision, ..end.unwrap_or_default() },
+            now,
+        )?;
+        if !catalog.homes.get(row.id).is_some_and(|home| home.accepts_events_from(domain.home)) {
+            return Err(malformed_error(format!("stream {} cannot follow the home of its tenant", row.name)));
+        }
+    }
+    if domain.has_started() {
+        store_domain(catalog, domain);
+    } else {
+        delete_domain(catalog, domain.tenant);
+    }
+    Ok(())
+}
+
+/// More copies can be guaranteed only after they have been required, because the home must first catch them up.
+fn set_copies(
+    catalog: &mut Catalog,
+    domain: FailoverDomain,
+    copies: v1::CatalogDomainCopies,
+) -> Result<(), CatalogError> {
+    let v1::CatalogDomainCopies { required, guaranteed } = copies;
+    if !(1..=required.min(domain.required_copies)).contains(&guaranteed) {
+        return Err(malformed_error(format!(
+            "cannot guarantee {guaranteed} copies before they are required"
+        )));
+    }
+    if domain.pending_move.is_none() {
+        store_domain(
+            catalog,
+            FailoverDomain { required_copies: required, guaranteed_copies: guaranteed, ..domain },
+        );
+    }
+    Ok(())
+}
+
+/// Checks the settings of a stream that a failover domain covers.
+pub(super) fn check_covered_stream(name: &str, settings: &StreamSettings) -> Result<(), CatalogError> {
+    if settings.regions.is_empty() {
+        return Ok(());
+    }
+    Err(stream_home_error(format!(
+        "stream {name} cannot have regions of its own, because it fails over with its tenant; restrict the tenant, or use another tenant"
+    )))
+}
+
+/// Gives a new stream the home of its tenant's failover domain, if there is one, or records that it is excluded.
+pub(super) fn add_stream_to_domain(catalog: &mut Catalog, stream: &StreamRow, is_covered: bool) {
+    let Some(domain) = catalog.homes.domain(stream.tenant) else { return };
+    if is_covered {
+        let home = StreamHome { pending_move: domain.pending_move, ..StreamHome::new(domain.home, true) };
+        start_journalled_term(catalog, stream.id, &home, None);
+        catalog.homes.insert(stream.id, home);
+    } else {
+        let mut domain = FailoverDomain::clone(domain);
+        domain.excluded_streams.insert(stream.id);
+        store_domain(catalog, domain);
+    }
+}

@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use meridian_sdk::{Admin, Client, ClientOptions};
 use meridian_sim_hosts::control::{self, Exit, Fault, Host, Impairment, ProcessId, Program};
+use rand::seq::SliceRandom as _;
 use tokio::sync::{Barrier, Notify, SetOnce};
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +23,7 @@ use crate::violation::{Invariant, Violation};
 pub const CLIENT_HOST: Host = Host::LOCALHOST;
 /// A link to the `meridian` binary. Its name is the same in every run, so the binary's location cannot affect one.
 pub const SERVER_LINK: &str = "./meridian";
-pub const TENANTS: [&str; 2] = ["red", "blue"];
+const TENANTS: [&str; 2] = ["red", "blue"];
 const OWNER_KEY_FILE: &str = "owner.key";
 
 pub struct Cluster {
@@ -34,6 +36,11 @@ pub struct Cluster {
     pub write_confirmed: Notify,
     pub is_last_block_damaged: Cell<bool>,
     pub possible_forced_failovers: Cell<u32>,
+    /// Set while `--survive region` is known to be in force.
+    pub surviving_since: Cell<Option<Instant>>,
+    pub was_survival_switched_off: Cell<bool>,
+    /// The region that stays down. It is set before `healed_at`.
+    pub lost_region: SetOnce<String>,
     /// The tenant, name and partition count of each stream that may grow.
     pub growing_streams: RefCell<Vec<(&'static str, String, u32)>>,
     started_at: Instant,
@@ -44,6 +51,10 @@ pub struct CommandOutput {
     pub exit: Exit,
     pub stdout: String,
     pub stderr: String,
+}
+
+fn owner_key() -> String {
+    format!("mk_{}_{}", "1".repeat(16), "2".repeat(64))
 }
 
 fn spawn(host: Host, args: &str, [stdout, stderr]: [PathBuf; 2]) -> ProcessId {
@@ -62,6 +73,9 @@ impl Cluster {
             write_confirmed: Notify::new(),
             is_last_block_damaged: Cell::default(),
             possible_forced_failovers: Cell::default(),
+            surviving_since: Cell::default(),
+            was_survival_switched_off: Cell::default(),
+            lost_region: SetOnce::new(),
             growing_streams: RefCell::default(),
             started_at: Instant::now(),
             command_count: Cell::default(),
@@ -74,6 +88,45 @@ impl Cluster {
 
     pub fn hosts(&self, matches: impl Fn(&Node) -> bool) -> Vec<Host> {
         self.nodes.iter().filter(|node| matches(node)).map(|node| node.host).collect()
+    }
+
+    pub fn is_lost(&self, region: &str) -> bool {
+        self.lost_region.get().is_some_and(|lost| lost == region)
+    }
+
+    /// The plan's regions, except for one that stays down.
+    pub fn live_regions(&self) -> Vec<&'static str> {
+        self.plan.region_names().iter().copied().filter(|region| !self.is_lost(region)).collect()
+    }
+
+    /// The tenants that have workloads.
+    pub fn tenants(&self) -> Vec<&'static str> {
+        match self.plan.authentication {
+            true => TENANTS.into_iter().take(self.plan.workloads.len()).collect(),
+            false => vec!["default"],
+        }
+    }
+
+    /// Whether `--survive region` has been in force from `time` until now.
+    pub fn has_survived_since(&self, time: Instant) -> bool {
+        self.surviving_since.get().is_some_and(|since| since <= time)
+    }
+
+    pub fn client(&self, region: &str, tenant: &str, api_key: Option<&str>) -> Client {
+        let options =
+            ClientOptions { tenant: tenant.parse().expect("a valid name"), ..ClientOptions::default() };
+        let mut endpoints: Vec<_> = self.nodes_in(region).map(Node::endpoint).collect();
+        endpoints.shuffle(&mut rand::rng());
+        let client = Client::connect(endpoints, options).expect("the endpoints are valid");
+        match api_key {
+            Some(key) => client.with_api_key(&key.parse().expect("the key is valid")),
+            None => client,
+        }
+    }
+
+    /// Connects to the first tenant as the cluster's owner.
+    pub fn admin(&self, region: &str) -> Admin {
+        self.client(region, self.tenants()[0], self.plan.authentication.then(owner_key).as_deref()).admin()
     }
 
     fn timestamped(&self, line: impl Display) -> String {
@@ -135,7 +188,7 @@ impl Cluster {
             let added_latency = Some(Duration::from_millis(self.plan.round_trip_ms) / 2);
             control::inject(Fault::Network(Impairment { from, to, added_latency }, Duration::MAX));
         }
-        fs::write(OWNER_KEY_FILE, format!("mk_{}_{}", "1".repeat(16), "2".repeat(64)))
+        fs::write(OWNER_KEY_FILE, owner_key())
             .and_then(|()| fs::set_permissions(OWNER_KEY_FILE, fs::Permissions::from_mode(0o600)))
             .expect("the key is written");
         let key = if self.plan.authentication {

@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
-use meridian_sdk::{Client, ClientOptions};
-use rand::seq::SliceRandom as _;
+use meridian_sdk::Client;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, TENANTS};
-use crate::node::{KAFKA_PORT, Node};
+use crate::cluster::Cluster;
+use crate::node::KAFKA_PORT;
 use crate::plan::{Action, StreamKind};
 use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
@@ -33,7 +32,8 @@ pub struct Context {
 
 impl Context {
     pub fn new(cluster: Rc<Cluster>, index: usize) -> Self {
-        let tenant = if cluster.plan.authentication { TENANTS[index % TENANTS.len()] } else { "default" };
+        let tenants = cluster.tenants();
+        let tenant = tenants[index % tenants.len()];
         let api_key = std::fs::read_to_string(format!("{tenant}.key")).ok().map(|key| key.trim().to_owned());
         Self {
             cluster,
@@ -54,20 +54,45 @@ impl Context {
         self.cluster.plan.region_names()
     }
 
+    /// The result does not change after the faults have ended.
+    pub fn live_regions(&self) -> Vec<&'static str> {
+        self.cluster.live_regions()
+    }
+
     pub fn random_region(&self) -> &'static str {
-        self.regions()[rand::random_range(0..self.regions().len())]
+        let regions = self.live_regions();
+        regions[rand::random_range(0..regions.len())]
+    }
+
+    /// Runs a client of `region` until it finishes, or is lost with the region.
+    pub async fn run_until_lost(&self, region: &str, client: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = client => {}
+            true = async { self.cluster.lost_region.wait().await == region } => {}
+        }
+    }
+
+    /// Whether `--survive region` is in force now.
+    pub fn is_surviving(&self) -> bool {
+        self.cluster.surviving_since.get().is_some()
+    }
+
+    /// Whether `--survive region` has covered every fault so far, so that a forced move excuses nothing.
+    pub fn is_strict(&self) -> bool {
+        self.cluster.plan.survives && !self.cluster.was_survival_switched_off.get()
     }
 
     /// Returns a name that is unique within the tenant. The two tenants deliberately use the same names.
     pub fn name(&self, suffix: &str) -> String {
-        let tenant_count = if self.cluster.plan.authentication { TENANTS.len() } else { 1 };
-        format!("w{}-{suffix}", self.index / tenant_count)
+        format!("w{}-{suffix}", self.index / self.cluster.tenants().len())
     }
 
     pub async fn create_stream(&self, suffix: &str, partitions: u32) -> Result<String, Violation> {
         let (name, plan, home) = (self.name(suffix), &self.cluster.plan, self.regions()[0]);
         let kind = match self.kind() {
             StreamKind::Regional => String::new(),
+            StreamKind::Home if self.is_surviving() => String::new(),
             StreamKind::Home if plan.automatic_failover => format!("--home {home} --automatic-failover"),
             StreamKind::Home => format!("--home {home}"),
             StreamKind::Ordered => format!("--home {home} --order global"),
@@ -93,7 +118,7 @@ impl Context {
 
     /// The region that each forced move of `stream` replaced, and when, by the new home's clock.
     pub async fn forced_moves(&self, stream: &str) -> Vec<(String, SystemTime)> {
-        let description = self.command(self.regions()[0], &format!("stream get {stream} --json")).await;
+        let description = self.command(self.live_regions()[0], &format!("stream get {stream} --json")).await;
         let description: Value = serde_json::from_str(&description.unwrap_or_default()).unwrap_or_default();
         let segments = description["home"]["segments"].as_array().into_iter().flatten();
         let parse = |segment: &Value| {
@@ -123,16 +148,7 @@ impl Context {
     }
 
     pub fn client(&self, region: &str) -> Client {
-        let options =
-            ClientOptions { tenant: self.tenant.parse().expect("a valid name"), ..ClientOptions::default() };
-        let mut endpoints: Vec<_> = self.cluster.nodes_in(region).map(Node::endpoint).collect();
-        endpoints.shuffle(&mut rand::rng());
-        let client = Client::connect(endpoints, options);
-        let client = client.expect("the endpoints are valid");
-        match self.api_key() {
-            Some(key) => client.with_api_key(&key.parse().expect("the command wrote a valid key")),
-            None => client,
-        }
+        self.cluster.client(region, self.tenant, self.api_key())
     }
 
     pub fn kafka_brokers(&self, region: &str) -> Vec<SocketAddr> {
@@ -167,18 +183,20 @@ impl Context {
         }
     }
 
-    /// Whether an operator may have forced a failover so far, or a fault may have caused an automatic one.
+    /// Whether an operator may have forced a failover so far, or a fault may have caused an automatic one, without
+    /// the protection of `--survive region`.
     pub fn may_have_forced_failover(&self) -> bool {
-        self.cluster.possible_forced_failovers.get() > 0
+        !self.is_strict() && self.cluster.possible_forced_failovers.get() > 0
     }
 
     /// Whether a group or queue has changed region without a handover so far. Reads the nodes' logs, because a group can
     /// move away and back while its clients stay.
     pub fn had_inexact_takeover(&self, group: &str) -> bool {
-        self.cluster.nodes.iter().any(|node| {
-            let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
-            log.lines().any(|line| line.contains(INEXACT_TAKEOVER_WARNING) && line.contains(group))
-        })
+        !self.is_strict()
+            && self.cluster.nodes.iter().any(|node| {
+                let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
+                log.lines().any(|line| line.contains(INEXACT_TAKEOVER_WARNING) && line.contains(group))
+            })
     }
 
     pub fn has_clock_jumps(&self) -> bool {

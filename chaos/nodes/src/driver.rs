@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::plan::{FAULT_PERIOD_MS, Plan};
 use crate::report::{Failure, Report};
 use crate::violation::Violation;
-use crate::{steps, workloads};
+use crate::{rounds, steps, workloads};
 
 #[tokio::main(flavor = "current_thread")]
 pub async fn run(plan: Plan, log_level: &str) -> Report {
@@ -35,9 +35,18 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     if cluster.plan.authentication {
         cluster.create_tenants().await?;
     }
+    if cluster.plan.survives {
+        Box::pin(rounds::prepare(cluster)).await?;
+    }
     let steps = async {
         cluster.prepared.wait().await;
-        let steps = join_all(cluster.plan.steps.iter().map(|step| steps::run(cluster, step)));
+        let steps = async {
+            if cluster.plan.survives {
+                Box::pin(rounds::run(cluster)).await;
+            } else {
+                join_all(cluster.plan.steps.iter().map(|step| steps::run(cluster, step))).await;
+            }
+        };
         tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)));
         cluster.add_to_timeline("all faults have ended");
         cluster.healed_at.set(Instant::now()).expect("the faults end once");

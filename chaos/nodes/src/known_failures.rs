@@ -16,6 +16,7 @@ struct KnownFailure {
     trigger: fn(&Plan, &Failure) -> bool,
 }
 
+/// `--survive region` excludes these, unless the plan switches it off.
 const FAILOVER: &[KnownFailure] = &[
     KnownFailure {
         name: "a region whose catalog lags behind its mirrors shows events at other Kafka offsets",
@@ -38,19 +39,20 @@ const FAILOVER: &[KnownFailure] = &[
         trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
     },
     KnownFailure {
-        name: "a key loses its order across added partitions, after a clock jump or in a trimmed stream",
-        invariants: &[KeysStayInOrder],
-        trigger: |plan, failure| {
-            plan.has(AddPartitions)
-                && (plan.has(ClockJump) || matches!(failure.workload, Some((Retention, Home | Ordered))))
-        },
-    },
-    KnownFailure {
         name: "a transactional consumer group changes region without its latest offsets",
         invariants: &[InputIsProcessedOnce],
         trigger: |_, failure| failure.follows(ConsumersChangedRegion),
     },
 ];
+
+const KEY_ORDER: &[KnownFailure] = &[KnownFailure {
+    name: "a key loses its order across added partitions, after a clock jump or in a trimmed stream",
+    invariants: &[KeysStayInOrder],
+    trigger: |plan, failure| {
+        plan.has(AddPartitions)
+            && (plan.has(ClockJump) || matches!(failure.workload, Some((Retention, Home | Ordered))))
+    },
+}];
 
 const DISKS_AND_BACKUPS: &[KnownFailure] = &[
     KnownFailure {
@@ -82,8 +84,23 @@ const DISKS_AND_BACKUPS: &[KnownFailure] = &[
 
 /// One failure can have several causes.
 pub fn matching(plan: &Plan, failure: &Failure) -> Vec<&'static str> {
-    let matches = FAILOVER.iter().chain(DISKS_AND_BACKUPS).filter(|known| {
+    let failover = FAILOVER.iter().filter(|_| !plan.survives || plan.has(SurviveNone));
+    let matches = failover.chain(KEY_ORDER).chain(DISKS_AND_BACKUPS).filter(|known| {
         known.invariants.contains(&failure.violation.invariant) && (known.trigger)(plan, failure)
     });
     matches.map(|known| known.name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forced_move_excuses_nothing_in_a_surviving_plan() {
+        let mut failure = Failure::from(ReadersAgree.violated("the same entries at other offsets"));
+        failure.circumstances.insert(ForcedMove);
+        for survives in [false, true] {
+            assert_eq!(matching(&Plan { survives, ..Plan::from_seed(0) }, &failure).is_empty(), survives);
+        }
+    }
 }

@@ -10,9 +10,11 @@ mod node;
 mod plan;
 mod recoveries;
 mod report;
+mod rounds;
 mod run;
 mod search;
 mod steps;
+mod survival;
 mod violation;
 mod workloads;
 

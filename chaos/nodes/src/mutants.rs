@@ -28,6 +28,11 @@ const MUTANTS: &[Target] = &[
     (QueueReadsOn, Queue, &["1 x 3", "PowerLoss"]),
     (LettersNotNoted, Queue, &["1 x 3", "PowerLoss"]),
     (RowsTornApart, Queue, &["1 x 1"]),
+    (ConfirmedByHomeAlone, Events, &["survives", "Events on Home", "3 x 1", "Isolate home"]),
+    (ReceiptsNotFenced, Events, &["survives", "Events on Home", "3 x 1", "OneWayPartition successor to home"]),
+    (CutWithoutSurvey, Events, &["survives", "Events on Home", "3 x 1", "OneWayPartition home"]),
+    (ReadsUnconfirmed, Events, &["survives", "Events on Home", "3 x 1", "Isolate home"]),
+    (RowsNotConfirmed, Queue, &["survives", "Queue on Home", "3 x 1", "Isolate home"]),
 ];
 
 pub fn find(name: &str) -> Result<Target, Error> {
@@ -63,6 +68,7 @@ impl Hunt {
             matches!(plan.workloads[..], [(only, _)] if only == workload)
                 // Damage can cause the same failures as a mutant.
                 && !plan.has(Action::Corrupt)
+                && plan.survives == texts.contains(&"survives")
                 && texts.iter().all(|text| plan.mentions(text))
         });
         for (count, plan) in (1..=self.seeds.get()).zip(plans) {

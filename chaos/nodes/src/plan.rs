@@ -1,5 +1,7 @@
 //! The plan of one run. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
 
+mod survival;
+
 use std::fmt;
 
 use rand::rngs::Xoshiro256PlusPlus;
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub const WITNESS_REGION: &str = "witness";
 pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
-/// Steps start within this time, and workloads run for at least as long.
+/// Steps start within this time, unless they run in rounds. Workloads run for at least as long.
 pub const FAULT_PERIOD_MS: u64 = 15_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,6 +34,12 @@ pub struct Plan {
     /// Whether the bank makes the mirrors of one of the first region's shards lag behind the others.
     #[serde(default)]
     pub lagging_shard: bool,
+    /// Whether the tenants have `--survive region`. The steps then run in rounds, and can name roles instead of regions.
+    #[serde(default)]
+    pub survives: bool,
+    /// The tenants' `--prefer-regions`.
+    #[serde(default)]
+    pub preferred_regions: Vec<String>,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -56,14 +64,20 @@ pub enum StreamKind {
     Ordered,
 }
 
-/// A step undoes its own fault, so any subset of a plan's steps is a valid plan.
+/// A step undoes its own fault or comes last, so any subset of a plan's steps is a valid plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
-    /// Counted from the moment when all workloads are prepared, a few seconds into the timeline.
+    /// Consecutive steps with the same number form a round, which starts after the previous one has ended.
+    #[serde(default)]
+    pub round: u32,
+    /// Counted from the start of the round. The first starts when all workloads are prepared.
     pub at_ms: u64,
     /// Delays the step until the server next confirms a write.
     pub after_confirmation: bool,
+    /// Delays the step until its region is taking over a tenant.
+    #[serde(default)]
+    pub during_takeover: bool,
     /// How long the fault lasts.
     pub for_ms: u64,
     pub action: Action,
@@ -97,15 +111,42 @@ pub enum Action {
     ForcedFailover,
     PauseLink,
     LimitLink,
+    /// A planned move with `tenant update --home`.
+    MoveTenant,
+    Failback,
+    /// Repeatedly cuts the nodes off from the other region, or from all other nodes.
+    FlapLinks,
+    /// Stops the region for good, unless it is the home of a tenant that is out of sync.
+    LoseRegion,
+    SurviveRegion,
+    SurviveNone,
 }
 
 impl Action {
+    /// The actions of any plan. Changing this list changes the plans of all seeds.
     #[rustfmt::skip]
-    pub const ALL: [Self; 17] = [
+    const GENERAL: [Self; 17] = [
         Self::Kill, Self::PowerLoss, Self::Terminate, Self::Pause, Self::Isolate, Self::OneWayPartition,
         Self::LoseResponses, Self::SlowLinks, Self::ResetConnections, Self::ClockJump, Self::FullDisk, Self::Corrupt,
         Self::AddPartitions, Self::PlannedFailover, Self::ForcedFailover, Self::PauseLink, Self::LimitLink,
     ];
+    /// The actions that only surviving plans have.
+    const SURVIVAL: [Self; 6] = [
+        Self::MoveTenant,
+        Self::Failback,
+        Self::FlapLinks,
+        Self::LoseRegion,
+        Self::SurviveRegion,
+        Self::SurviveNone,
+    ];
+
+    pub fn all() -> impl Iterator<Item = Self> {
+        Self::GENERAL.into_iter().chain(Self::SURVIVAL)
+    }
+
+    fn is_move(self) -> bool {
+        self.is_failover() || matches!(self, Self::MoveTenant | Self::Failback)
+    }
 
     pub fn is_failover(self) -> bool {
         matches!(self, Self::PlannedFailover | Self::ForcedFailover)
@@ -117,7 +158,7 @@ impl Action {
     }
 
     fn needs_two_regions(self) -> bool {
-        self.is_failover() || matches!(self, Self::PauseLink | Self::LimitLink)
+        self.is_move() || matches!(self, Self::PauseLink | Self::LimitLink)
     }
 }
 
@@ -170,6 +211,8 @@ impl Plan {
             steps: Vec::new(),
             resolution_ms: 0,
             lagging_shard: false,
+            survives: false,
+            preferred_regions: Vec::new(),
             mutant: None,
         };
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
@@ -191,6 +234,9 @@ impl Plan {
             && plan.shards_per_region > 1
             && plan.steps.iter().any(|step| step.action.is_failover())
             && random.random_bool(0.8);
+        if seed % 5 >= 3 && plan.can_survive() {
+            plan.add_survival(random);
+        }
         plan
     }
 
@@ -205,7 +251,7 @@ impl Plan {
 
     fn add_steps(&mut self, random: &mut Xoshiro256PlusPlus) {
         use Action::*;
-        let possible = Action::ALL.into_iter().filter(|&action| {
+        let possible = Action::GENERAL.into_iter().filter(|&action| {
             (self.regions > 1 || !action.needs_two_regions())
                 && (self.nodes_per_region >= 3 || action != Corrupt)
         });
@@ -249,7 +295,9 @@ impl Plan {
                 pick(random, &[1_000, 6_000, 18_000])
             };
             let step = Step {
+                round: 0,
                 at_ms,
+                during_takeover: false,
                 after_confirmation: !action.needs_two_regions() && random.random_bool(0.6),
                 for_ms: random.random_range(longest_ms / 2..longest_ms),
                 action,
@@ -326,8 +374,11 @@ impl Plan {
                 "the Regions workload runs once, on a Regional stream, with two or more regions".into()
             );
         }
+        self.validate_survival()?;
         let exists = |step: &&Step| {
-            let has_region = |name: &str| self.region_names().contains(&name);
+            let has_region = |name: &str| {
+                self.region_names().contains(&name) || (self.survives && survival::ROLES.contains(&name))
+            };
             let is_witness = self.witness && step.region == WITNESS_REGION && step.action != Action::Corrupt;
             (has_region(&step.region) || is_witness)
                 && has_region(&step.other_region)
@@ -375,6 +426,7 @@ impl fmt::Display for Plan {
             (self.automatic_failover, "automatic failover"),
             (self.authentication, "authentication"),
             (self.lagging_shard, "lagging shard"),
+            (self.survives, "survives"),
         ];
         options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
@@ -385,7 +437,7 @@ impl fmt::Display for Plan {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.action)?;
-        if self.action == Action::AddPartitions {
+        if matches!(self.action, Action::AddPartitions | Action::SurviveRegion | Action::SurviveNone) {
             return Ok(());
         }
         write!(f, " {}", self.region)?;
@@ -393,8 +445,11 @@ impl fmt::Display for Step {
         if self.action.needs_two_regions() || self.action == Action::OneWayPartition {
             write!(f, " to {}", self.other_region)?;
         }
-        if !self.action.is_failover() && self.action != Action::ResetConnections {
+        if !self.action.is_move() && !matches!(self.action, Action::ResetConnections | Action::LoseRegion) {
             write!(f, " for {} ms", self.for_ms)?;
+        }
+        if self.during_takeover {
+            write!(f, " during a takeover")?;
         }
         Ok(())
     }
@@ -408,9 +463,20 @@ mod tests {
     fn seeds_give_valid_plans_with_every_action() {
         let plans: Vec<_> = (0..500).map(Plan::from_seed).collect();
         plans.iter().for_each(|plan| plan.validate().unwrap());
-        for action in Action::ALL {
+        for action in Action::all() {
             assert!(plans.iter().any(|plan| plan.has(action)), "{action:?}");
         }
+    }
+
+    #[test]
+    fn a_plan_file_needs_no_survival_fields() {
+        let plan = Plan::from_seed(0);
+        let json = serde_json::to_string(&plan).unwrap();
+        let fields =
+            [r#""survives":false,"preferred_regions":[],"#, r#""round":0,"#, r#""during_takeover":false,"#];
+        assert!(fields.iter().all(|field| json.contains(field)), "{json}");
+        let json = fields.iter().fold(json, |json, field| json.replace(field, ""));
+        assert_eq!(serde_json::from_str::<Plan>(&json).unwrap(), plan);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::node::Node;
 use crate::plan::Plan;
 
 /// A name for the report, and a part of the message.
-const RECOVERIES: [(&str, &str); 14] = [
+const RECOVERIES: [(&str, &str); 15] = [
     ("Raft leader elected", "Raft leader elected"),
     ("shard leader elected", "shard leader elected"),
     ("shards handed over", "shard handover finished"),
@@ -18,6 +18,7 @@ const RECOVERIES: [(&str, &str); 14] = [
     ("disk reserve released", "released part of its reserved space"),
     ("write waited for disk space", "is waiting for disk space"),
     ("home moved", "this region is now the stream's home"),
+    ("tenant out of sync", "no other region is in sync, so"),
     ("late events appended", "appended late events"),
     ("voters changed", "changed the regions that vote"),
     ("group or queue failed over", "a global group is failing over"),

@@ -29,8 +29,10 @@ pub enum Error {
         "invalid plan {path}: {reason}; pass a seed, or a file with the fields in chaos/nodes/src/plan.rs"
     )]
     Plan { path: PathBuf, reason: String },
-    #[error("no plan has all of {0:?}; pass --with a text from a plan's first line, or the name of a step")]
-    NoSuchPlan(Vec<String>),
+    #[error(
+        "no plan has all of {0:?} and none of {1:?}; pass a text from a plan's first line, or the name of a step"
+    )]
+    NoSuchPlan(Vec<String>, Vec<String>),
     #[error("there is no mutant named {0}; choose one from chaos/nodes/src/mutants.rs")]
     NoSuchMutant(String),
     #[error("cannot find the server {path}: {source}; run `make build`, or correct MERIDIAN_BIN")]

@@ -22,6 +22,9 @@ pub struct Search {
     /// Skips the seeds whose plan lacks this text, such as "3 x 1", "Bank on Home" or "Isolate". Repeatable.
     #[arg(long, value_name = "TEXT")]
     with: Vec<String>,
+    /// Skips the seeds whose plan has this text, such as "survives". Repeatable.
+    #[arg(long, value_name = "TEXT")]
+    without: Vec<String>,
     /// Prints the timelines of known failures too.
     #[arg(long)]
     show_known: bool,
@@ -70,13 +73,17 @@ impl Search {
         let has_time = |_: &u64| {
             self.minutes.is_none_or(|limit| started_at.elapsed().as_secs() / 60 < limit.get().into())
         };
-        let is_wanted = |seed: &u64| self.with.iter().all(|text| Plan::from_seed(*seed).mentions(text));
+        let is_wanted = |seed: &u64| {
+            let plan = Plan::from_seed(*seed);
+            self.with.iter().all(|text| plan.mentions(text))
+                && !self.without.iter().any(|text| plan.mentions(text))
+        };
         if !(0..100_000).any(|seed| is_wanted(&seed)) {
-            return Err(Error::NoSuchPlan(self.with.clone()));
+            return Err(Error::NoSuchPlan(self.with.clone(), self.without.clone()));
         }
         let seeds =
             Mutex::new((from..=u64::MAX).filter(is_wanted).take(self.seeds.get()).take_while(has_time));
-        let coverage = Action::ALL.map(|action| (format!("step: {action:?}"), 0)).into();
+        let coverage = Action::all().map(|action| (format!("step: {action:?}"), 0)).collect();
         let totals = Mutex::new(Totals { coverage, ..Totals::default() });
         let allowed = sched_getaffinity(None).map_err(std::io::Error::from)?;
         let cpus: Vec<_> = (0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).collect();

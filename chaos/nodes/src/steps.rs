@@ -5,15 +5,19 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_sim_hosts::control::{Exit, Fault, Host, Impairment, inject};
 use rand::seq::SliceRandom as _;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{CLIENT_HOST, Cluster, CommandOutput};
 use crate::node::Node;
 use crate::plan::{Action, Step};
+use crate::survival::{is_only_copy, survive_command, wait_for_takeover};
 
 /// Waits for the step's time, and returns when its fault has ended.
 pub async fn run(cluster: &Cluster, step: &Step) {
     sleep(Duration::from_millis(step.at_ms)).await;
+    if step.during_takeover {
+        Box::pin(wait_for_takeover(cluster, &step.region)).await;
+    }
     if step.after_confirmation {
         wait_for_confirmation(cluster).await;
     }
@@ -51,29 +55,82 @@ pub async fn run(cluster: &Cluster, step: &Step) {
             };
             operate(cluster, step, &format!("link {apply} {region} {other_region}")).await;
             sleep(Duration::from_millis(step.for_ms)).await;
-            // Other faults may still be in force, but not for this many timeouts.
-            for attempts_left in (0..12).rev() {
-                match operate(cluster, step, &format!("link {undo} {region} {other_region}"))
-                    .await
-                    .require_success()
-                {
-                    Ok(_) => break,
-                    Err(violation) if attempts_left == 0 => cluster.fail(violation.into()),
-                    Err(_) => sleep(Duration::from_secs(3)).await,
-                }
+            operate_until_success(cluster, step, &format!("link {undo} {region} {other_region}")).await;
+        }
+        Action::Failback => _ = operate(cluster, step, &format!("region failback {other_region}")).await,
+        Action::MoveTenant => {
+            for tenant in cluster.tenants() {
+                operate(cluster, step, &format!("tenant update {tenant} --home {other_region}")).await;
             }
         }
+        Action::SurviveRegion => {
+            for tenant in cluster.tenants() {
+                operate_until_success(cluster, step, &survive_command(cluster, tenant)).await;
+            }
+            cluster.surviving_since.set(Some(Instant::now()));
+        }
+        Action::SurviveNone => {
+            cluster.surviving_since.set(None);
+            cluster.was_survival_switched_off.set(true);
+            for tenant in cluster.tenants() {
+                operate_until_success(cluster, step, &format!("tenant update {tenant} --survive none")).await;
+            }
+        }
+        Action::LoseRegion => Box::pin(lose_region(cluster, step)).await,
         _ => inject_fault(cluster, step).await,
     }
 }
 
 /// Runs a command, which may fail because of the faults.
 async fn operate(cluster: &Cluster, step: &Step, args: &str) -> CommandOutput {
-    let output = cluster.command(&step.other_region, &format!("{args} --yes --json --timeout 15s")).await;
+    let json = if args.starts_with("tenant ") { "" } else { "--json" };
+    let output = cluster.command(&step.other_region, &format!("{args} --yes {json} --timeout 15s")).await;
     let outcome = if output.exit == Exit::Code(0) { "succeeded" } else { "failed" };
     cluster.add_to_timeline(format_args!("`{}` {outcome}", args.trim()));
     cluster.count(format!("step: {:?}: command {outcome}", step.action));
     output
+}
+
+async fn operate_until_success(cluster: &Cluster, step: &Step, args: &str) {
+    // Other faults may still be in force, but not for this many timeouts.
+    for attempts_left in (0..12).rev() {
+        match operate(cluster, step, args).await.require_success() {
+            Ok(_) => break,
+            Err(violation) if attempts_left == 0 => cluster.fail(violation.into()),
+            Err(_) => sleep(Duration::from_secs(3)).await,
+        }
+    }
+}
+
+async fn lose_region(cluster: &Cluster, step: &Step) {
+    let (region, is_silent) = (&step.region, rand::random_bool(0.5));
+    for node in cluster.nodes_in(region) {
+        node.holds.update(|holds| holds + 1);
+        node.was_told_to_stop.set(true);
+        if is_silent { inject(Fault::PowerLoss(node.host)) } else { node.kill() }
+    }
+    if is_only_copy(cluster, region, &step.other_region).await {
+        cluster.add_to_timeline(format_args!("{region} returns, because no other region is in sync"));
+        cluster.nodes_in(region).for_each(|node| node.holds.update(|holds| holds - 1));
+    } else {
+        cluster.count("step: LoseRegion: stayed down");
+        cluster.lost_region.set(region.clone()).expect("a plan loses at most one region");
+    }
+}
+
+async fn flap_links(one_side: &[Host], other_side: &[Host], duration: Duration) {
+    let end = Instant::now() + duration;
+    while Instant::now() < end {
+        // Only some of the outages are long enough to start a failover.
+        let outage = Duration::from_millis(rand::random_range(200..5000)).min(end - Instant::now());
+        for (from, to) in [(one_side, other_side), (other_side, one_side)] {
+            inject(Fault::Network(
+                Impairment { from: from.into(), to: to.into(), added_latency: None },
+                outage,
+            ));
+        }
+        sleep(outage + Duration::from_millis(rand::random_range(100..1000))).await;
+    }
 }
 
 async fn inject_fault(cluster: &Cluster, step: &Step) {
@@ -99,6 +156,14 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
         }
         Action::OneWayPartition => {
             impair(&targets, &cluster.hosts(|node| node.region == step.other_region), None)
+        }
+        Action::FlapLinks => {
+            let peers = if rand::random_bool(0.7) {
+                others
+            } else {
+                cluster.hosts(|node| node.region == step.other_region)
+            };
+            return flap_links(&targets, &peers, duration).await;
         }
         Action::LoseResponses => impair(&targets, &[CLIENT_HOST], None),
         Action::ResetConnections => return on_targets(&Fault::ResetConnections),

@@ -6,6 +6,13 @@ use serde::{Deserialize, Serialize};
 pub enum Invariant {
     /// An acknowledged event is readable in every region, unless it was deleted on request.
     AcknowledgedEventsSurvive,
+    /// Under `--survive region`, an event that any reader has received stays at its position.
+    ReceivedEventsSurvive,
+    /// Under `--survive region`, clients see no late event, hole, gap, excluded commit or missing region, and a move does
+    /// not end a transaction on home streams.
+    FailoversAreTransparent,
+    /// Under `--survive region`, a transactional id fences across regions.
+    ReplacedProducersAreFenced,
     /// Readers receive only what was published, unchanged.
     EventsAreGenuine,
     RetriesAreStoredOnce,

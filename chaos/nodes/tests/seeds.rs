@@ -62,6 +62,19 @@ fn retention_and_region_changes_run_on_a_full_disk() {
 }
 
 #[test]
+fn bank_and_queue_survive_the_loss_of_their_home() {
+    first_seed_reaches(
+        &["survives", "3 x 1", "Bank on Home", "Queue on Home", "MoveTenant", "LoseRegion home"],
+        &[
+            "bank: commit confirmed",
+            "queue: dead letter read",
+            "tenant: move finished: automatic",
+            "step: LoseRegion: stayed down",
+        ],
+    );
+}
+
+#[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));
 }

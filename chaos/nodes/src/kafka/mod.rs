@@ -77,7 +77,7 @@ enum Target {
     TransactionCoordinator(StrBytes),
 }
 
-/// A client of one region. It has at most one request in flight.
+/// A client that bootstraps from one region, and follows its brokers to any other. It has at most one request in flight.
 pub struct Client<'a> {
     context: &'a Context,
     region: &'static str,
@@ -98,7 +98,8 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Sends a request, and repeats it unchanged after retriable errors, for up to twice its timeout.
+    /// Sends a request, and repeats it unchanged after retriable errors, for up to twice its timeout. Under
+    /// `--survive region`, it waits out any outage, unless its own region is lost.
     async fn request<R: Request>(
         &mut self,
         target: Target,
@@ -127,7 +128,8 @@ impl<'a> Client<'a> {
             ) {
                 self.routes.remove(&target);
             }
-            if !error.is_retriable() || Instant::now() >= deadline {
+            let has_time = self.context.is_surviving() || Instant::now() < deadline;
+            if !error.is_retriable() || !has_time || self.context.cluster.is_lost(self.region) {
                 return Err(error);
             }
             self.context.count(&format!("kafka: {name} retried"));

@@ -1,7 +1,7 @@
 //! A transactional producer.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
@@ -14,16 +14,24 @@ use kafka_protocol::messages::{
     ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
+use tokio::time::Instant;
 
 use super::consumer::INSTANCE_ID;
 use super::{Client, Error, Member, Target, TopicPartition, first_error};
 
 /// Shorter than the request timeout, so that the broker's own timeout errors arrive.
 const PRODUCE_TIMEOUT_MS: i32 = 3_000;
-const TRANSACTION_TIMEOUT_MS: i32 = 15_000;
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Outlasts several failovers.
+const SURVIVING_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After an error, abort the transaction if the error allows it, and create a new producer.
 pub struct Producer<'a> {
+    /// The transactional id, without the workload's prefix.
+    pub name: &'static str,
+    pub created_at: Instant,
+    /// Whether a delayed InitProducerId may still fence this producer.
+    pub may_be_fenced: bool,
     client: Client<'a>,
     transactional_id: TransactionalId,
     id: ProducerId,
@@ -32,13 +40,30 @@ pub struct Producer<'a> {
 }
 
 impl<'a> Producer<'a> {
-    /// Fences the region's previous producer with this id, and resolves its transaction.
-    pub async fn init(client: Client<'a>, transactional_id: &str) -> Result<Self, Error> {
-        let transactional_id = TransactionalId(transactional_id.to_owned().into());
-        let mut producer =
-            Self { client, transactional_id, id: ProducerId(-1), epoch: -1, next_sequences: BTreeMap::new() };
+    /// Fences the previous producer with this id, and resolves its transaction. Without `--survive region`, each region
+    /// has its own ids.
+    pub async fn init(client: Client<'a>, name: &'static str) -> Result<Self, Error> {
+        let transactional_id = TransactionalId(client.context.name(name).into());
+        let mut producer = Self {
+            name,
+            created_at: Instant::now(),
+            may_be_fenced: false,
+            client,
+            transactional_id,
+            id: ProducerId(-1),
+            epoch: -1,
+            next_sequences: BTreeMap::new(),
+        };
         producer.bump_epoch().await?;
         Ok(producer)
+    }
+
+    pub fn transaction_timeout(&self) -> Duration {
+        if self.client.context.cluster.plan.survives_throughout() {
+            SURVIVING_TRANSACTION_TIMEOUT
+        } else {
+            TRANSACTION_TIMEOUT
+        }
     }
 
     pub fn region(&self) -> &'static str {
@@ -52,11 +77,12 @@ impl<'a> Producer<'a> {
     async fn bump_epoch(&mut self) -> Result<(), Error> {
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(self.transactional_id.clone()))
-            .with_transaction_timeout_ms(TRANSACTION_TIMEOUT_MS)
+            .with_transaction_timeout_ms(self.transaction_timeout().as_millis() as i32)
             .with_producer_id(self.id)
             .with_producer_epoch(self.epoch);
         let target = self.coordinator();
         let response = self.client.request(target, 4, &request, |response| response.error_code).await?;
+        self.may_be_fenced |= self.epoch < 0 && self.client.has_unanswered_request;
         (self.id, self.epoch) = (response.producer_id, response.producer_epoch);
         self.next_sequences.clear();
         self.client.has_unanswered_request = false;

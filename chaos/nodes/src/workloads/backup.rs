@@ -86,7 +86,8 @@ async fn events_stored_in(writer: &Writer<'_>, region: &str) -> BTreeSet<usize> 
     let end = latest.ok().and_then(Result::ok).map(|latest| latest.cursor);
     let sent = writer.sent();
     let stored = acknowledged_events(&sent).filter(|&(number, position)| {
-        sent[number].durable_in.iter().any(|name| name == region)
+        // Under `--survive region`, a region stores an event before it may serve it.
+        (!writer.context.cluster.plan.survives && sent[number].durable_in.iter().any(|name| name == region))
             || end.as_ref().is_some_and(|end| position.is_before(end))
     });
     stored.map(|(number, _)| number).collect()

@@ -4,6 +4,7 @@
 //! An auditor reads during the faults, and every region is read in full afterwards.
 
 mod history;
+mod survival;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kafka_protocol::ResponseError;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::history::{Entry, History, Ledger, Outcome, Transfer};
 use crate::context::Context;
@@ -45,6 +46,8 @@ struct Bank<'a> {
     history: RefCell<History>,
     /// The name and region of every producer that may have an open transaction.
     producers: RefCell<BTreeSet<(&'static str, &'static str)>>,
+    /// The names of the producers that have sent an InitProducerId that a broker may still execute.
+    delayed_inits: RefCell<BTreeSet<&'static str>>,
 }
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
@@ -57,8 +60,9 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         input: TopicPartition { topic: context.create_stream("requests", 1).await?, index: 0 },
         history: RefCell::default(),
         producers: RefCell::default(),
+        delayed_inits: RefCell::default(),
     };
-    if context.kind() != StreamKind::Regional {
+    if context.kind() != StreamKind::Regional && !context.cluster.plan.survives_throughout() {
         let (home, group) = (context.regions()[0], context.name(PROCESSOR));
         context.command(home, &format!("group create {} {group} --scope global", bank.input.topic)).await?;
     }
@@ -89,12 +93,14 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         }
     });
 
-    let tellers = ["teller-1", "teller-2"].into_iter().take(rand::random_range(0..=2));
+    let survives = context.cluster.plan.survives;
+    let tellers = ["teller-1", "teller-2"].into_iter().take(rand::random_range(usize::from(survives)..=2));
     let tellers = join_all(tellers.map(|name| bank.run_teller(name)));
     let processor = Box::pin(bank.run_processor(context.regions()[0], input_end));
-    let auditor = Box::pin(bank.run_auditor());
-    let (_, region, (), ()) = context
-        .within_bound("the transfers", futures::future::join4(tellers, processor, auditor, lag))
+    let audited_regions = if survives { context.live_regions() } else { vec![context.random_region()] };
+    let auditors = join_all(audited_regions.into_iter().map(|region| bank.run_auditor(region)));
+    let (_, region, _, ()) = context
+        .within_bound("the transfers", futures::future::join4(tellers, processor, auditors, lag))
         .await?;
     context.within_bound("resolving open transactions", bank.resolve_transactions()).await?;
     // A restarted processor repeats input if its last offset commit was lost.
@@ -105,12 +111,20 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         context.within_bound("reading the transfers", Box::pin(bank.read_ledgers(region, input_end))).await?;
     let mut listed = Ok(());
     if bank.is_home() {
-        bank.history.borrow_mut().may_exclude_commits = context.cluster.plan.min_regions == 1;
+        bank.history.borrow_mut().may_exclude_commits =
+            context.cluster.plan.min_regions == 1 && !context.is_strict();
         let listing = Box::pin(bank.wait_for_excluded_commits(&ledgers[0]));
         listed = context.within_bound("listing the excluded commits", listing).await;
     }
     if context.kind() == StreamKind::Ordered && context.had_inexact_takeover(&context.name(PROCESSOR)) {
         context.observe(Circumstance::ConsumersChangedRegion);
+    }
+    let excluded = bank.history.borrow().excluded.first().cloned();
+    if let Some(entries) = excluded.filter(|_| context.is_strict()) {
+        bank.report(
+            Invariant::FailoversAreTransparent,
+            format!("the commit {entries:?} is listed as excluded"),
+        );
     }
     let history = bank.history.take();
     history.excluded.iter().for_each(|_| context.count("bank: commit excluded by a forced move"));
@@ -172,13 +186,19 @@ impl<'a> Bank<'a> {
     }
 
     async fn init_producer(&self, name: &'static str, region: &'static str) -> Result<Producer<'a>, Error> {
-        let producer = Producer::init(Client::new(self.context, region), &self.context.name(name)).await?;
+        let result = Box::pin(Producer::init(Client::new(self.context, region), name)).await;
+        if !matches!(result, Ok(Producer { may_be_fenced: false, .. })) {
+            self.delayed_inits.borrow_mut().insert(name);
+        }
+        let mut producer = result?;
+        producer.may_be_fenced = self.delayed_inits.borrow().contains(name);
         self.producers.borrow_mut().insert((name, region));
         Ok(producer)
     }
 
     /// Runs `session` with a new producer until it returns `true`, and returns the last region.
-    /// With `may_move`, it changes region when its region rejects it or is unavailable.
+    /// With `may_move`, it changes region when its region rejects it or is unavailable. Under `--survive region`, its
+    /// sessions start in random regions during the faults.
     async fn run_sessions(
         &self,
         name: &'static str,
@@ -188,6 +208,10 @@ impl<'a> Bank<'a> {
     ) -> &'static str {
         let (regions, mut move_count) = (self.context.regions(), 0_usize);
         loop {
+            let may_start_anywhere = may_move && self.context.is_surviving() && !self.context.is_healed();
+            if may_start_anywhere || self.context.cluster.is_lost(region) {
+                region = self.context.random_region();
+            }
             let result = match self.init_producer(name, region).await {
                 Ok(producer) => Box::pin(session(producer)).await,
                 Err(error) => Err(error),
@@ -274,7 +298,9 @@ impl<'a> Bank<'a> {
             topic: topic.clone(),
             index: rand::random_range(0..self.partition_count),
         });
-        producer.begin(&partitions).await?;
+        let started_at = Instant::now();
+        let begun = producer.begin(&partitions).await;
+        begun.inspect_err(|error| self.check_error(producer, started_at, error))?;
 
         let (id, region) = (self.history.borrow().transfers.len(), producer.region());
         let amount: i32 = rand::random_range(1..100);
@@ -306,15 +332,29 @@ impl<'a> Bank<'a> {
             }
         });
         let written: Result<(), Error> = writes.await;
+        let written = written.inspect_err(|error| self.check_error(producer, started_at, error));
         if written.as_ref().is_err_and(Error::is_abortable) && producer.abort().await.is_ok() {
             record(Outcome::Aborted, "aborted after an error");
         }
         written?;
         self.think(if rand::random_bool(0.2) { 1_000..5_000 } else { 0..300 }).await;
 
+        if self.context.is_surviving() && !self.context.is_healed() && rand::random_bool(0.08) {
+            record(
+                Box::pin(self.commit_after_replacement(producer)).await?,
+                "replaced producer tried to commit",
+            );
+            return Ok(Outcome::Abandoned);
+        }
         let outcome = if self.context.is_healed() || rand::random_bool(0.8) {
             record(Outcome::Unknown, "commit requested");
-            producer.commit().await?;
+            if let Err(error) = producer.commit().await {
+                self.check_error(producer, started_at, &error);
+                if self.is_final_refusal(producer, &error) {
+                    record(Outcome::Aborted, "commit refused");
+                }
+                return Err(error);
+            }
             self.context.on_confirmation();
             record(Outcome::Committed, "commit confirmed")
         } else if rand::random_bool(0.6) {
@@ -333,8 +373,8 @@ impl<'a> Bank<'a> {
     }
 
     /// Follows the partitions of recent transfers in one region, while their transactions may still be open.
-    async fn run_auditor(&self) {
-        let mut client = Client::new(self.context, self.context.random_region());
+    async fn run_auditor(&self, region: &'static str) {
+        let mut client = Client::new(self.context, region);
         let mut positions = BTreeMap::<TopicPartition, i64>::new();
         while !self.context.is_healed() {
             let side: usize = rand::random_range(0..2);
@@ -344,10 +384,17 @@ impl<'a> Bank<'a> {
                 let position = positions.entry(partition.clone()).or_default();
                 let result = client.fetch(&partition, position).await;
                 if matches!(result, Err(Error::Broker(ResponseError::OffsetOutOfRange))) {
+                    if self.context.is_strict() {
+                        let detail =
+                            format!("offset {position} of {partition:?} is out of range in {region}");
+                        self.report(Invariant::FailoversAreTransparent, detail);
+                    }
                     *position = 0;
                 }
-                for (offset, value) in result.unwrap_or_default() {
-                    self.context.log(format!("the auditor read {value:?} at offset {offset}"));
+                let events = result.unwrap_or_default();
+                self.record_offsets(&partition, &events);
+                for (offset, value) in events {
+                    self.context.log(format!("the auditor in {region} read {value:?} at offset {offset}"));
                     self.context.count("bank: entry read during the faults");
                     self.history.borrow_mut().audited.insert((partition.clone(), value));
                 }
@@ -364,7 +411,8 @@ impl<'a> Bank<'a> {
 
     /// Lists the excluded commits until they explain what `ledger` lacks. They appear with the old home's late events.
     async fn wait_for_excluded_commits(&self, ledger: &Ledger) {
-        let command = format!("transaction excluded {} --events", self.debits);
+        let flag = if self.context.is_strict() { "--allow-incomplete" } else { "" };
+        let command = format!("transaction excluded {} --events {flag}", self.debits);
         loop {
             let result = self.context.command(self.context.random_region(), &command).await;
             self.context.log(format!("{command}: {result:?}"));
@@ -400,6 +448,9 @@ impl<'a> Bank<'a> {
 
     /// Writes an end marker behind all transfers, and reads every region up to the markers.
     async fn read_ledgers(&self, mut home: &'static str, input_end: i64) -> Vec<Ledger> {
+        if !self.is_home() && self.context.cluster.plan.survives {
+            return Box::pin(self.read_ordered_ledgers()).await;
+        }
         if !self.is_home() {
             let origins: BTreeSet<&'static str> =
                 self.history.borrow().transfers.iter().map(|transfer| transfer.region).collect();
@@ -445,12 +496,13 @@ impl<'a> Bank<'a> {
             }
         }
         let expected = &expected;
-        let reads = self.context.regions().iter().map(|&region| async move {
+        let reads = self.context.live_regions().into_iter().map(|region| async move {
             let (mut client, mut entries) = (Client::new(self.context, region), Vec::new());
             for (partition, markers) in expected {
                 let mut events = self.read_until(&mut client, partition, markers).await;
                 self.context.log(format!("{region} has in {partition:?}: {events:?}"));
                 events.retain(|(_, value)| !value.starts_with(END_MARKER_PREFIX));
+                self.record_offsets(partition, &events);
                 entries
                     .extend(events.into_iter().map(|(offset, value)| (offset, (partition.clone(), value))));
             }

@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_sdk::types::Cursor;
-use meridian_sdk::types::home::LATE_HEADER;
+use meridian_sdk::types::home::{HOLE_LENGTH, LATE_HEADER};
+use meridian_sdk::types::{Cursor, Offset};
 use meridian_sdk::{ConsumeError, ConsumerOptions, Item, Reason, SdkError, StartFrom};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -43,13 +43,15 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         writer.publish_during_faults(EVENTS_PER_SECOND).await;
         let cursor = writer.mark_end().await;
         let end = end.get_or_init(|| cursor);
-        for region in context.regions() {
+        for region in context.live_regions() {
             replays.push((Reading::new(format!("the final reader in {region}")), None));
         }
-        join_all(replays.iter_mut().zip(context.regions()).map(|((reading, table), &region)| async move {
-            read_to(writer, region, reading, end).await;
-            *table = Some(read_table(writer, region, reading.cursor.as_ref().unwrap_or(end)).await);
-        }))
+        join_all(replays.iter_mut().zip(context.live_regions()).map(
+            |((reading, table), region)| async move {
+                read_to(writer, region, reading, end).await;
+                *table = Some(read_table(writer, region, reading.cursor.as_ref().unwrap_or(end)).await);
+            },
+        ))
         .await;
     };
     let work = Box::pin(futures::future::join(readers, publish_and_replay));
@@ -92,7 +94,10 @@ async fn follow(
     loop {
         let move_at = Instant::now() + Duration::from_millis(rand::random_range(stay_ms.clone()));
         // Moving after the faults have ended would hide a subscription that is stuck.
-        let should_move = || Instant::now() >= move_at && !writer.context.is_healed();
+        let should_move = || {
+            (Instant::now() >= move_at && !writer.context.is_healed())
+                || writer.context.cluster.is_lost(region)
+        };
         read(writer, region, reading, |reading| is_finished(reading) || should_move()).await;
         if is_finished(reading) {
             return;
@@ -168,10 +173,20 @@ async fn subscribe(
                     continue;
                 };
                 let position = Position { lane: event.lane, offset: event.offset };
-                let is_late = may_have_late_events(writer.context)
-                    && event.headers.iter().any(|header| header.key == LATE_HEADER);
+                let is_marked_late = event.headers.iter().any(|header| header.key == LATE_HEADER);
+                let is_late = is_marked_late && may_have_late_events(writer.context);
                 writer.count(if is_late { "late event read" } else { "event read" });
                 let stream_offset = consumer.last_stream_offset();
+                if reading.other_stream.is_none() {
+                    writer.record_read(number, position);
+                }
+                if writer.context.is_strict()
+                    && (is_marked_late || stream_offset >= Some(Offset(HOLE_LENGTH)))
+                {
+                    let fault = if is_marked_late { "as a late event" } else { "after a hole" };
+                    let detail = format!("{} received event {number} at {position} {fault}", reading.name);
+                    writer.report(Invariant::FailoversAreTransparent.violated(detail));
+                }
                 let (hlc, timestamp) = (event.hlc, event.timestamp);
                 reading.events.push(ReadEvent { number, position, stream_offset, hlc, timestamp, is_late });
                 if reading.is_slow && !writer.context.is_healed() {

@@ -43,7 +43,8 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
 async fn run_member(group: &Deployment<'_>, instance: Instance) -> Result<(), GroupError> {
     let (writer, region, joined_at) = (&group.writer, instance.region, Instant::now());
     let scope = if group.is_global { GroupScope::Global } else { GroupScope::Region };
-    let options = GroupOptions::default().scope(scope).session_timeout(SESSION_TIMEOUT).manual_commit();
+    let options = GroupOptions::default().session_timeout(SESSION_TIMEOUT).manual_commit();
+    let options = if writer.context.cluster.plan.survives { options } else { options.scope(scope) };
     let mut member =
         Box::pin(writer.clients[region].group_consumer(&writer.stream, &group.name, options)).await?;
     writer.trace("member joined", region);

@@ -33,7 +33,11 @@ fn always_fails(number: usize) -> bool {
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let dead_stream = context.name("dead");
-    context.command(context.regions()[0], &format!("stream create {dead_stream} --partitions 1")).await?;
+    let home = context.regions()[0];
+    // The setting cannot be switched on for a tenant that has an ordinary stream.
+    let needs_home = context.cluster.plan.survives && !context.is_surviving();
+    let flag = if needs_home { format!("--home {home}") } else { String::new() };
+    context.command(home, &format!("stream create {dead_stream} --partitions 1 {flag}")).await?;
     let is_ordered = rand::random_bool(0.35);
     let options = format!(
         "--lease 2s --max-attempts {MAX_ATTEMPTS} --retry-backoff 200ms --dead-letter-stream {dead_stream} \

@@ -53,7 +53,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         Box::pin(join3(publish, trim_during_faults(writer, &mut trims), limit)).await;
         let cursor = writer.mark_end().await;
         let end = end.get_or_init(|| cursor);
-        let regions = context.regions().iter().zip(&mut replays);
+        let regions = context.live_regions().into_iter().zip(&mut replays);
         join_all(regions.map(|(region, readings)| replay(writer, region, readings, &trims.confirmed, end)))
             .await;
     };
@@ -69,7 +69,8 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
             writer.report(Invariant::TrimmedEventsStayDeleted.violated(detail));
         }
         if limits_age && progress.is_ok() && !context.has_clock_jumps() {
-            join_all(context.regions().iter().map(|region| check_expiry(writer, region, end))).await;
+            join_all(context.live_regions().into_iter().map(|region| check_expiry(writer, region, end)))
+                .await;
         }
     }
     let deletable_before = if may_have_expired { end.into_inner() } else { Some(trims.requested) };

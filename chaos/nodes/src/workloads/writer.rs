@@ -57,6 +57,10 @@ pub struct SentEvent {
     pub durable_in: Vec<String>,
     /// Whether the publisher was told that the event is not stored.
     pub is_rejected: bool,
+    /// Where a reader first received the event under `--survive region`.
+    pub received_at: Option<Position>,
+    /// Whether that happened during the faults, so that the final reads must include the event.
+    pub was_received_during_faults: bool,
 }
 
 impl SentEvent {
@@ -120,16 +124,19 @@ impl<'a> Writer<'a> {
                 let key = format!("{region}-{}", count / 4 + rand::random_range(0..2_u32));
                 (!self.context.is_healed()).then_some((key, count + 1))
             });
-            keys.for_each_concurrent(MAX_UNACKNOWLEDGED_EVENTS_PER_PUBLISHER, move |key| async move {
-                self.publish(region, key, None).await;
-            })
+            let publish =
+                keys.for_each_concurrent(MAX_UNACKNOWLEDGED_EVENTS_PER_PUBLISHER, move |key| async move {
+                    self.publish(region, key, None).await;
+                });
+            self.context.run_until_lost(region, Box::pin(publish))
         }))
         .await;
     }
 
     /// Publishes to every partition from every region, until each has acknowledged an event.
     pub async fn publish_markers(&self) {
-        let targets = self.publishers.iter().flat_map(|(&region, publisher)| {
+        let publishers = self.publishers.iter().filter(|(region, _)| !self.context.cluster.is_lost(region));
+        let targets = publishers.flat_map(|(&region, publisher)| {
             (0..publisher.partitions()).map(move |partition| (region, Partition(partition)))
         });
         join_all(targets.map(|(region, partition)| async move {
@@ -165,20 +172,26 @@ impl<'a> Writer<'a> {
         let event = Event::new(format!("{}{number}", self.value_prefix)).with_key(key.clone());
         let detail = format!("event {number} with key {key}");
         // Unlike `send`, this cannot yield, so events are queued in the order of their numbers.
-        let delivery = match publisher.try_send(Event { partition, ..event }) {
+        let mut delivery = match publisher.try_send(Event { partition, ..event }) {
             Ok(delivery) => delivery,
             Err(error) => {
                 self.trace("publish not queued", error);
                 return None;
             }
         };
-        self.sent.borrow_mut().push(SentEvent { key, sent_at: Some(Instant::now()), ..SentEvent::default() });
-        let result = delivery.await;
+        let sent_at = Instant::now();
+        self.sent.borrow_mut().push(SentEvent { key, sent_at: Some(sent_at), ..SentEvent::default() });
+        let result = (&mut delivery).await;
         match &result {
             Ok(ack) => {
                 let position = Position { lane: ack.lane, offset: ack.offset };
                 self.sent.borrow_mut()[number].acknowledged_at = Some(position);
                 self.sent.borrow_mut()[number].durable_in = ack.regions.to_vec();
+                if delivery.missing_regions() > 0 && self.context.cluster.has_survived_since(sent_at) {
+                    let detail = format!("{detail} was acknowledged with missing regions");
+                    self.report(Invariant::FailoversAreTransparent.violated(detail));
+                }
+                self.check_position(number, position);
                 // The queue workload aims steps at its leases and results instead.
                 if self.workload != "queue" {
                     self.context.on_confirmation();
@@ -211,9 +224,36 @@ impl<'a> Writer<'a> {
         number
     }
 
+    /// Call this for each event of the stream that a reader, member or worker receives.
+    pub fn record_read(&self, number: usize, position: Position) {
+        if self.context.is_strict() {
+            let event = &mut self.sent.borrow_mut()[number];
+            event.received_at.get_or_insert(position);
+            event.was_received_during_faults |= !self.context.is_healed();
+        }
+        self.check_position(number, position);
+    }
+
+    /// Under `--survive region`, an event has one position, for its publisher and for all readers.
+    fn check_position(&self, number: usize, position: Position) {
+        let event = &self.sent()[number];
+        let other =
+            [event.received_at, event.acknowledged_at].into_iter().flatten().find(|at| *at != position);
+        if let Some(other) = other.filter(|_| self.context.is_strict()) {
+            let detail = format!("event {number} was received or acknowledged at {other}, and at {position}");
+            self.report(Invariant::RetriesAreStoredOnce.violated(detail));
+        }
+    }
+
+    /// The clients of the regions that are not lost.
+    pub fn live_clients(&self) -> Vec<&Client> {
+        let live = self.clients.iter().filter(|(region, _)| !self.context.cluster.is_lost(region));
+        live.map(|(_, client)| client).collect()
+    }
+
     /// Returns the furthest end that any region reports for each lane of a stream.
     pub async fn end_of(&self, stream: &str) -> Cursor {
-        let mut ends = join_all(self.clients.values().map(|client| async move {
+        let mut ends = join_all(self.live_clients().into_iter().map(|client| async move {
             loop {
                 match Box::pin(client.latest(stream)).await {
                     Ok(latest) => return latest.cursor,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_sdk::types::home::HOLE_LENGTH;
+
 use crate::kafka::TopicPartition;
 use crate::violation::Invariant::{self, *};
 use crate::violation::Violation;
@@ -50,6 +52,10 @@ pub struct History {
     pub may_exclude_commits: bool,
     /// The entries of each commit that `transaction excluded` lists, debits first.
     pub excluded: Vec<Vec<Entry>>,
+    /// The offsets and entries that any consumer received under `--survive region`.
+    pub strict_reads: BTreeSet<(i64, Entry)>,
+    /// The violations that the clients have noticed themselves.
+    pub violations: BTreeMap<Invariant, String>,
 }
 
 impl History {
@@ -73,7 +79,7 @@ impl History {
 
     /// Returns the first violation of each invariant.
     pub fn check(&self, ledgers: &[Ledger]) -> Vec<Violation> {
-        let mut violations = BTreeMap::new();
+        let mut violations = self.violations.clone();
         let mut report = |invariant: Invariant, detail: String| {
             violations.entry(invariant).or_insert(detail);
         };
@@ -95,6 +101,16 @@ impl History {
                     "the excluded commit {entries:?} is listed twice, or is not a whole committed transfer"
                 );
                 report(ExcludedCommitsAreRecoverable, detail);
+            }
+        }
+        for read @ (offset, entry) in &self.strict_reads {
+            if offset.cast_unsigned() >= HOLE_LENGTH {
+                report(FailoversAreTransparent, format!("{entry:?} follows a hole, at offset {offset}"));
+            }
+            if let Some(Ledger { region, .. }) = ledgers.iter().find(|ledger| !ledger.entries.contains(read))
+            {
+                let detail = format!("{entry:?} was read at offset {offset}, but is not there in {region}");
+                report(ReceivedEventsSurvive, detail);
             }
         }
         let have_same_entries = ledgers.iter().all(|ledger| {
@@ -236,6 +252,19 @@ mod tests {
             let excluded = listed.split(',').map(|commit| commit.split(' ').map(entry).collect()).collect();
             let history = History { may_exclude_commits, excluded, ..history("d0 c0") };
             assert_eq!(violated([values; 2], &history), expected, "{values}, listed: {listed}");
+        }
+    }
+
+    #[test]
+    fn a_strict_read_keeps_its_offset_and_follows_no_hole() {
+        let hole = HOLE_LENGTH.cast_signed();
+        for (offset, expected) in [
+            (1, vec![]),
+            (2, vec![ReceivedEventsSurvive]),
+            (hole, vec![ReceivedEventsSurvive, FailoversAreTransparent]),
+        ] {
+            let history = History { strict_reads: [(offset, entry("c0"))].into(), ..history("c0") };
+            assert_eq!(violated(["d0 c0 d1 c1"; 2], &history), expected);
         }
     }
 

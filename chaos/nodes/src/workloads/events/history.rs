@@ -94,6 +94,15 @@ impl Reading {
         Some(format!("{} {verb} event {number}, which was acknowledged at {position}", self.name))
     }
 
+    fn find_withdrawn_event(&self, sent: &[SentEvent], deletable_before: Option<&Cursor>) -> Option<String> {
+        sent.iter().enumerate().find_map(|(number, event)| {
+            let at = event.received_at.filter(|_| event.was_received_during_faults)?;
+            let is_missing = !deletable_before.is_some_and(|cursor| at.is_before(cursor))
+                && !self.events.iter().any(|event| (event.number, event.position) == (number, at));
+            is_missing.then(|| format!("{} lacks event {number}, which a reader received at {at}", self.name))
+        })
+    }
+
     fn find_silent_skip(&self, sent: &[SentEvent], deletable_before: Option<&Cursor>) -> Option<String> {
         let is_in_gap =
             |at: Position| self.gaps.iter().any(|(lane, gap)| *lane == at.lane && gap.contains(&at.offset));
@@ -173,10 +182,13 @@ impl History {
         let deletable_before = self.deletable_before.as_ref();
         let lost_event =
             self.replays.iter().find_map(|(reading, _)| reading.find_lost_event(sent, deletable_before));
+        let withdrawn_event =
+            self.replays.iter().find_map(|(reading, _)| reading.find_withdrawn_event(sent, deletable_before));
         let stale_key =
             self.replays.iter().find_map(|(reading, table)| reading.find_stale_key(table.as_ref()?, sent));
         let findings = [
             (Invariant::AcknowledgedEventsSurvive, lost_event),
+            (Invariant::ReceivedEventsSurvive, withdrawn_event),
             (
                 Invariant::EventsAreGenuine,
                 self.readings().find_map(|reading| reading.find_rejected_event(sent)),
@@ -288,6 +300,18 @@ pub mod tests {
                 history.deletable_before = reading(&[0]).cursor;
                 history.replays[0] = (Reading { has_initial_cursor, ..reading(&[0, 1]) }, None);
                 history.replays[0].0.events.remove(missing);
+            });
+            assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn a_received_event_must_stay_even_without_an_acknowledgement() {
+        for (was_received_during_faults, expected) in [(true, vec![ReceivedEventsSurvive]), (false, vec![])] {
+            let found = violated(|history, sent| {
+                sent[1].received_at = sent[1].acknowledged_at.take();
+                sent[1].was_received_during_faults = was_received_during_faults;
+                history.replays[0] = (reading(&[0]), None);
             });
             assert_eq!(found, expected);
         }

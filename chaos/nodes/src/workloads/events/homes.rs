@@ -10,6 +10,7 @@ use meridian_sdk::v1::{HomeSegment, HomeStatus};
 use tokio::time::sleep;
 
 use super::history::{History, Reading};
+use crate::plan::StreamKind;
 use crate::violation::{Invariant, Violation};
 use crate::workloads::writer::{POLL_INTERVAL, Writer};
 
@@ -18,19 +19,28 @@ const MAX_LISTED_SEGMENTS: usize = 10;
 
 /// Call this after the final reads of a stream from which nothing was deleted.
 pub async fn check(writer: &Writer<'_>, history: &History) -> Result<(), Violation> {
-    if let Some(detail) = history.readings().find_map(find_wrong_stream_offset) {
+    let context = writer.context;
+    if let Some(reading) = history.readings().find(|reading| context.is_strict() && !reading.gaps.is_empty())
+    {
+        let detail = format!("{} was told of the gaps {:?}", reading.name, reading.gaps);
+        writer.report(Invariant::FailoversAreTransparent.violated(detail));
+    }
+    // Any move of a surviving tenant can leave unconfirmed writes, which take offsets although no reader receives them.
+    let may_have_hidden_writes = context.cluster.plan.survives && context.kind() == StreamKind::Home;
+    if !may_have_hidden_writes && let Some(detail) = history.readings().find_map(find_wrong_stream_offset) {
         writer.report(Invariant::ReadersAgree.violated(detail));
     }
     let status = Box::pin(wait_for_settled_status(writer));
-    let status = writer.context.within_bound("agreeing on the stream's home and voters", status).await?;
+    let status = context.within_bound("agreeing on the stream's home and voters", status).await?;
     find_late_events_after_planned_move(&status.segments)
+        .filter(|_| !may_have_hidden_writes)
         .or_else(|| history.readings().find_map(|reading| find_unforced_cut(reading, &status.segments)))
         .map_or(Ok(()), |detail| Err(Invariant::ReadersAgree.violated(detail)))
 }
 
 async fn wait_for_settled_status(writer: &Writer<'_>) -> HomeStatus {
     loop {
-        let statuses = join_all(writer.clients.values().map(|client| async move {
+        let statuses = join_all(writer.live_clients().into_iter().map(|client| async move {
             let admin = client.admin();
             Box::pin(admin.get_stream(&writer.stream)).await.ok().and_then(|stream| stream.home)
         }))

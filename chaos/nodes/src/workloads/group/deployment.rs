@@ -1,5 +1,5 @@
 //! Runs the instances of an application that consumes through a group or a queue. Instances stop and restart during
-//! the faults, and those of a global application also move between regions.
+//! the faults, and those of a global application also move between regions. In a surviving plan, each runs in any region.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -47,15 +47,19 @@ impl<'a> Deployment<'a> {
     /// Creates a stream, and runs `meridian KIND create` with `options`. `kind` is "group" or "queue".
     pub async fn create(context: &'a Context, kind: &'static str, options: &str) -> Result<Self, Violation> {
         let writer = Writer::create(context, kind).await?;
-        let (name, is_global) = (context.name("consumers"), rand::random_bool(0.8));
-        let (scope, first_region) =
-            if is_global { ("global", context.regions()[0]) } else { ("region", context.random_region()) };
-        let args = format!("{kind} create {} {name} --scope {scope} {options}", writer.stream);
+        let (name, plan) = (context.name("consumers"), &context.cluster.plan);
+        let is_global = rand::random_bool(0.8) || (plan.survives && !plan.survives_throughout());
+        let (scope, flag, first_region) = match (is_global, plan.survives) {
+            (true, _) => ("global", "--scope global", context.regions()[0]),
+            (false, true) => ("unset", "", context.random_region()),
+            (false, false) => ("region", "--scope region", context.random_region()),
+        };
+        let args = format!("{kind} create {} {name} {flag} {options}", writer.stream);
         context.command(first_region, args.trim_end()).await?;
         writer.trace(&format!("created with scope {scope}"), first_region);
         // In a region that does not know a global queue yet, a worker would create a regional one.
         let deadline = Instant::now() + CREATION_TIMEOUT;
-        for (region, client) in writer.clients.iter().filter(|_| is_global) {
+        for (region, client) in writer.clients.iter().filter(|_| is_global || plan.survives) {
             while let Err(error) = Box::pin(client.admin().get_group(&writer.stream, &name)).await {
                 if Instant::now() >= deadline {
                     return Err(Invariant::Progress
@@ -81,10 +85,11 @@ impl<'a> Deployment<'a> {
     /// Returns the regions in which the instances are to run next.
     async fn run_during_faults(&self, run_instance: &impl AsyncFn(Instance)) -> [&'static str; 2] {
         let context = self.writer.context;
-        let has_standby = self.is_global && rand::random_bool(0.3);
+        let survives = context.cluster.plan.survives;
+        let has_standby = survives || (self.is_global && rand::random_bool(0.3));
         let (started_at, mut region) = (Instant::now(), self.first_region);
         // Most global applications are moved by the operator who fails over. The others move at random times.
-        let follows_failovers = self.is_global && rand::random_bool(0.8);
+        let follows_failovers = !survives && self.is_global && rand::random_bool(0.8);
         let mut failovers =
             context.cluster.plan.steps.iter().filter(|step| follows_failovers && step.action.is_failover());
         loop {
@@ -105,10 +110,10 @@ impl<'a> Deployment<'a> {
                     .iter()
                     .find(|&&name| name == step.other_region)
                     .expect("the plan is valid");
-            } else if self.is_global {
+            } else if self.is_global || survives {
                 region = context.random_region();
                 // A planned failover moves only a group or queue that has no members.
-                if !context.is_healed() && rand::random_bool(0.3) {
+                if !survives && !context.is_healed() && rand::random_bool(0.3) {
                     sleep(Duration::from_millis(rand::random_range(0..5000))).await;
                 }
             }
@@ -157,6 +162,7 @@ impl<'a> Deployment<'a> {
         requested_at: Instant,
     ) {
         self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
+        self.writer.record_read(number, position);
         let is_repeat = self.history.borrow().confirmations.contains_key(&position);
         let may_repeat = is_repeat && self.may_repeat_work();
         self.history.borrow_mut().deliveries.push(Delivery {

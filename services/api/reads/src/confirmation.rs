@@ -80,8 +80,17 @@ pub async fn confirm_rows(
     .await
 }
 
+fn is_quarantined(catalog: &Catalog, lane: Lane, offset: Offset) -> bool {
+    catalog.homes().quarantined_ranges(lane).any(|range| range.contains(&offset))
+}
+
+/// Whether a stored batch must pass [`confirm_batch`]. A quarantined batch fails there even after its domain is deleted.
+pub fn needs_confirmation(catalog: &Catalog, lane: Lane, offset: Offset) -> bool {
+    catalog.domain_of(lane.stream).is_some() || is_quarantined(catalog, lane, offset)
+}
+
 /// Waits until the batch at `offset`, which is in frame `seq`, is confirmed. Any node can wait for any region's lane.
-/// Succeeds at once unless a failover domain covers the stream.
+/// Succeeds as soon as the batch no longer [needs confirmation](needs_confirmation).
 ///
 /// # Errors
 /// The deadline has passed, or the batch is past a cut.
@@ -93,7 +102,10 @@ pub async fn confirm_batch(
     deadline: Instant,
 ) -> Result<(), Unconfirmed> {
     let catalog = node.catalog().state();
-    let Some(tenant) = catalog.domain_of(lane.stream).map(|domain| domain.tenant) else { return Ok(()) };
+    if !needs_confirmation(&catalog, lane, offset) {
+        return Ok(());
+    }
+    let tenant = catalog.domain_of(lane.stream).ok_or(Unconfirmed::HomeMoved)?.tenant;
     let shard = catalog.shard_of(lane).ok_or(Unconfirmed::HomeMoved)?;
     wait_until(node, tenant, (shard, seq), deadline, |catalog, domain| {
         let is_confirmed_by_home = || node.receipts().confirmed_seq(catalog, domain, shard) >= Some(seq);
@@ -101,13 +113,14 @@ pub async fn confirm_batch(
             // No cut excludes the events of an ordered stream, but only the home may confirm them alone.
             None => Ok(is_confirmed_by_home()
                 || node.receipts().stored_seq(catalog, shard, domain.required_copies.max(2)) >= Some(seq)),
-            Some(_) if catalog.homes().quarantined_ranges(lane).any(|range| range.contains(&offset)) => {
-                Err(Unconfirmed::HomeMoved)
-            }
+            Some(_) if is_quarantined(catalog, lane, offset) => Err(Unconfirmed::HomeMoved),
             Some(home) if offset < home.ordered_end(lane.partition, lane.origin) => Ok(true),
             Some(home) if home.origin != lane.origin => Err(Unconfirmed::HomeMoved),
             Some(_) => Ok(is_confirmed_by_home()),
         }
     })
     .await
+    .or_else(|error| {
+        if needs_confirmation(&node.catalog().state(), lane, offset) { Err(error) } else { Ok(()) }
+    })
 }

@@ -1,12 +1,15 @@
 //! Queries a lane's index for the offset that corresponds to a timestamp, and for the lane's producers.
 //!
-//! A node of this region that stores the lane answers the query from its index, without reading any events.
+//! A node of this region that stores the lane answers the query from its index. It reads events only to find a producer's
+//! batches before the cut of a failover domain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_shard::{LaneProducerState, LogReader, ProducerLookup, ReadError};
+use meridian_shard::{
+    LaneProducerState, LogReader, ProducerBatchFilter, ProducerLookup, ReadError, read_producer_state,
+};
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, Timestamp};
 use meridian_wire::{ApiError, v1};
@@ -28,7 +31,15 @@ pub async fn query_local_lane_index(
     let (reader, time, with_producers) =
         (reads.shard_host().reader(), request.time_ms, request.with_producers);
     if let Some(id) = request.producer_id {
-        return run_blocking(move || read_producer(&reader, lane, ProducerId(id))).await;
+        let filter = ProducerBatchFilter {
+            epoch: ProducerEpoch(request.producer_epoch.try_into().unwrap_or(i16::MAX)),
+            excluded: request
+                .excluded_ranges
+                .iter()
+                .map(|range| Offset(range.start)..Offset(range.end))
+                .collect(),
+        };
+        return run_blocking(move || read_producer(&reader, lane, ProducerId(id), &filter)).await;
     }
     run_blocking(move || {
         let Some(state) = reader.lane_state(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
@@ -64,11 +75,12 @@ fn read_producer(
     reader: &LogReader,
     lane: Lane,
     id: ProducerId,
+    filter: &ProducerBatchFilter,
 ) -> Result<v1::ReadLaneIndexResponse, ReadError> {
     // Read the end first, so that the producer's state is at least as new.
     let lane_end = Some(reader.lane_state(lane)?.map_or(0, |state| state.end_offset.0));
     let mut response = v1::ReadLaneIndexResponse { lane_end, ..Default::default() };
-    if let Some((_, state)) = reader.list_producers(lane, id, 1)?.pop().filter(|(found, _)| *found == id) {
+    if let Some(state) = read_producer_state(reader, lane, id, filter)? {
         response.producer_epoch = Some(state.epoch.0.into());
         response.recent_batches.extend(state.batches.iter().map(|batch| v1::RecentProducerBatch {
             first_sequence: batch.first_sequence,
@@ -102,11 +114,11 @@ pub async fn run_producer_lookups(reads: ReadRouter) {
 
 async fn answer_producer_lookups(reads: ReadRouter) {
     while let Some(lookup) = reads.shard_host().producer_lookups().receive().await {
-        let ProducerLookup { lane, producer, cut, mut reply } = lookup;
+        let ProducerLookup { lane, producer, cut, filter, mut reply } = lookup;
         let result = tokio::select! {
             biased;
             () = reply.closed() => continue,
-            result = Box::pin(look_up_producer(&reads, lane, producer, cut)) => result,
+            result = Box::pin(look_up_producer(&reads, lane, producer, cut, &filter)) => result,
         };
         match result {
             Ok(state) => drop(reply.send(state)),
@@ -121,6 +133,7 @@ async fn look_up_producer(
     lane: Lane,
     id: ProducerId,
     cut: Offset,
+    filter: &ProducerBatchFilter,
 ) -> Result<LaneProducerState, ApiError> {
     let unknown = LaneProducerState { origin: lane.origin, state: None, is_complete: false };
     let shards = reads
@@ -130,7 +143,16 @@ async fn look_up_producer(
         .map(|row| reads.shards_of_stream(row))
         .unwrap_or_default();
     let Some(shard) = reads.shard_of(lane).filter(|shard| shards.contains(shard)) else { return Ok(unknown) };
-    let request = &v1::ReadLaneIndexRequest { producer_id: Some(id.0), ..Default::default() };
+    let request = &v1::ReadLaneIndexRequest {
+        producer_id: Some(id.0),
+        producer_epoch: filter.epoch.0.into(),
+        excluded_ranges: filter
+            .excluded
+            .iter()
+            .map(|range| v1::LaneRange { start: range.start.0, end: range.end.0, ..Default::default() })
+            .collect(),
+        ..Default::default()
+    };
     let mut required_end = cut;
     loop {
         let query_local = |_| query_local_lane_index(reads, lane, request);
@@ -150,9 +172,13 @@ async fn look_up_producer(
             });
         }
         // Wait for a lagging replica, but not for another region, which may never return.
-        let extents = Box::pin(reads.leader_confirmed_extents(lane.stream, BTreeSet::from([shard]))).await?;
-        let region_end = extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.end_offset);
-        required_end = required_end.min(region_end.unwrap_or_default());
+        if lane.origin != reads.shard_host().local_origin() {
+            let extents =
+                Box::pin(reads.leader_confirmed_extents(lane.stream, BTreeSet::from([shard]))).await?;
+            let region_end =
+                extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.end_offset);
+            required_end = required_end.min(region_end.unwrap_or_default());
+        }
         tokio::time::sleep(LAGGING_REPLICA_POLL_INTERVAL).await;
     }
 }

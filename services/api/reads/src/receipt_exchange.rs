@@ -82,18 +82,27 @@ fn established_epoch(progress: &ReplicaProgress) -> Option<LeaderEpoch> {
     progress.leader_epoch.filter(|_| progress.has_majority_caught_up)
 }
 
+/// Runs a read barrier, and returns the epochs in which this node led before it.
+async fn sync_catalog_for_leaders(reads: ReadRouter) -> Option<BTreeMap<ShardId, LeaderEpoch>> {
+    let mut epochs = BTreeMap::new();
+    for shard in reads.shard_host().all_shards() {
+        epochs.extend(established_epoch(&shard.progress()).map(|epoch| (shard.id, epoch)));
+    }
+    reads.catalog().read_barrier(BARRIER_TIMEOUT).await.ok()?;
+    for (&shard, &epoch) in &epochs {
+        if let Some(leader) = reads.shard_host().get(shard) {
+            leader.notify_catalog_synced(epoch).await;
+        }
+    }
+    Some(epochs)
+}
+
 impl ReceiptIssuer {
     fn issue(&mut self, reads: &ReadRouter, shard: ShardId, progress: &ReplicaProgress) {
         let Some(epoch) = established_epoch(progress) else { return };
         if self.epochs.get(&shard) != Some(&epoch) {
             if self.barrier.is_empty() {
-                let shards = reads.shard_host().all_shards().into_iter();
-                let epochs = shards
-                    .filter_map(|shard| Some((shard.id, established_epoch(&shard.progress())?)))
-                    .collect();
-                let catalog = reads.catalog().clone();
-                self.barrier
-                    .spawn(async move { catalog.read_barrier(BARRIER_TIMEOUT).await.ok().map(|_| epochs) });
+                self.barrier.spawn(sync_catalog_for_leaders(reads.clone()));
             }
             return;
         }

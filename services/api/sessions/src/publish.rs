@@ -30,7 +30,7 @@ impl ProtocolSession {
     /// # Errors
     /// The batch was rejected, or its outcome is unknown at the timeout. With `require_regions`, DURABILITY_UNAVAILABLE
     /// if the stream's `min_regions` is not met in time; the error has the detail `offset` if the batch was stored in
-    /// this region.
+    /// this region. In a failover domain, too few regions always cause DEADLINE_EXCEEDED.
     pub async fn publish(
         &self,
         stream: StreamId,

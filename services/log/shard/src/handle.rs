@@ -9,7 +9,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::pending_requests::{PublishError, PublishReply};
-use crate::producer_lookups::LaneProducerState;
+use crate::producer_lookups::{LaneProducerState, LookupContext};
 use crate::producers::ProducerKey;
 use crate::{
     FenceResponse, FrameQuarantine, PublishAck, PublishRejection, ReplicaMessage, ReplicaProgress,
@@ -28,14 +28,15 @@ impl QueuePermit<'_> {
 
 pub(crate) enum ShardRequest {
     Publish(ShardPublishRequest, Box<dyn PublishReply>),
-    /// The result of a producer lookup that started in the given term of the stream's home. `None` if it failed.
-    ProducerLookedUp(ProducerKey, u16, Option<Vec<LaneProducerState>>),
+    /// The result of a producer lookup. `None` if it failed.
+    ProducerLookedUp(ProducerKey, LookupContext, Option<Vec<LaneProducerState>>),
     StoreStateRows(TenantId, Bytes, Box<dyn PublishReply>),
     ReadCommittedSeq(oneshot::Sender<Result<Seq, PublishRejection>>),
     AppendMirrored(LeaderEpoch, Vec<Frame>),
     Fence(LeaderEpoch, oneshot::Sender<FenceResponse>),
     LatestEpoch(LeaderEpoch, bool),
     Elected(ShardElectionResult),
+    CatalogSynced(LeaderEpoch),
     RemovedFromReplicaSet(LeaderEpoch),
     PeerMessage(NodeId, ReplicaMessage),
     PeerConnected(NodeId),
@@ -140,6 +141,12 @@ impl ShardHandle {
     /// Tells the replica the result of an election. Returns `false` if the node is stopping.
     pub async fn notify_elected(&self, election: ShardElectionResult) -> bool {
         self.requests.send(ShardRequest::Elected(election)).await.is_ok()
+    }
+
+    /// Tells the leader in `epoch` that this node's catalog has every change from before its election. Until then, it
+    /// rejects idempotent batches of a failover domain's home streams. Returns `false` if the node is stopping.
+    pub async fn notify_catalog_synced(&self, epoch: LeaderEpoch) -> bool {
+        self.requests.send(ShardRequest::CatalogSynced(epoch)).await.is_ok()
     }
 
     /// Tells the replica that this node has been removed from the shard's replica set. `epoch` is that of the latest

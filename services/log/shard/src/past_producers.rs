@@ -5,58 +5,126 @@
 //! earlier incarnation's state if the two shards have the same replica set. For an earlier home's lane that this node
 //! lacks, the caller fetches the state from another node.
 
+use meridian_batch::IdempotentProducer;
 use meridian_storage::index::{Index, IndexError, ProducerState};
 use meridian_types::home::StreamHome;
-use meridian_types::{Incarnation, Lane, Offset, Origin, ProducerId};
+use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, ProducerId};
 
 use crate::Replica;
-use crate::producer_lookups::LaneProducerState;
-use crate::producers::{EarlierHomeProducerState, has_later_batch};
+use crate::placement::ShardPlacementView;
+use crate::producer_lookups::{LaneProducerState, LaneQuery};
+use crate::producer_scan::ProducerBatchFilter;
+use crate::producers::{EarlierHomeProducerState, ProducerCache, ProducerKey, has_later_batch};
 
-/// Gives a leader the state that it needs to check a producer's next batch, unless it has that state already.
-///
-/// If `fetched` is `None`, returns the earlier homes' lanes that this node does not have up to their cuts. The caller must
-/// look the producer up in those lanes, and call again with the results before it checks the batch.
-///
-/// # Errors
-/// Fails if the index cannot be read.
-pub(crate) fn load_producer_state(
-    replica: &mut Replica,
-    index: &Index,
-    lane: Lane,
-    id: ProducerId,
-    home: Option<&StreamHome>,
-    fetched: Option<&[LaneProducerState]>,
-) -> Result<Vec<(Lane, Offset)>, IndexError> {
-    let key @ (stream, partition, _) = (lane.stream, lane.partition, id);
-    if replica.must_load_producer(stream, partition, id) {
-        replica.load_producer(
-            stream,
-            partition,
-            id,
-            index.producer_state(lane, id)?,
-            find_producer_in_past_incarnations(index, lane, id)?,
-        );
+/// The inputs for loading the state against which a producer's next batch is checked.
+pub(crate) struct ProducerLoad<'a> {
+    pub index: &'a Index,
+    pub placement: &'a dyn ShardPlacementView,
+    pub lane: Lane,
+    pub producer: IdempotentProducer,
+    pub is_transactional: bool,
+    pub domain_term: Option<u64>,
+    /// The results of the queries that an earlier [`ProducerLoad::run`] returned.
+    pub fetched: Option<&'a [LaneProducerState]>,
+}
+
+impl ProducerLoad<'_> {
+    /// Gives a leader the producer's state, unless it has that state already. If this returns any queries, the caller must
+    /// look them up, and call again with the results before it checks the batch.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn run(
+        &self,
+        replica: &mut Replica,
+        home: Option<&StreamHome>,
+    ) -> Result<Vec<LaneQuery>, IndexError> {
+        let key @ (stream, partition, id) = self.key();
+        if replica.must_load_producer(stream, partition, id) {
+            replica.load_producer(
+                stream,
+                partition,
+                id,
+                self.index.producer_state(self.lane, id)?,
+                find_producer_in_past_incarnations(self.index, self.lane, id)?,
+            );
+        }
+        let Some(producers) = replica.producers_mut() else { return Ok(Vec::new()) };
+        match (home, self.domain_term) {
+            (Some(home), _)
+                if home.term > 1 && !producers.is_loaded_for(key, home.term, self.producer.epoch) =>
+            {
+                let queries: Vec<_> =
+                    home.origins().into_iter().map(|origin| self.query(home, origin)).collect();
+                // Quarantined ranges outlive their domain.
+                return if self.domain_term.is_some()
+                    || queries.iter().any(|(.., filter)| !filter.excluded.is_empty())
+                {
+                    self.load_at_cuts(producers, home, queries)
+                } else {
+                    self.load_from_earlier_homes(producers, home, queries)
+                };
+            }
+            // A transactional producer of an ordered stream follows its domain's home from lane to lane.
+            (None, Some(term)) if !producers.is_loaded_for(key, term as u16, self.producer.epoch) => {
+                let earlier = EarlierHomeProducerState {
+                    term: term as u16,
+                    state: None,
+                    may_have_unseen_batches: true,
+                };
+                producers.load_earlier_home_state(key, earlier);
+            }
+            _ => {}
+        }
+        Ok(Vec::new())
     }
-    if let Some(home) = home.filter(|home| home.term > 1)
-        && let Some(producers) =
-            replica.producers_mut().filter(|producers| producers.home_term(key) != home.term)
-    {
+
+    fn key(&self) -> ProducerKey {
+        (self.lane.stream, self.lane.partition, self.producer.id)
+    }
+
+    fn query(&self, home: &StreamHome, origin: Origin) -> LaneQuery {
+        let (lane, cut) = (Lane { origin, ..self.lane }, home.ordered_end(self.lane.partition, origin));
+        let mut excluded = self.placement.quarantined_ranges(lane);
+        if self.domain_term.is_some() && origin != home.origin && origin != self.lane.origin {
+            excluded.push(cut..Offset(u64::MAX));
+        }
+        (lane, cut, ProducerBatchFilter { epoch: self.producer.epoch, excluded })
+    }
+
+    fn applied_end(&self, lane: Lane) -> Result<Offset, IndexError> {
+        Ok(self.index.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset))
+    }
+
+    /// Answers a query from the fetched results, or else from this node's index.
+    fn answer(&self, (lane, cut, filter): &LaneQuery) -> Result<LaneProducerState, IndexError> {
+        if let Some(found) = self.fetched.into_iter().flatten().find(|found| found.origin == lane.origin) {
+            return Ok(found.clone());
+        }
+        // Read the end first, so that the state is at least as new.
+        let end = self.applied_end(*lane)?;
+        let state = self.index.producer_state(*lane, self.producer.id)?;
+        let is_complete = end >= *cut && state.as_ref().is_none_or(|state| !filter.needs_scan(state));
+        Ok(LaneProducerState {
+            origin: lane.origin,
+            state: state.and_then(|state| filter.apply(state)),
+            is_complete,
+        })
+    }
+
+    /// Loads the producer of a stream that delivers every stored batch, if only as a late event.
+    fn load_from_earlier_homes(
+        &self,
+        producers: &mut ProducerCache,
+        home: &StreamHome,
+        queries: Vec<LaneQuery>,
+    ) -> Result<Vec<LaneQuery>, IndexError> {
         let mut newest: Option<(Origin, ProducerState)> = None;
         let mut missing = Vec::new();
-        for origin in home.origins().into_iter().filter(|origin| *origin != lane.origin) {
-            let (lane, cut) = (Lane { origin, ..lane }, home.ordered_end(partition, origin));
-            let (is_complete, state) =
-                match fetched.into_iter().flatten().find(|found| found.origin == origin) {
-                    Some(found) => (found.is_complete, found.state.clone()),
-                    None => {
-                        // Read the end first, so that the state is at least as new.
-                        let end = index.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset);
-                        (end >= cut, index.producer_state(lane, id)?)
-                    }
-                };
+        for query in queries.into_iter().filter(|(lane, ..)| *lane != self.lane) {
+            let LaneProducerState { origin, state, is_complete } = self.answer(&query)?;
             if !is_complete {
-                missing.push((lane, cut));
+                missing.push(query);
             }
             if let Some(state) =
                 state.filter(|state| newest.as_ref().is_none_or(|(_, other)| has_later_batch(state, other)))
@@ -64,16 +132,66 @@ pub(crate) fn load_producer_state(
                 newest = Some((origin, state));
             }
         }
-        if fetched.is_none() && !missing.is_empty() {
+        // Outside a failover domain, a transactional producer writes in only one region.
+        if self.fetched.is_none() && !missing.is_empty() && !self.is_transactional {
             return Ok(missing);
         }
         let may_have_unseen_batches = newest.is_none() || !missing.is_empty() || home.was_moved_by_force();
         producers.load_earlier_home_state(
-            key,
+            self.key(),
             EarlierHomeProducerState { term: home.term, state: newest, may_have_unseen_batches },
         );
+        Ok(Vec::new())
     }
-    Ok(Vec::new())
+
+    /// Loads the producer of a stream that never delivers some of its batches. These can be in this leader's own lane, so
+    /// the cached state is replaced too.
+    fn load_at_cuts(
+        &self,
+        producers: &mut ProducerCache,
+        home: &StreamHome,
+        mut queries: Vec<LaneQuery>,
+    ) -> Result<Vec<LaneQuery>, IndexError> {
+        let Some((_, own_cut, _)) = queries.iter_mut().find(|(lane, ..)| *lane == self.lane) else {
+            return Ok(Vec::new());
+        };
+        *own_cut = self.applied_end(self.lane)?.max(producers.required_lane_end(self.key())).max(*own_cut);
+        let answers = queries.iter().map(|query| self.answer(query)).collect::<Result<Vec<_>, _>>()?;
+        let is_complete = answers.iter().all(|answer| answer.is_complete);
+        if self.fetched.is_none() && !is_complete {
+            // Ask for all lanes, because a mirror that grows meanwhile can come to need a scan.
+            return Ok(queries);
+        }
+        let mut states: Vec<_> =
+            answers.into_iter().filter_map(|answer| Some((answer.origin, answer.state?))).collect();
+        states.sort_by_cached_key(|(origin, state)| {
+            (state.epoch, segment_of_last_batch(home, self.lane.partition, *origin, state))
+        });
+        // A domain's cut contains every acknowledged batch, so accepting a gap would only lose the batch before it.
+        let may_have_unseen_batches = !is_complete || self.domain_term.is_none();
+        producers.load_states_at_cuts(
+            self.key(),
+            (home.term, self.producer.epoch),
+            self.lane.origin,
+            states,
+            may_have_unseen_batches,
+        );
+        Ok(Vec::new())
+    }
+}
+
+/// Returns the index of the segment in whose term a state's last batch was written. Unlike sequences, it never wraps.
+fn segment_of_last_batch(
+    home: &StreamHome,
+    partition: Partition,
+    origin: Origin,
+    state: &ProducerState,
+) -> Option<usize> {
+    let offset = state.batches.last()?.base_offset;
+    let spans = home
+        .spans(partition)
+        .filter(|span| span.origin == origin && !span.is_late && span.lane_start <= offset);
+    spans.map(|span| span.segment_index).max()
 }
 
 /// Looks up a producer's state from before a region restore, searching the newest earlier incarnation first.

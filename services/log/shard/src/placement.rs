@@ -1,9 +1,10 @@
 //! Defines how a shard gets its leader: from the region's placement group, or by self-election in a single-node region.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use meridian_types::home::StreamHome;
-use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId, StreamId};
+use meridian_types::{Boot, Lane, LeaderEpoch, LogEnd, NodeId, Offset, SetVersion, ShardId, StreamId};
 
 use crate::{ReplicaSet, ShardElectionResult};
 
@@ -33,6 +34,16 @@ pub trait ShardPlacementView: Send + Sync + 'static {
     /// Returns a stream's home, if it has one. Only the home may append the stream's events.
     fn home(&self, _stream: StreamId) -> Option<Arc<StreamHome>> {
         None
+    }
+
+    /// Returns the term of the failover domain that covers a stream, if that domain has started.
+    fn domain_term(&self, _stream: StreamId) -> Option<u64> {
+        None
+    }
+
+    /// Returns the offsets of a lane that are in its stream's order, but are never delivered.
+    fn quarantined_ranges(&self, _lane: Lane) -> Vec<Range<Offset>> {
+        Vec::new()
     }
 }
 

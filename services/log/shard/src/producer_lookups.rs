@@ -1,15 +1,29 @@
-//! Lets a shard's leader request a producer's state in an earlier home's lane, if this node lacks that lane or lags behind
-//! its cut. The node's read service answers, because it can reach the region's other nodes.
+//! Lets a shard's leader request a producer's state in a lane, if this node lacks that lane, lags behind its cut, or must
+//! read it from disk. The node's read service answers, because it can reach the region's other nodes.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_storage::index::ProducerState;
-use meridian_types::{Lane, Offset, Origin, ProducerId};
+use meridian_types::{Lane, LeaderEpoch, Offset, Origin, ProducerEpoch, ProducerId};
 use tokio::sync::{Mutex, mpsc, oneshot};
+
+use crate::producer_scan::ProducerBatchFilter;
 
 /// How long batches wait for a lookup before they are rejected with a retriable error.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The lane, cut and filter of a [`ProducerLookup`].
+pub(crate) type LaneQuery = (Lane, Offset, ProducerBatchFilter);
+
+/// The conditions under which a producer was looked up. The result is discarded if they have changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LookupContext {
+    pub home_term: u16,
+    pub is_in_domain: bool,
+    pub leader_epoch: Option<LeaderEpoch>,
+    pub producer_epoch: ProducerEpoch,
+}
 
 /// A request for a producer's state in a lane.
 pub struct ProducerLookup {
@@ -17,6 +31,7 @@ pub struct ProducerLookup {
     pub producer: ProducerId,
     /// The offset up to which the lane is part of the stream's order.
     pub cut: Offset,
+    pub filter: ProducerBatchFilter,
     /// Dropped if the lookup fails.
     pub reply: oneshot::Sender<LaneProducerState>,
 }
@@ -53,12 +68,12 @@ impl ProducerLookupQueue {
     pub(crate) async fn look_up(
         &self,
         producer: ProducerId,
-        cuts: Vec<(Lane, Offset)>,
+        queries: Vec<LaneQuery>,
     ) -> Option<Vec<LaneProducerState>> {
         let mut responses = Vec::new();
-        for (lane, cut) in cuts {
+        for (lane, cut, filter) in queries {
             let (reply, response) = oneshot::channel();
-            self.sender.send(ProducerLookup { lane, producer, cut, reply }).ok()?;
+            self.sender.send(ProducerLookup { lane, producer, cut, filter, reply }).ok()?;
             responses.push(response);
         }
         let results = tokio::time::timeout(LOOKUP_TIMEOUT, join_all(responses)).await.ok()?;

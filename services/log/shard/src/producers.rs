@@ -51,6 +51,10 @@ struct CachedProducer {
     past_incarnation_state: Option<(Origin, ProducerState)>,
     /// For a home stream, the term in which `past_incarnation_state` was loaded.
     past_state_home_term: u16,
+    /// The only producer epoch for which the states are valid, if they were loaded without the batches past some cuts.
+    loaded_epoch: Option<ProducerEpoch>,
+    /// The producer's states in further homes' lanes. Its batches in flight can span several moves.
+    older_home_states: Vec<(Origin, ProducerState)>,
     /// Whether the producer wrote to another home after its last batch in this lane.
     has_moved_to_other_home: bool,
     /// Whether another home may have stored batches of this producer that this node has not seen.
@@ -122,9 +126,42 @@ impl ProducerCache {
         }
     }
 
-    /// Returns the term for which [`ProducerCache::load_earlier_home_state`] was last called, or 0.
-    pub(crate) fn home_term(&self, key: ProducerKey) -> u16 {
-        self.entries.get(&key).map_or(0, |entry| entry.past_state_home_term)
+    /// Whether the producer's states in other homes have been loaded for a batch of `epoch` in the stream's `term`.
+    pub(crate) fn is_loaded_for(&self, key: ProducerKey, term: u16, epoch: ProducerEpoch) -> bool {
+        self.entries.get(&key).is_some_and(|entry| {
+            entry.past_state_home_term == term && entry.loaded_epoch.is_none_or(|loaded| loaded == epoch)
+        })
+    }
+
+    /// Returns an offset that the lane must reach in an index before that index has all of the producer's batches.
+    pub(crate) fn required_lane_end(&self, key: ProducerKey) -> Offset {
+        let last_batch = self.entries.get(&key).and_then(|entry| entry.state.as_ref()?.batches.last());
+        last_batch.map_or(Offset::ZERO, |batch| batch.base_offset.plus(1))
+    }
+
+    /// Replaces all that is known of a loaded producer with its `states` in each home's lane, oldest first.
+    pub(crate) fn load_states_at_cuts(
+        &mut self,
+        key: ProducerKey,
+        (term, epoch): (u16, ProducerEpoch),
+        own_origin: Origin,
+        mut states: Vec<(Origin, ProducerState)>,
+        may_have_unseen_batches: bool,
+    ) {
+        let Some(entry) = self.entries.get_mut(&key) else { return };
+        let has_moved_to_other_home = states.last().is_some_and(|(origin, _)| *origin != own_origin);
+        let own_index = states.iter().position(|(origin, _)| *origin == own_origin);
+        *entry = CachedProducer {
+            lru_clock_at_last_use: self.lru_clock,
+            state: own_index.map(|index| states.remove(index).1),
+            past_incarnation_state: states.pop(),
+            past_state_home_term: term,
+            loaded_epoch: Some(epoch),
+            older_home_states: states,
+            has_moved_to_other_home,
+            may_have_unseen_batches,
+            sequence_rejected_for_gap: None,
+        };
     }
 
     /// Lets a loaded producer continue the sequence that it used in a stream's earlier home.
@@ -137,6 +174,7 @@ impl ProducerCache {
         (entry.past_state_home_term, entry.may_have_unseen_batches) =
             (earlier.term, earlier.may_have_unseen_batches);
         (entry.past_incarnation_state, entry.sequence_rejected_for_gap) = (earlier.state, None);
+        (entry.loaded_epoch, entry.older_home_states) = (None, Vec::new());
     }
 
     /// Returns whether to accept a batch for which [`ProducerCache::check_sequence`] returned `ProducerExpired`.
@@ -212,11 +250,10 @@ impl ProducerCache {
         {
             return SequenceCheck::Duplicate(original);
         }
-        if let Some((origin, past_state)) =
-            past_state.filter(|(_, past_state)| past_state.epoch == producer.epoch)
-            && let Some(original) = find_batch(past_state)
-        {
-            return SequenceCheck::DuplicateFromPastIncarnation(*origin, original);
+        for (origin, past_state) in past_state.into_iter().chain(&entry.older_home_states) {
+            if let Some(original) = find_batch(past_state).filter(|_| past_state.epoch == producer.epoch) {
+                return SequenceCheck::DuplicateFromPastIncarnation(*origin, original);
+            }
         }
         let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
         if first_sequence == expected_sequence {

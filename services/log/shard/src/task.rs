@@ -89,6 +89,8 @@ struct ShardTaskState {
     pending_requests: PendingRequests,
     /// The batches that wait for a lookup of their producer, in arrival order.
     waiting_publishes: BTreeMap<ProducerKey, Vec<WaitingPublish>>,
+    /// The latest epoch passed to [`ShardHandle::notify_catalog_synced`].
+    catalog_synced_epoch: Option<LeaderEpoch>,
     /// The seq up to which frames must be applied before the next input is handled. Applying is deferred so that
     /// several flush reports can share one index batch.
     apply_through_seq: Option<Seq>,
@@ -136,6 +138,7 @@ impl ShardTask {
             task: self,
             pending_requests: PendingRequests::default(),
             waiting_publishes: BTreeMap::new(),
+            catalog_synced_epoch: None,
             apply_through_seq: None,
             effects: Vec::new(),
             unsubmitted_entries: Vec::new(),

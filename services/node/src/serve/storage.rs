@@ -24,7 +24,7 @@ use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig,
     WriterHandle,
 };
-use meridian_types::{LeaderEpoch, LogEnd, Seq, ShardId};
+use meridian_types::{Lane, LeaderEpoch, LogEnd, Offset, Seq, ShardId, StreamId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
@@ -51,8 +51,16 @@ impl ShardPlacementView for CatalogBackedPlacement {
         shard_accepts_write(&self.0.state(), shard, ShardWriteKind::Internal)
     }
 
-    fn home(&self, stream: meridian_types::StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {
+    fn home(&self, stream: StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {
         self.0.state().homes().get(stream).cloned()
+    }
+
+    fn domain_term(&self, stream: StreamId) -> Option<u64> {
+        self.0.state().domain_of(stream).filter(|domain| domain.has_started()).map(|domain| domain.term)
+    }
+
+    fn quarantined_ranges(&self, lane: Lane) -> Vec<std::ops::Range<Offset>> {
+        self.0.state().homes().quarantined_ranges(lane).collect()
     }
 }
 

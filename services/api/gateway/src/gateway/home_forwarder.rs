@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use meridian_metadata::catalog::Catalog;
 use meridian_reads::peers::PeerError;
 use meridian_reads::reads::ReadRouter;
 use meridian_region::{forward_result_from_wire, publish_to_wire};
@@ -100,6 +101,27 @@ async fn forward_batches(
     }
 }
 
+/// Whether the failover domain that covers a stream has left the region `home`, or is being forced away from it.
+fn has_domain_left(catalog: &Catalog, stream: StreamId, home: RegionId) -> bool {
+    catalog.domain_of(stream).is_some_and(|domain| {
+        domain.home.region != home || domain.pending_move.is_some_and(|requested| requested.is_forced)
+    })
+}
+
+/// Resolves when a batch that was forwarded to `home` should be retried without waiting for that region's response.
+pub(crate) async fn wait_until_domain_leaves(reads: &ReadRouter, stream: StreamId, home: RegionId) {
+    let mut applied = reads.catalog().watch_applied_entry_count();
+    while !has_domain_left(&reads.catalog().state(), stream, home) && applied.changed().await.is_ok() {}
+}
+
+/// Returns the error for a forwarded batch that a failover domain's home has not confirmed. Unlike NOT_LEADER, its reason
+/// tells Kafka clients that the batch may be stored.
+pub(crate) fn unknown_outcome_error() -> ApiError {
+    let message = "the tenant's home region did not confirm the batch, which may still be stored; retry with the same \
+                   producer id and sequence number";
+    ApiError::new(Reason::DeadlineExceeded, message)
+}
+
 fn rejection_from_wire(error: v1::Error) -> ApiError {
     let reason = Reason::parse(&error.reason).unwrap_or(Reason::Internal);
     ApiError::new(reason, format!("in the stream's home region: {}", error.message))
@@ -130,7 +152,7 @@ impl PublishAtHomeCall {
             tokio::select! {
                 biased;
                 response = responses.message() => match response {
-                    Ok(Some(response)) => self.complete(response),
+                    Ok(Some(response)) => self.complete(reads, response),
                     Ok(None) | Err(_) => return,
                 },
                 _ = ticker.tick(), if !self.pending_by_request_id.is_empty() => {
@@ -163,13 +185,21 @@ impl PublishAtHomeCall {
         });
     }
 
-    fn complete(&mut self, response: v1::PublishAtHomeResponse) {
+    fn complete(&mut self, reads: &ReadRouter, response: v1::PublishAtHomeResponse) {
         let answer = response.answer.unwrap_or_default();
-        let Some((_, pending)) = self.pending_by_request_id.remove(&answer.id) else { return };
+        let Some((stream, pending)) = self.pending_by_request_id.remove(&answer.id) else { return };
+        let result = forward_result_from_wire(answer);
+        // The home's node may not know yet that a failover domain covers the stream.
+        if matches!(result, Some(Ok(_)))
+            && !response.confirmed
+            && reads.catalog().state().domain_of(stream).is_some()
+        {
+            return;
+        }
         let _ = pending
             .storing_regions
             .set(response.error.map_or(Ok(response.regions), |error| Err(rejection_from_wire(error))));
-        if let Some(result) = forward_result_from_wire(answer) {
+        if let Some(result) = result {
             let _ = pending.reply.send(result);
         }
     }
@@ -178,6 +208,12 @@ impl PublishAtHomeCall {
     /// so a response also counts as overdue soon after the stream's home has moved, or at once if the move was forced.
     fn has_timed_out(&mut self, reads: &ReadRouter, home: RegionId) -> bool {
         let (catalog, now) = (reads.catalog().state(), Instant::now());
+        let pending_count = self.pending_by_request_id.len();
+        self.pending_by_request_id.retain(|_, (stream, _)| !has_domain_left(&catalog, *stream, home));
+        // End the call to a domain's old home, which may be dead, unless other tenants' batches still use it.
+        if pending_count > 0 && self.pending_by_request_id.is_empty() {
+            return true;
+        }
         self.pending_by_request_id.values_mut().any(|(stream, pending)| {
             let moved = catalog.homes().get(*stream).filter(|current| current.origin.region != home);
             if moved.is_some() {

@@ -20,10 +20,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::gateway::home_forwarder::{ForwardedBatch, PendingForward, StoringRegionsResult};
+use crate::gateway::home_forwarder::{
+    ForwardedBatch, PendingForward, StoringRegionsResult, unknown_outcome_error, wait_until_domain_leaves,
+};
 use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::gateway::usage_counters::PendingBatchUsage;
+use crate::publish::confirm::{confirm_reply, must_confirm_reply};
 use crate::publish::contract::{
     check_contract_inline, find_contract_violations, has_enforced_contract, report_contract_violations,
 };
@@ -33,7 +36,7 @@ use crate::publish::route::{
     HomeRoute, expired_lease_message, explain_missing_leader, has_lease_expired, home_route,
     transaction_outside_home_error,
 };
-use crate::publish::sent_batch::SentBatchInfo;
+use crate::publish::sent_batch::{SentBatchInfo, has_transactional_events};
 use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
@@ -86,6 +89,10 @@ pub struct QueuedBatch {
     usage: Option<PendingBatchUsage>,
     /// Set if the batch was forwarded to its stream's home region.
     storing_regions: Option<StoringRegionsResult>,
+    /// Set if the batch was forwarded to the home of a failover domain.
+    domain_home: Option<RegionId>,
+    /// The regions that store the batch, once this node has confirmed it for a failover domain.
+    pub(crate) confirmed_regions: Option<Vec<String>>,
 }
 
 impl QueuedBatch {
@@ -389,6 +396,8 @@ impl Gateway {
             .with("partitions", stream.settings.partitions));
         }
         let (batch, batch_info) = validated_batch.map_err(batch_error_to_api)?;
+        let routes_to_current_home =
+            self.catalog().state().homes().get(stream.id).is_some() || has_transactional_events(&batch);
         let publish_request = ShardPublishRequest {
             // A placeholder, because the shard's task assigns the request id.
             request_id: RequestId(0),
@@ -412,7 +421,7 @@ impl Gateway {
             memory,
             min_regions,
             is_from_client: false,
-            routes_to_current_home: self.catalog().state().homes().get(stream.id).is_some(),
+            routes_to_current_home,
         })
     }
 
@@ -475,6 +484,8 @@ impl Gateway {
                     sent_batch,
                     usage,
                     storing_regions: None,
+                    domain_home: None,
+                    confirmed_regions: None,
                 })
             }
             Err(PublishError::Rejected(PublishRejection::NotLeader)) => {
@@ -488,7 +499,8 @@ impl Gateway {
     fn forward_to_home(&self, home: RegionId, batch: ValidatedBatch) -> Result<QueuedBatch, ApiError> {
         let sent_batch = batch.to_sent_batch_info(self);
         let ValidatedBatch { publish_request, deadline, memory, min_regions, is_from_client, .. } = batch;
-        if BatchView::new(&publish_request.batch).is_ok_and(|batch| batch.is_transactional()) {
+        let domain_home = self.catalog().state().domain_of(publish_request.stream).map(|_| home);
+        if sent_batch.is_transactional && domain_home.is_none() {
             return Err(transaction_outside_home_error(self, publish_request.stream, home));
         }
         let ((reply, ack_rx), report) = (oneshot::channel(), StoringRegionsResult::default());
@@ -505,6 +517,8 @@ impl Gateway {
             sent_batch,
             usage: None,
             storing_regions: Some(report),
+            domain_home,
+            confirmed_regions: None,
         })
     }
 
@@ -585,8 +599,9 @@ impl Gateway {
         let (frame, min_regions) =
             (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
         let mut published = self.build_publish_response(result, &queued.sent_batch)?;
-        if let (Some(Ok(regions)), Some(first_position)) =
-            (queued.storing_regions.as_ref().and_then(|report| report.get()), &mut published.first)
+        let reported_regions = queued.storing_regions.as_ref().and_then(|report| report.get()?.as_ref().ok());
+        if let (Some(regions), Some(first_position)) =
+            (reported_regions.or(queued.confirmed_regions.as_ref()), &mut published.first)
         {
             first_position.regions.clone_from(regions);
             first_position.missing_regions = min_regions.saturating_sub(regions.len() as u32);
@@ -599,31 +614,51 @@ impl Gateway {
         Ok(published)
     }
 
-    /// Waits for the shard's reply to a batch.
+    /// Waits for the shard's reply to a batch. In a failover domain, also waits until that reply is confirmed.
     ///
     /// # Errors
-    /// The deadline passed or the shard stopped, so the outcome is unknown.
+    /// The deadline passed, the shard stopped or the domain's home moved, so the outcome is unknown.
     pub async fn wait_for_ack(
         &self,
         queued: &mut QueuedBatch,
     ) -> Result<Result<PublishAck, PublishRejection>, ApiError> {
         let make_stopped_error = || publish_error_to_api(PublishError::NodeStopping);
         let ack_rx = queued.ack_rx.as_mut().ok_or_else(make_stopped_error)?;
-        let reply =
-            tokio::time::timeout_at(queued.deadline, ack_rx).await.map_err(|_| deadline_exceeded_error())?;
+        let (stream, reply) = (queued.sent_batch.stream, tokio::time::timeout_at(queued.deadline, ack_rx));
+        let reply = match queued.domain_home {
+            None => reply.await,
+            Some(home) => tokio::select! {
+                biased;
+                reply = reply => reply,
+                () = Box::pin(wait_until_domain_leaves(self.reads(), stream, home)) => {
+                    return Err(unknown_outcome_error());
+                }
+            },
+        };
+        let reply = reply.map_err(|_| deadline_exceeded_error())?;
         queued.ack_rx = None;
         if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
             usage.record_outcome(reply);
         }
-        reply.map_err(|_| match queued.storing_regions.as_ref().map(|report| report.get()) {
+        let reply = reply.map_err(|_| match queued.storing_regions.as_ref().map(|report| report.get()) {
             Some(Some(Err(error))) => error.clone(),
+            Some(_) if queued.domain_home.is_some() => unknown_outcome_error(),
             Some(_) => {
                 let message =
                     "the connection to the stream's home region was lost; the batch may have been stored";
                 ApiError { message: message.to_owned(), ..make_stopped_error() }
             }
             None => make_stopped_error(),
-        })
+        })?;
+        if queued.storing_regions.is_none() && must_confirm_reply(self, stream, &reply) {
+            // Free the memory, so that a domain that cannot confirm does not block other tenants' publishes.
+            if reply.as_ref().is_ok_and(|ack| !ack.is_duplicate) {
+                queued.memory = BatchMemoryPermits::default();
+            }
+            let regions = Box::pin(confirm_reply(self, &queued.sent_batch, &reply, queued.deadline)).await?;
+            queued.confirmed_regions = Some(regions);
+        }
+        Ok(reply)
     }
 
     /// Builds the response from a shard's reply, and updates the publish metrics.

@@ -315,7 +315,7 @@ async fn enqueue_at_local_leader(
             let response = deadlines.insert(pending, deadline);
             slot.publish(
                 publish_request,
-                Box::new(BatchReplyCallback::new(response, sent_batch, pending_usage, memory)),
+                Box::new(BatchReplyCallback::new(response, sent_batch, pending_usage, memory, deadline)),
             );
         }
         Ok(Err(error)) => pending.send(Err(publish_error_to_api(error))),

@@ -1,19 +1,21 @@
 //! Determines how many regions must store an event before it is acknowledged, and waits for them.
 //!
-//! A stored event is never rolled back. After the deadline, the response reports how many regions are missing.
+//! A stored event is never rolled back. After the deadline, the response reports how many regions are missing,
+//! except in a failover domain, where the request fails.
 
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::{ShardSetMembership, StreamRow};
 use meridian_mirror::{DurabilityWaiter, HistoryLimit};
 use meridian_shard::PublishAck;
-use meridian_types::{Hlc, Lane, Offset, Seq, ShardId, TenantId};
+use meridian_types::{Hlc, Lane, Offset, RegionId, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline_from_timeout;
+use meridian_reads::confirmation::{Unconfirmed, confirm_batch, needs_confirmation};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::residency::first_shard_in_range;
 
@@ -119,6 +121,34 @@ impl Gateway {
         regions
     }
 
+    /// Like [`Self::regions_storing_frame`], but also counts `others`, which are known to have the frame's log up to it.
+    pub(crate) fn regions_storing_frame_with(
+        &self,
+        frame: FramePosition,
+        others: &[RegionId],
+    ) -> Vec<String> {
+        let (mut regions, skipping_regions) =
+            (self.regions_storing_frame(frame), self.regions_without_history_for(frame));
+        let state = self.catalog().state();
+        for name in others.iter().filter_map(|id| state.region(*id)).map(|region| region.name.to_string()) {
+            if !regions.contains(&name) && !skipping_regions.contains(&name) {
+                regions.push(name);
+            }
+        }
+        regions
+    }
+
+    /// Returns the regions whose current incarnation has issued a receipt for `frame`.
+    pub(crate) fn regions_with_receipt(&self, frame: FramePosition) -> Vec<RegionId> {
+        let (state, issuers) =
+            (self.catalog().state(), self.reads().receipts().issuers_with(frame.shard, frame.seq));
+        issuers
+            .into_iter()
+            .filter(|issuer| !state.origin_has_ended(*issuer))
+            .map(|issuer| issuer.region)
+            .collect()
+    }
+
     /// Whether this region is the origin of `frame`. It may not be: after a stream's home has moved, a retried batch
     /// can be found in a mirror of the old home.
     fn is_written_by_local_region(&self, frame: FramePosition) -> bool {
@@ -207,6 +237,13 @@ impl Gateway {
             v1::Position { lane: Some(lane.into()), offset: offset.0, hlc: hlc.0, ..v1::Position::default() };
         self.wait_for_regions(frame, request.regions, deadline).await;
         self.set_durable_regions(&mut position, frame, request.regions);
+        if needs_confirmation(&self.catalog().state(), lane, offset) {
+            Box::pin(confirm_batch(self.reads(), lane, offset, frame.seq, deadline)).await?;
+            if position.missing_regions > 0 {
+                return Err(Unconfirmed::TimedOut.into());
+            }
+            position.regions = self.regions_storing_frame_with(frame, &self.regions_with_receipt(frame));
+        }
         Ok(v1::AwaitDurableResponse { position: Some(position) })
     }
 

@@ -15,6 +15,7 @@ use tonic::{Status, Streaming};
 
 use super::batch::{BatchMemoryPermits, EnqueueError, QueuedBatch, ValidatedBatch, deadline_from_timeout};
 use super::route::{HomeRoute, home_route};
+use super::sent_batch::has_transactional_events;
 use crate::gateway::Gateway;
 
 /// Maximum number of forwarded batches per call that wait for their shard or for other regions.
@@ -42,17 +43,23 @@ pub async fn store_forwarded_batches(
         tokio::spawn(async move {
             let mut response = v1::PublishAtHomeResponse::default();
             let result = match queued {
-                Ok(Some(mut queued)) => gateway.wait_for_ack(&mut queued).await,
+                Ok(Some(mut queued)) => {
+                    let result = gateway.wait_for_ack(&mut queued).await;
+                    if let Some(regions) = queued.confirmed_regions.take() {
+                        (response.regions, response.confirmed) = (regions, true);
+                    }
+                    result
+                }
                 Ok(None) => Ok(Err(PublishRejection::NotLeader)),
                 Err(error) => Err(error),
             };
             match &result {
-                Ok(Ok(ack)) => {
+                Ok(Ok(ack)) if !response.confirmed => {
                     let frame = gateway.frame_position(ack);
                     gateway.wait_for_regions(frame, min_regions, deadline).await;
                     response.regions = gateway.regions_storing_frame(frame);
                 }
-                Ok(Err(_)) => {}
+                Ok(_) => {}
                 Err(error) => response.error = Some(error.clone().into()),
             }
             response.answer = Some(forward_result_to_wire(id, result.ok()));
@@ -75,6 +82,7 @@ async fn enqueue_forwarded_batch(
     if !gateway.is_ready()
         || publish_request.partition.0 >= stream.settings.partitions
         || home_route(gateway, stream.id) != HomeRoute::Local
+        || (has_transactional_events(&publish_request.batch) && catalog.domain_of(stream.id).is_none())
     {
         return Ok(None);
     }

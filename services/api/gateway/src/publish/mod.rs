@@ -4,6 +4,7 @@
 
 pub mod batch;
 pub(crate) mod batch_stream;
+mod confirm;
 mod contract;
 pub mod durability;
 pub(crate) mod events;

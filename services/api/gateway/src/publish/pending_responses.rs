@@ -1,7 +1,8 @@
 //! Tracks the responses that a `PublishBatches` call has yet to send, for batches in shards that this node leads.
 //!
 //! Each response is sent exactly once: by the shard's task, when the last required region confirms the batch, or when
-//! the response's deadline passes. No response needs its own task, timer or channel.
+//! the response's deadline passes. No response needs its own task, timer or channel, unless it waits for a failover
+//! domain to confirm its batch.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use crate::gateway::Gateway;
 use crate::gateway::usage_counters::PendingBatchUsage;
 use crate::publish::batch::{BatchMemoryPermits, deadline_exceeded_error, publish_error_to_api};
+use crate::publish::confirm::{confirm_reply, must_confirm_reply};
 use crate::publish::durability::FramePosition;
 use crate::publish::sent_batch::SentBatchInfo;
 
@@ -78,6 +80,23 @@ impl PendingResponse {
 }
 
 impl PendingResponse {
+    async fn send_when_confirmed(
+        self,
+        reply: Result<PublishAck, PublishRejection>,
+        sent: SentBatchInfo,
+        deadline: Instant,
+    ) {
+        let regions = confirm_reply(&self.gateway, &sent, &reply, deadline).await;
+        let result = regions.and_then(|regions| {
+            let published = self.gateway.build_publish_response(reply, &sent)?;
+            Ok(v1::PublishedBatch {
+                first: published.first.map(|first| v1::Position { regions, ..first }),
+                ..published
+            })
+        });
+        self.send(result);
+    }
+
     /// Sends the acknowledgement for a stored batch, listing the regions that have stored the batch so far.
     fn acknowledge_stored_batch(self, stored: StoredBatch) {
         let StoredBatch { mut published_batch, frame, min_regions } = stored;
@@ -124,6 +143,7 @@ pub(crate) struct BatchReplyCallback {
     sent_batch: SentBatchInfo,
     usage: Option<PendingBatchUsage>,
     _memory: BatchMemoryPermits,
+    deadline: Instant,
 }
 
 impl BatchReplyCallback {
@@ -132,11 +152,20 @@ impl BatchReplyCallback {
         sent_batch: SentBatchInfo,
         usage: Option<PendingBatchUsage>,
         memory: BatchMemoryPermits,
+        deadline: Instant,
     ) -> Self {
-        Self { response, sent_batch, usage, _memory: memory }
+        Self { response, sent_batch, usage, _memory: memory, deadline }
     }
 
     fn send(&self, result: Result<PublishAck, PublishRejection>) {
+        let unconfirmed = self
+            .response
+            .lock()
+            .take_if(|pending| must_confirm_reply(&pending.gateway, self.sent_batch.stream, &result));
+        if let Some(pending) = unconfirmed {
+            tokio::spawn(pending.send_when_confirmed(result, self.sent_batch.clone(), self.deadline));
+            return;
+        }
         match result {
             Ok(ack) if self.sent_batch.min_regions > 1 => self.wait_for_regions(ack),
             result => self.send_without_region_wait(result),

@@ -4,20 +4,27 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use meridian_batch::{BatchInfo, BatchStage, BatchStageTracer, CompletedBatchStage};
+use meridian_batch::{BatchInfo, BatchStage, BatchStageTracer, BatchView, CompletedBatchStage};
 use meridian_shard::PublishAck;
 use meridian_types::StreamId;
 use tokio::time::Instant;
 
 use meridian_transport::metrics::Metrics;
 
+pub(crate) fn has_transactional_events(batch: &[u8]) -> bool {
+    BatchView::new(batch).is_ok_and(|batch| batch.is_transactional() && !batch.is_control())
+}
+
 /// The data about a batch that is retained until its shard replies, for metrics and tracing.
+#[derive(Clone)]
 pub struct SentBatchInfo {
     pub stream: StreamId,
     pub event_count: u32,
     pub batch_bytes: usize,
     /// Number of regions that must store the batch before it is acknowledged.
     pub min_regions: u32,
+    /// Whether the batch has events of a transaction. False for a marker.
+    pub is_transactional: bool,
     received_at: Instant,
     /// The batch's encoded bytes, kept only if tracing is enabled.
     batch_for_tracing: Option<Bytes>,
@@ -37,6 +44,7 @@ impl SentBatchInfo {
             event_count: info.event_count,
             batch_bytes: batch.len(),
             min_regions: 1,
+            is_transactional: has_transactional_events(batch),
             received_at,
             batch_for_tracing: traces.map(|_| batch.clone()),
         }

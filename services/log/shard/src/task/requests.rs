@@ -6,15 +6,15 @@ use std::time::Duration;
 use meridian_batch::BatchView;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Lane, NodeId, Offset, TenantId};
+use meridian_types::{Lane, NodeId, TenantId};
 
 use super::ShardTaskState;
 use crate::checkpoint_queue::FrameSource;
 use crate::handle::ShardRequest;
 use crate::message::LogPoint;
-use crate::past_producers::load_producer_state;
+use crate::past_producers::ProducerLoad;
 use crate::pending_requests::{PublishReply, ReplyChannel};
-use crate::producer_lookups::LaneProducerState;
+use crate::producer_lookups::{LaneProducerState, LaneQuery, LookupContext};
 use crate::producers::ProducerKey;
 use crate::{
     PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
@@ -27,10 +27,17 @@ impl ShardTaskState {
     pub(super) fn on_request(&mut self, request: ShardRequest) {
         match request {
             ShardRequest::Publish(publish, reply) => self.on_publish(publish, reply, None),
-            ShardRequest::ProducerLookedUp(key, term, states) => {
+            ShardRequest::ProducerLookedUp(key, context, states) => {
+                // The result is out of date once a batch has been appended.
+                let log_end = self.task.replica.log_end();
                 for (publish, reply) in self.waiting_publishes.remove(&key).unwrap_or_default() {
+                    let is_current = self.task.replica.log_end() == log_end;
                     match &states {
-                        Some(states) => self.on_publish(publish, reply, Some((term, states.as_slice()))),
+                        Some(states) => self.on_publish(
+                            publish,
+                            reply,
+                            is_current.then_some((context, states.as_slice())),
+                        ),
                         None => reply.complete(Err(PublishRejection::NotLeader)),
                     }
                     self.apply_pending_frames();
@@ -74,6 +81,9 @@ impl ShardTaskState {
                 self.step(ReplicaInput::LatestEpoch { epoch, never_had_leader })
             }
             ShardRequest::Elected(election) => self.step(ReplicaInput::Elected(election)),
+            ShardRequest::CatalogSynced(epoch) => {
+                self.catalog_synced_epoch = self.catalog_synced_epoch.max(Some(epoch))
+            }
             ShardRequest::RemovedFromReplicaSet(epoch) => {
                 let previous_log_end = self.task.replica.log_end();
                 self.step(ReplicaInput::RemovedFromReplicaSet { epoch });
@@ -107,12 +117,12 @@ impl ShardTaskState {
         }
     }
 
-    /// `lookup` is the home's term and the result of the producer lookup for which the batch has waited, if any.
+    /// `lookup` is the context and the result of the producer lookup for which the batch has waited, if any.
     fn on_publish(
         &mut self,
         mut publish: ShardPublishRequest,
         reply: Box<dyn PublishReply>,
-        lookup: Option<(u16, &[LaneProducerState])>,
+        lookup: Option<(LookupContext, &[LaneProducerState])>,
     ) {
         if !reply.is_awaited() {
             return;
@@ -126,29 +136,47 @@ impl ShardTaskState {
         {
             return reply.complete(Err(PublishRejection::NotLeader));
         }
+        // Most markers have no sequence number, but must not overtake their producer's batches either.
+        if !self.waiting_publishes.is_empty()
+            && let Ok(id) = BatchView::new(&publish.batch).map(|batch| batch.producer_id())
+            && let Some(waiting) = self.waiting_publishes.get_mut(&(publish.stream, publish.partition, id))
+        {
+            waiting.push((publish, reply));
+            return;
+        }
         if let Some(producer) = publish.producer {
-            let key = (publish.stream, publish.partition, producer.id);
-            if let Some(waiting) = self.waiting_publishes.get_mut(&key) {
-                waiting.push((publish, reply));
-                return;
-            }
-            let term = home.as_ref().map_or(0, |home| home.term);
-            // A transactional producer writes in only one region, and its markers must not overtake its batches.
-            let needs_no_lookup = term <= 1
-                || BatchView::new(&publish.batch)
-                    .is_ok_and(|batch| batch.is_transactional() || batch.is_control());
-            let fetched: Option<&[LaneProducerState]> = match lookup {
-                Some((lookup_term, states)) if lookup_term == term => Some(states),
-                _ if needs_no_lookup => Some(&[]),
-                _ => None,
+            let is_transactional = BatchView::new(&publish.batch)
+                .is_ok_and(|batch| batch.is_transactional() || batch.is_control());
+            let domain_term = if home.is_some() || is_transactional {
+                self.task.placement.domain_term(publish.stream)
+            } else {
+                None
             };
-            let lane = Lane { stream: publish.stream, partition: publish.partition, origin };
-            let (replica, index) = (&mut self.task.replica, &self.task.index);
-            match load_producer_state(replica, index, lane, producer.id, home.as_deref(), fetched) {
-                Ok(missing) if missing.is_empty() => {}
-                Ok(missing) => {
+            let context = LookupContext {
+                home_term: home.as_ref().map_or(0, |home| home.term),
+                is_in_domain: domain_term.is_some(),
+                leader_epoch: self.task.replica.leader_epoch(),
+                producer_epoch: producer.epoch,
+            };
+            // A new leader with a stale catalog may have missed that the home left and returned.
+            if home.is_some() && context.is_in_domain && context.leader_epoch > self.catalog_synced_epoch {
+                return reply.complete(Err(PublishRejection::NotLeader));
+            }
+            let load = ProducerLoad {
+                index: &self.task.index,
+                placement: &*self.task.placement,
+                lane: Lane { stream: publish.stream, partition: publish.partition, origin },
+                producer,
+                is_transactional,
+                domain_term,
+                fetched: lookup.filter(|(started_in, _)| *started_in == context).map(|(_, states)| states),
+            };
+            match load.run(&mut self.task.replica, home.as_deref()) {
+                Ok(queries) if queries.is_empty() => {}
+                Ok(queries) => {
+                    let key = (publish.stream, publish.partition, producer.id);
                     self.waiting_publishes.insert(key, vec![(publish, reply)]);
-                    return self.start_producer_lookup(key, term, missing);
+                    return self.start_producer_lookup(key, context, queries);
                 }
                 Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
             }
@@ -173,13 +201,13 @@ impl ShardTaskState {
         }
     }
 
-    fn start_producer_lookup(&self, key: ProducerKey, term: u16, cuts: Vec<(Lane, Offset)>) {
+    fn start_producer_lookup(&self, key: ProducerKey, context: LookupContext, queries: Vec<LaneQuery>) {
         let (lookups, weak_sender) = (self.task.producer_lookups.clone(), self.weak_inbox_sender.clone());
         tokio::spawn(async move {
             let (_, _, producer) = key;
-            let states = lookups.look_up(producer, cuts).await;
+            let states = lookups.look_up(producer, queries).await;
             if let Some(requests) = weak_sender.upgrade() {
-                let _ = requests.send(ShardRequest::ProducerLookedUp(key, term, states)).await;
+                let _ = requests.send(ShardRequest::ProducerLookedUp(key, context, states)).await;
             }
         });
     }

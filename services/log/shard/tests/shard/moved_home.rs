@@ -1,17 +1,24 @@
-//! Tests that a new home detects retries although its node does not store the old home's lane.
+//! Tests that a new home detects retries, even if its node lacks the old home's lane or has batches past a cut.
 
+use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 
+use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer};
 use meridian_shard::{
-    LaneProducerState, PublishRejection, ShardElectionResult, ShardPlacementView, SingleNodePlacement,
+    LaneProducerState, PublishRejection, ShardElectionResult, ShardPlacementView, ShardPublishRequest,
+    SingleNodePlacement, read_producer_state,
 };
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::{
-    Cursor, Hlc, LeaderEpoch, LogEnd, Offset, Origin, RegionId, Seq, ShardId, StreamId, Timestamp,
+    Cursor, Hlc, Lane, LeaderEpoch, LogEnd, Offset, Origin, ProducerEpoch, RegionId, Seq, ShardId, StreamId,
+    Timestamp,
 };
 
-use crate::node::{STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime};
+use crate::node::{
+    LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
+};
 
 const OLD_HOME: Origin = Origin::first(RegionId(9));
 
@@ -73,4 +80,126 @@ fn batches_wait_in_order_for_the_state_of_their_producer() {
     });
     drop(runtime);
     node.shut_down(process);
+}
+
+thread_local! {
+    /// The cut of the local lane and the end of its tail, once the home has left and returned. Shards run on the test's thread.
+    static TAIL: Cell<Option<(Offset, Offset)>> = const { Cell::new(None) };
+}
+
+/// A failover domain whose home is this region. No producer writes in the other home.
+struct DomainPlacement(SingleNodePlacement);
+
+impl ShardPlacementView for DomainPlacement {
+    fn try_self_election(
+        &self,
+        shard: ShardId,
+        promised: LeaderEpoch,
+        end: LogEnd,
+    ) -> Option<ShardElectionResult> {
+        self.0.try_self_election(shard, promised, end)
+    }
+
+    fn home(&self, stream: StreamId) -> Option<Arc<StreamHome>> {
+        let (mut home, mut ends) = (StreamHome::new(LOCAL_ORIGIN, true), Cursor::start(stream));
+        if let Some((cut, tail_end)) = TAIL.get() {
+            for (origin, end) in [(OLD_HOME, cut), (LOCAL_ORIGIN, tail_end)] {
+                ends.set(LOCAL_ORIGIN, partition_in_shard(0), end);
+                home.begin_move(Move { to: origin.region, is_forced: true });
+                home.finish_move(origin, &ends, Timestamp(1));
+            }
+        }
+        Some(Arc::new(home))
+    }
+
+    fn domain_term(&self, _: StreamId) -> Option<u64> {
+        Some(1)
+    }
+
+    fn quarantined_ranges(&self, lane: Lane) -> Vec<Range<Offset>> {
+        TAIL.get().filter(|_| lane.origin == LOCAL_ORIGIN).map(|(cut, end)| cut..end).into_iter().collect()
+    }
+}
+
+/// Publishes one event and answers its lookups. Returns its offset, and whether it is a duplicate.
+async fn publish(process: &NodeProcess, epoch: i16, sequence: i32) -> Result<(u64, bool), PublishRejection> {
+    let request = build_publish(partition_in_shard(0), sequence, 1, 0);
+    let producer = IdempotentProducer { epoch: ProducerEpoch(epoch), ..request.producer.unwrap() };
+    let mut builder = BatchBuilder::new(Codec::None).with_producer(producer);
+    builder.push(&Event::default()).unwrap();
+    let request =
+        ShardPublishRequest { batch: builder.build().unwrap(), producer: Some(producer), ..request };
+    let shard = process.host.local_shard(STREAM, partition_in_shard(0)).unwrap();
+    let appended = shard.appended_seq().await.unwrap();
+    shard.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.unwrap();
+    let mut reply = shard.begin_publish(request).await.unwrap();
+    loop {
+        let lookup = tokio::select! {
+            reply = &mut reply => return reply.unwrap().map(|ack| (ack.base_offset.0, ack.is_duplicate)),
+            lookup = process.host.producer_lookups().receive() => lookup.unwrap(),
+        };
+        let state = read_producer_state(&process.host.reader(), lookup.lane, lookup.producer, &lookup.filter)
+            .unwrap();
+        lookup
+            .reply
+            .send(LaneProducerState { origin: lookup.lane.origin, state, is_complete: true })
+            .unwrap();
+    }
+}
+
+fn run_in_domain(node: &mut SimNode, test: impl AsyncFnOnce(&NodeProcess)) {
+    node.placement = |sole_replica| Arc::new(DomainPlacement(sole_replica));
+    let process = runtime().block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        assert_eq!(
+            publish(&process, 0, 0).await,
+            Err(PublishRejection::NotLeader),
+            "the catalog may be stale"
+        );
+        for shard in process.host.all_shards() {
+            shard.notify_catalog_synced(shard.progress().leader_epoch.unwrap()).await;
+        }
+        test(&process).await;
+        process
+    });
+    node.shut_down(process);
+}
+
+#[test]
+fn quarantined_batches_do_not_count_before_or_after_a_restart() {
+    for (cut, tail_length, bumps_epoch) in
+        [(2_i32, 1_i32, false), (2, 3, false), (2, 12, false), (0, 7, false), (2, 2, true)]
+    {
+        let (mut node, end) = (SimNode::new(33), (cut + tail_length) as u64 + u64::from(bumps_epoch));
+        let retry_all = async |process: &NodeProcess, is_second_retry: bool| {
+            for sequence in 0..cut {
+                assert_eq!(publish(process, 0, sequence).await, Ok((sequence as u64, true)));
+            }
+            assert_eq!(publish(process, 0, cut).await, Ok((end, is_second_retry)));
+            assert_eq!(publish(process, 0, cut + 1).await, Ok((end + 1, is_second_retry)));
+        };
+        TAIL.set(None);
+        run_in_domain(&mut node, async |process| {
+            for sequence in 0..cut + tail_length {
+                publish(process, 0, sequence).await.unwrap();
+            }
+            if bumps_epoch {
+                publish(process, 1, 0).await.unwrap();
+            }
+            TAIL.set(Some((Offset(cut as u64), Offset(end))));
+            for _ in 0..2 {
+                assert!(publish(process, 0, cut + 1).await.is_err(), "a gap is never accepted");
+            }
+            retry_all(process, false).await;
+        });
+        run_in_domain(&mut node, async |process| {
+            retry_all(process, true).await;
+            assert_eq!(publish(process, 1, 0).await, Ok((end + 2, false)));
+            assert!(matches!(
+                publish(process, 0, cut + 2).await,
+                Err(PublishRejection::ProducerFenced { .. })
+            ));
+        });
+    }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use meridian_storage::StateRow;
 use meridian_types::StreamId;
 
+use super::domain_terms::stored_domain_term;
 use super::stored::{GroupId, ROW_KIND_GROUP, decode_group};
 
 /// Compaction runs only if at least this many rows are obsolete, because it rewrites all retained rows.
@@ -32,7 +33,9 @@ impl CompactionPlan {
         if let Some((ROW_KIND_GROUP, id)) = GroupId::parse_row_key(&row.key)
             && !is_stream_deleted(id.stream)
         {
-            let is_deleted = decode_group(&row.value).is_some_and(|group| group.deleted);
+            // A failover domain's tombstone is retained like a live group, because the group can still arrive from an old home.
+            let is_deleted = decode_group(&row.value)
+                .is_some_and(|group| group.deleted && stored_domain_term(&group) == 0);
             let groups = if is_deleted { &mut self.deleted_groups } else { &mut self.live_groups };
             groups.insert(id);
         }
@@ -76,6 +79,7 @@ impl CompactionPlan {
 mod tests {
     use meridian_types::{Cursor, Partition, Seq, TenantId, Timestamp};
 
+    use super::super::domain_terms::first_group_term;
     use super::super::group::{Group, PartitionPositions};
     use super::super::stored::group_tombstone_row;
     use super::*;
@@ -132,6 +136,13 @@ mod tests {
             (plan.total_rows, plan.retained_rows),
             (retained.len() + obsolete_rows.len(), retained.len())
         );
+    }
+
+    #[test]
+    fn retains_tombstone_of_failover_domain() {
+        let mut rows = [group_tombstone_row(&id("a", StreamId(1)), first_group_term(9), true)];
+        let plan = build_plan(&mut rows);
+        assert!(plan.deleted_groups().is_empty() && plan.retains(&rows[0]));
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub mod colocation;
 pub mod commit_journal;
 pub mod compaction;
 pub mod departed;
+pub mod domain_terms;
 pub mod export;
 pub mod group;
 pub mod kafka;

@@ -9,6 +9,7 @@
 //! - 5: transactions (`transactions.rs`)
 //! - 6: Kafka group membership (`kafka/stored.rs`)
 //! - 7: the commit journal (`commit_journal.rs`)
+//! - 254: the [`barrier_row`]
 
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ const ROW_KIND_POSITIONS: u8 = 1;
 const ROW_KIND_SETTLED_EVENTS: u8 = 2;
 const ROW_KIND_JOBS: u8 = 3;
 const ROW_KIND_DEAD_LETTERS: u8 = 4;
+const ROW_KIND_BARRIER: u8 = 254;
 
 /// Identifies a consumer group or work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -111,6 +113,11 @@ fn tenant_key_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
 pub fn group_tombstone_row(id: &GroupId, term: u64, is_global: bool) -> StateRow {
     let scope = group_scope_to_wire(is_global).into();
     encode_row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
+}
+
+/// Returns a row that changes no state. A coordinator writes it to prove that its region is still a domain's home.
+pub fn barrier_row() -> StateRow {
+    StateRow { key: Bytes::from_static(&[ROW_KIND_BARRIER]), value: Bytes::new() }
 }
 
 fn group_scope_to_wire(is_global: bool) -> v1::GroupScope {

@@ -48,6 +48,13 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
     wait_until_commits_applied(&leader).await?;
     // Rows written after this point survive the compaction.
     let cutoff_seq = leader.progress().applied_seq;
+    // An adoption can span several frames. The plan must see its main row, or it would discard the earlier rows.
+    let running = manager.coordinators().all().into_iter().find(|other| other.shard_leader.id == shard);
+    if let Some(coordinator) = running {
+        let writer = &coordinator.row_writer;
+        writer.wait_committed(writer.last_queued_ticket()).await.map_err(commit_error_to_api)?;
+        wait_until_commits_applied(&leader).await?;
+    }
     let compaction_plan = plan_compaction(manager, shard).await?;
     if !compaction_plan.should_compact() {
         return Ok(());

@@ -1,24 +1,26 @@
 //! Handles requests on the coordinator of a group, which is the leader of the shard that stores it.
 //!
-//! A response is sent only after the state that it reports is committed.
+//! A response is sent only after the state that it reports is committed and, in a failover domain, confirmed.
 
+mod adoption;
 mod colocation;
 mod commit;
 mod failover;
 pub(crate) mod handover;
+mod heartbeat;
 mod inherit;
 mod journalled_commits;
-mod protection;
 mod queue;
 mod reset_and_delete;
-mod scope;
 mod takeover;
+mod update;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_coordination::group::{CurrentTime, Group, Heartbeat, TimeAndPartitionHlcs};
+use meridian_coordination::domain_terms::first_group_term;
+use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_settings, saturating_millis};
 use meridian_coordination::stored::GroupId;
@@ -30,22 +32,22 @@ use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
+use self::adoption::adopt_group;
 use self::journalled_commits::{align_with_cuts, apply_journalled_commit, undo_excluded_commits};
 use super::errors::{
-    CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, invalid_argument, not_a_queue_error,
-    not_consumer_group_error, not_leader_error,
+    CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, home_unavailable_error, invalid_argument,
+    is_temporary, not_a_queue_error, not_consumer_group_error, not_leader_error,
 };
 use super::lookup::{RowSource, wait_until_commits_applied};
 use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
+use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
 use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
 use crate::runtime::row_writer::{CommitError, WriteTicket};
 
-/// Maximum number of members per group. Every membership change writes the full member list to the log.
-const MAX_GROUP_MEMBERS: usize = 1000;
 /// The maximum duration of a long poll for a global group. It is short because the coordinator checks the group's
 /// status in other regions only between polls.
 const MAX_GLOBAL_GROUP_POLL_WAIT: Duration = Duration::from_secs(1);
@@ -60,15 +62,6 @@ struct GroupRequestContext<'a> {
     stream_name: StreamName,
     partition_count: u32,
     previous_partition_counts: Vec<u32>,
-}
-
-/// The result of applying a member's heartbeat.
-enum HeartbeatOutcome {
-    /// This region is on standby, because the group is active in the named region. Also returned, with an empty name,
-    /// when a member leaves a group that does not exist.
-    Standby(String),
-    /// The group is active in this region. `is_new_member` is set if the member has just joined.
-    Active { is_new_member: bool, is_global: bool },
 }
 
 fn active_in_other_region_error(region: &str) -> ApiError {
@@ -93,10 +86,40 @@ impl GroupManager {
         id: GroupId,
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
+        let domain_term = active_term(self, &id)?;
+        if domain_term.unwrap_or(0) < request.min_domain_term {
+            return Err(home_unavailable_error());
+        }
         let LeaderLocation::Local(leader) = self.region().leader_location(self.shard_of_group(&id)) else {
             return Err(not_leader_error());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
+        let ticket_at_start = domain_term.map(|_| coordinator.row_writer.last_queued_ticket());
+        let result =
+            Box::pin(self.run_operation(coordinator.clone(), id.clone(), domain_term, request)).await;
+        let needs_confirmation = match &result {
+            // The queue confirms leases itself, so that it can release them if that fails.
+            Ok(Answer::Received(response)) => response.events.is_empty(),
+            Ok(_) => true,
+            Err(error) => !is_temporary(error),
+        };
+        if needs_confirmation {
+            // Only a confirmed write from after the request's arrival proves that no other home had newer state.
+            if let Some(ticket) = ticket_at_start {
+                coordinator.row_writer.ensure_write_after(ticket);
+            }
+            confirm_queued_rows(self, &coordinator, &id, domain_term).await?;
+        }
+        result
+    }
+
+    async fn run_operation(
+        &self,
+        coordinator: Arc<Coordinator>,
+        id: GroupId,
+        domain_term: Option<u64>,
+        request: v1::AskGroupRequest,
+    ) -> Result<Answer, ApiError> {
         let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation > 0);
         let is_leaving =
             matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
@@ -134,7 +157,8 @@ impl GroupManager {
             bytes => Cursor::from_bytes(bytes)
                 .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?,
         };
-        let (group_cell, partition_count) = (coordinator.group_cell(&id), stream_name.settings.partitions);
+        let group_cell = coordinator.group_cell(&id, domain_term).await.map_err(commit_error_to_api)?;
+        let partition_count = stream_name.settings.partitions;
         let (stream_name, previous_partition_counts) =
             (stream_name.name.clone(), stream_name.past_partition_counts.clone());
         let call = GroupRequestContext {
@@ -147,9 +171,12 @@ impl GroupManager {
             partition_count,
             previous_partition_counts,
         };
-        call.group_cell.state.get_or_try_init(|| call.load_group_state(&leader)).await?;
+        call.group_cell
+            .state
+            .get_or_try_init(|| Box::pin(call.load_group_state(&call.coordinator.shard_leader)))
+            .await?;
         // A leaving member neither waits for unreachable regions nor triggers a takeover.
-        if !is_leaving && !call.restart_takeover_timeout(request.works_in)? {
+        if !call.is_covered() && !is_leaving && !call.restart_takeover_timeout(request.works_in)? {
             Box::pin(call.check_failover(!is_read_only && !is_move)).await?;
         }
         let operation = request.ask.ok_or_else(|| {
@@ -216,6 +243,8 @@ impl GroupManager {
                 Box::pin(call.queue_handle()?.restore(&state)).await.map(Answer::QueueRestored)
             }
             Ask::HandOver(request) => Box::pin(call.hand_over(request)).await.map(Answer::Handover),
+            // The group moves with its domain.
+            Ask::MoveGroup(_) if call.is_covered() => Ok(Answer::GroupMove(v1::MoveGroupResponse::default())),
             Ask::MoveGroup(request) => Box::pin(call.move_group(request)).await.map(Answer::GroupMove),
             Ask::ConfirmActive(_) => call.confirm_active().await.map(Answer::Active),
         }
@@ -223,12 +252,20 @@ impl GroupManager {
 }
 
 impl GroupRequestContext<'_> {
+    /// Whether a failover domain covers the group. It is then global, and has no standby regions.
+    fn is_covered(&self) -> bool {
+        self.group_cell.domain_term.is_some()
+    }
+
     /// Loads the group's state from the logs.
     async fn load_group_state(&self, leader: &ShardHandle) -> Result<Mutex<GroupState>, ApiError> {
         self.coordinator.memory_budget.check_room_for_group()?;
         wait_until_commits_applied(leader).await?;
         let (manager, local_region) = (self.manager, self.manager.shard_host().local_origin().region);
-        let group_record = manager.find_group(&self.id).await?;
+        let group_record = match self.group_cell.domain_term {
+            Some(term) => Box::pin(adopt_group(self, term)).await?,
+            None => manager.find_group(&self.id).await?,
+        };
         let Some(group_record) = group_record else {
             return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local)));
         };
@@ -242,7 +279,7 @@ impl GroupRequestContext<'_> {
             return Ok(Mutex::new(GroupState::new(None, term, active_region)));
         }
         let mut region_votes = BTreeMap::new();
-        if group_record.stored_group.scope == i32::from(v1::GroupScope::Global) {
+        if group_record.stored_group.scope == i32::from(v1::GroupScope::Global) && !self.is_covered() {
             let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken over the group while this region was down.
             if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
@@ -341,23 +378,6 @@ impl GroupRequestContext<'_> {
         }
     }
 
-    /// Starts the task that lets a group spread newly added partitions over its members, if that task is needed.
-    fn start_partition_increase_watch(&self, group: &mut Group) {
-        if group.members.len() > 1
-            && group.partition_colocation.oldest_increase().is_some()
-            && !group.partition_colocation.is_watch_task_running
-        {
-            group.partition_colocation.is_watch_task_running = true;
-            let manager = self.manager.for_internal_caller();
-            tokio::spawn(colocation::run_partition_increase_watch(
-                manager,
-                self.coordinator.clone(),
-                self.group_cell.clone(),
-                self.id.clone(),
-            ));
-        }
-    }
-
     fn latest_hlc(&self, partition: Partition) -> Hlc {
         self.coordinator.latest_hlc_reader.hlc_upper_bound(self.id.stream, partition)
     }
@@ -378,9 +398,11 @@ impl GroupRequestContext<'_> {
             ActiveRegion::Local,
             "a group is created or used only in its active region"
         );
+        let scope = if self.is_covered() { v1::GroupScope::Global } else { scope };
         let is_global = scope == v1::GroupScope::Global;
         let group_existed = state.group.is_some();
-        let (term, now) = (state.term + 1, self.manager.clock().now());
+        let min_term = self.group_cell.domain_term.map_or(0, first_group_term);
+        let (term, now) = (min_term.max(state.term + 1), self.manager.clock().now());
         let group =
             state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start_cursor.clone()));
         self.apply_partition_increase(group);
@@ -402,159 +424,6 @@ impl GroupRequestContext<'_> {
             return Err(ApiError::new(reason, message));
         }
         Ok((group, group_existed))
-    }
-
-    fn apply_heartbeat(
-        &self,
-        heartbeat: Heartbeat,
-        scope: v1::GroupScope,
-    ) -> Result<HeartbeatOutcome, ApiError> {
-        let mut state = self.state()?;
-        // Track departures even while the group is active elsewhere, because this region may take over soon.
-        if !state.departed_members.accept_heartbeat(&heartbeat, Instant::now()) {
-            let message = format!(
-                "member {} has left the group: use a new random UUID each time a member joins",
-                heartbeat.member_id
-            );
-            return Err(invalid_argument(message));
-        }
-        if let Some(region) = self.remote_active_region_name(&state) {
-            return Ok(HeartbeatOutcome::Standby(region));
-        }
-        if state.group.is_none() && heartbeat.is_leaving {
-            return Ok(HeartbeatOutcome::Standby(String::new()));
-        }
-        if state.group.is_none() && heartbeat.generation > 0 {
-            // The member belonged to a group that has been deleted. Do not recreate the group here, because the client
-            // must choose the new group's start position.
-            return Err(group_not_found_error(&self.id));
-        }
-        let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
-        if group.members.len() >= MAX_GROUP_MEMBERS
-            && !heartbeat.is_leaving
-            && !group.members.contains_key(&heartbeat.member_id)
-        {
-            let message = format!("the group has reached its limit of {MAX_GROUP_MEMBERS} members");
-            return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_GROUP_MEMBERS));
-        }
-        let is_global = group.is_global;
-        let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
-        let outcome = group
-            .on_heartbeat(heartbeat, self.partition_count, TimeAndPartitionHlcs { now, last_hlc: &last_hlc })
-            .map_err(|fenced| {
-                let message = format!(
-                    "this member was fenced by another process with the same instance id ({}); to run both \
-                 processes, give each a unique instance id",
-                    fenced.replaced_by
-                );
-                ApiError::new(Reason::GroupMemberFenced, message)
-            })?;
-        self.start_partition_increase_watch(group);
-        if outcome.has_group_changed || !existed {
-            self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
-        }
-        Ok(HeartbeatOutcome::Active { is_new_member: outcome.is_new_member, is_global })
-    }
-
-    async fn heartbeat(&self, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
-        let known_generation = request.generation;
-        let (scope, mut group_changed) = (request.scope(), self.group_cell.membership_changed.subscribe());
-        let (heartbeat, wait) = parse_heartbeat(request);
-        let (member, is_leaving, timeout) =
-            (heartbeat.member_id.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
-        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
-            HeartbeatOutcome::Standby(region) => {
-                if known_generation > 0 && !is_leaving {
-                    let _ =
-                        tokio::time::timeout(wait.min(MAX_GLOBAL_GROUP_POLL_WAIT), group_changed.changed())
-                            .await;
-                }
-                return Ok(self.standby_response(region, timeout));
-            }
-            HeartbeatOutcome::Active { is_new_member, is_global } => (is_new_member, is_global),
-        };
-        let must_respond_immediately = known_generation == 0 || is_leaving || is_new;
-        let deadline =
-            tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_GROUP_POLL_WAIT) } else { wait };
-        let mut catalog = self.manager.catalog().watch_applied_entry_count();
-        loop {
-            // Mark the group and catalog watches as seen before reading the state, so that no later change is missed.
-            group_changed.borrow_and_update();
-            catalog.borrow_and_update();
-            let (response, ticket) = {
-                let state = self.state()?;
-                if let Some(region) = self.remote_active_region_name(&state) {
-                    return Ok(self.standby_response(region, timeout));
-                }
-                let Some(group) = &state.group else { return Err(group_not_found_error(&self.id)) };
-                let has_update =
-                    must_respond_immediately || !group.is_assignment_current(&member, known_generation);
-                let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
-                (
-                    (has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)),
-                    state.last_write_ticket,
-                )
-            };
-            if let Some(response) = response {
-                // Before returning the assignment, wait until it is committed and confirm leadership. Otherwise a new
-                // coordinator might not know the assignment, or might have changed it.
-                self.wait_until_write_committed(ticket).await?;
-                if !response.partitions.is_empty() {
-                    self.coordinator.confirm_leadership().await.map_err(commit_error_to_api)?;
-                }
-                return Ok(response);
-            }
-            tokio::select! {
-                _ = tokio::time::timeout_at(deadline, group_changed.changed()) => {}
-                Ok(()) = catalog.changed() => {}
-            }
-            if self.coordinator.row_writer.has_failed() {
-                return Err(not_leader_error());
-            }
-        }
-    }
-
-    /// Returns whether the stream has gained partitions since the heartbeat request arrived. If so, the request stops
-    /// waiting for an assignment change, because the member's subscription waits for the member's next heartbeat.
-    fn has_new_partitions(&self) -> bool {
-        let catalog = self.manager.catalog().state();
-        catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partition_count)
-    }
-
-    fn standby_response(&self, active_region: String, timeout: Duration) -> v1::HeartbeatResponse {
-        v1::HeartbeatResponse {
-            stream_id: self.id.stream.0,
-            generation: 1,
-            cursor: Cursor::start(self.id.stream).to_bytes().into(),
-            next_within_ms: heartbeat_interval_ms(timeout, true),
-            active_region,
-            stream_partitions: self.partition_count,
-            ..v1::HeartbeatResponse::default()
-        }
-    }
-
-    fn assignment_response(&self, group: &Group, member: &str, timeout: Duration) -> v1::HeartbeatResponse {
-        let assignment = group.assignment(member);
-        let partitions: BTreeSet<Partition> =
-            assignment.iter().map(|assignment| assignment.partition).collect();
-        let assigned_partitions = assignment.iter().map(|assignment| v1::AssignedPartition {
-            partition: assignment.partition.0,
-            epoch: assignment.epoch,
-            give_up: assignment.is_revoked,
-            repeated_before_hlc: assignment.possible_redelivery_before.0,
-            repeated_region: assignment.other_serving_region.map_or(0, |region| u32::from(region.0)),
-        });
-        v1::HeartbeatResponse {
-            stream_id: self.id.stream.0,
-            generation: group.generation,
-            partitions: assigned_partitions.collect(),
-            cursor: group.resume_cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
-            next_within_ms: heartbeat_interval_ms(timeout, group.is_global),
-            active_region: String::new(),
-            // The partition count that this assignment was made for. The stream may have gained partitions since the
-            // request arrived.
-            stream_partitions: group.partition_ownership.len() as u32,
-        }
     }
 
     async fn create(&self, request: &v1::CreateGroupRequest) -> Result<v1::CreateGroupResponse, ApiError> {
@@ -769,30 +638,4 @@ fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -
         queue_idle_ms: saturating_millis(queue.idle_time(manager.now())),
         ..group
     }
-}
-
-/// Returns the heartbeat interval for members. The interval is shorter for global groups, so that members learn quickly
-/// when the group may also be active in another region.
-fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
-    saturating_millis(if is_global {
-        MAX_GLOBAL_GROUP_POLL_WAIT.min(session_timeout / 3)
-    } else {
-        session_timeout / 3
-    })
-}
-
-/// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.
-fn parse_heartbeat(request: v1::HeartbeatRequest) -> (Heartbeat, Duration) {
-    let requested_wait = Duration::from_millis(request.wait_ms);
-    let heartbeat = Heartbeat {
-        member_id: request.member.into(),
-        instance_name: request.instance,
-        client_host: request.host,
-        session_timeout: Duration::from_millis(request.session_timeout_ms),
-        partitions_held: request.holds.iter().map(|held| Partition(held.partition)).collect(),
-        generation: request.generation,
-        is_leaving: request.leaves,
-    };
-    let max_wait = heartbeat.session_timeout / 3;
-    (heartbeat, requested_wait.min(max_wait))
 }

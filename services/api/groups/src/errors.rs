@@ -16,6 +16,23 @@ pub(crate) fn not_leader_error() -> ApiError {
     ApiError::new(Reason::NotLeader, message).retry_after(CLIENT_RETRY_DELAY)
 }
 
+pub(crate) fn home_unavailable_error() -> ApiError {
+    let message = "the tenant's home region is unreachable, or its home is moving: try again";
+    ApiError::new(Reason::NotLeader, message).retry_after(CLIENT_RETRY_DELAY)
+}
+
+/// Whether the error only asks for a retry, and so reveals nothing about a group's state.
+pub(crate) fn is_temporary(error: &ApiError) -> bool {
+    matches!(
+        error.reason,
+        Reason::NotLeader
+            | Reason::NotReady
+            | Reason::ShardUnreachable
+            | Reason::Overloaded
+            | Reason::DeadlineExceeded
+    )
+}
+
 pub(crate) fn commit_error_to_api(error: CommitError) -> ApiError {
     match error {
         CommitError::NotLeader => not_leader_error(),

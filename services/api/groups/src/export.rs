@@ -4,6 +4,8 @@
 //! A queue keeps running during the export. The export reads the queue's settled events first, then its dead letters,
 //! then its jobs, so that a job whose state changes between two pages is restored as unfinished.
 
+use std::collections::BTreeSet;
+
 use meridian_batch::{BatchLimits, clear_transactional_flag, decode_batch};
 use meridian_coordination::export;
 use meridian_coordination::queue::dead_letters::{DeadLetterStreamState, parse_dead_letter};
@@ -15,12 +17,12 @@ use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_metadata::catalog::RegionRow;
 use meridian_storage::StateRow;
 use meridian_types::limits::{BATCH_BYTES, PARTITIONS};
-use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, ShardId};
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
 use super::errors::group_not_found_error;
-use super::lookup::GroupRecord;
+use super::lookup::{GroupRecord, record_to_adopt};
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::routed_read::read_lane_in_region;
@@ -32,7 +34,7 @@ const QUEUE_ROWS_PER_PAGE: usize = 50;
 /// Number of bytes to read from a dead-letter stream for one page of the export.
 const DEAD_LETTER_BYTES_PER_PAGE: usize = 256 << 10;
 
-/// Returns one page of the state of the group `id` in `region`.
+/// Returns one page of the state of the group `id` in `region`. A group of a failover domain is the same in all regions.
 pub async fn export_group(
     manager: &GroupManager,
     id: &GroupId,
@@ -97,17 +99,28 @@ async fn find_group_in_replicas(
     region: &RegionRow,
 ) -> Result<GroupRecord, ApiError> {
     let state = manager.catalog().state();
+    let domain = state.domain_of(id.stream).filter(|domain| domain.has_started());
+    let origins: BTreeSet<Origin> = match domain {
+        Some(domain) => domain.log_ends.keys().map(|shard| shard.origin).chain([domain.home]).collect(),
+        None => region.origins().collect(),
+    };
     let shards: Vec<ShardId> =
-        region.origins().filter_map(|origin| state.shard_of_group(origin, id.tenant, &id.name)).collect();
+        origins.into_iter().filter_map(|origin| state.shard_of_group(origin, id.tenant, &id.name)).collect();
     let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
     let rows = manager.reads().read_rows(shards.clone(), &query).await?;
     let unreachable_shard =
         shards.into_iter().find(|shard| rows.iter().all(|(responding_shard, _)| responding_shard != shard));
-    let record = rows.into_iter().filter_map(|(shard, rows)| {
+    let records = rows.into_iter().filter_map(|(shard, rows)| {
         let stored_group = decode_group(&rows.first()?.value)?;
         Some(GroupRecord { shard, stored_group })
     });
-    match (record.max_by_key(GroupRecord::precedence), unreachable_shard) {
+    let record = match domain {
+        // The unreachable log may be that of a later home.
+        Some(_) if unreachable_shard.is_some() => None,
+        Some(_) => record_to_adopt(&state, id, &records.collect::<Vec<_>>()).cloned(),
+        None => records.max_by_key(GroupRecord::precedence),
+    };
+    match (record, unreachable_shard) {
         (Some(record), _) if !record.stored_group.deleted => Ok(record),
         (None, Some(shard)) => Err(manager.reads().shard_unreachable_error(shard)),
         _ => Err(group_not_found_error(id)),

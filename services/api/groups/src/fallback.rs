@@ -44,7 +44,9 @@ pub(crate) async fn check_fallback(
 ) -> Result<(), ApiError> {
     let state = manager.catalog().state();
     let first_region = region_of_endpoint(manager, first_endpoint);
-    if first_region == Some(manager.shard_host().local_origin().region) {
+    if first_region == Some(manager.shard_host().local_origin().region)
+        || state.domain_of(id.stream).is_some()
+    {
         return Ok(());
     }
     let lookup = Ask::Get(v1::GetGroupRequest::default());

@@ -23,7 +23,8 @@ use v1::group_start::From;
 
 use super::errors::{invalid_argument, parse_group_name};
 use super::lag::{count_replayed_and_skipped, subtract_settled_events};
-use super::lookup::GroupRecord;
+use super::lookup::{GroupRecord, record_to_adopt};
+use crate::domain::is_covered;
 use crate::fallback::{check_fallback, known_fallback_source};
 use crate::manager::GroupManager;
 use meridian_gateway::quorum::check_quorum;
@@ -292,7 +293,7 @@ impl GroupApi {
         let (metadata, _, request) = request.into_parts();
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
-        let remote_region = self.remote_target_region(&metadata)?;
+        let remote_region = self.remote_target_region(&metadata)?.filter(|_| !is_covered(&self.0, &id));
         let group = match remote_region {
             Some(region) => Box::pin(self.remote_group(region, &id)).await?,
             None => match self.0.call_coordinator(&id, Vec::new(), Ask::Get(request.clone())).await? {
@@ -382,34 +383,37 @@ impl GroupApi {
             .filter_map(|(_, rows)| rows.last())
             .map(|row| row.key.clone())
             .min();
-        let mut groups: BTreeMap<Vec<u8>, GroupRecord> = BTreeMap::new();
+        let mut groups: BTreeMap<Vec<u8>, Vec<GroupRecord>> = BTreeMap::new();
         for (shard, shard_rows) in rows {
             for row in shard_rows
                 .into_iter()
                 .filter(|row| last_complete_key.as_ref().is_none_or(|last_key| row.key <= *last_key))
             {
                 let Some(stored_group) = decode_group(&row.value) else { continue };
-                let is_visible = shard.origin.region == listed_region
-                    || stored_group.scope == i32::from(v1::GroupScope::Global);
-                let record = GroupRecord { shard, stored_group };
-                if is_visible
-                    && groups
-                        .get(&row.key[..])
-                        .is_none_or(|best_record| best_record.precedence() < record.precedence())
-                {
-                    groups.insert(row.key.to_vec(), record);
-                }
+                groups.entry(row.key.to_vec()).or_default().push(GroupRecord { shard, stored_group });
             }
         }
         let mut summaries: Vec<(Vec<u8>, v1::GroupSummary)> = Vec::new();
         let (mut resume_key, mut locations) =
             (last_complete_key.map(|last_key| last_key.to_vec()), Vec::new());
-        for (key, record) in groups {
+        for (key, records) in groups {
             let Some(id) = GroupId::from_group_key(&key)
                 .filter(|id| stream_filter.is_none_or(|stream_id| stream_id == id.stream))
             else {
                 continue;
             };
+            let home = state.domain_of(id.stream).map(|domain| domain.home);
+            let record = match home {
+                Some(_) => record_to_adopt(&state, &id, &records),
+                None => records
+                    .iter()
+                    .filter(|record| {
+                        record.shard.origin.region == listed_region
+                            || record.stored_group.scope() == v1::GroupScope::Global
+                    })
+                    .max_by_key(|record| record.precedence()),
+            };
+            let Some(record) = record else { continue };
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {
                 continue;
             };
@@ -430,13 +434,14 @@ impl GroupApi {
                 resume_key = summaries.last().map(|(key, _)| key.clone());
                 break;
             }
-            let region = state.region(record.shard.origin.region).map(|row| row.name.to_string());
+            let region =
+                state.region(home.unwrap_or(record.shard.origin).region).map(|row| row.name.to_string());
             let stream =
                 v1::StreamRef { tenant: principal.tenant_name.to_string(), stream: row.name.to_string() };
             let summary = v1::GroupSummary {
                 stream: Some(stream),
                 group: id.name.clone(),
-                scope: record.stored_group.scope,
+                scope: if home.is_some() { v1::GroupScope::Global.into() } else { record.stored_group.scope },
                 active_region: region.unwrap_or_default(),
                 members: record.stored_group.members.len() as u32,
                 committed_ms: 0,

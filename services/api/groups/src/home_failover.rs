@@ -34,6 +34,9 @@ pub async fn take_over_groups(
     stream: &StreamRow,
     old_home: RegionId,
 ) -> Result<(), ApiError> {
+    if manager.catalog().state().domain_of(stream.id).is_some() {
+        return Ok(());
+    }
     let shards = manager.catalog().state().group_state_shards(old_home, stream.tenant).into_iter();
     let records = try_join_all(shards.map(|shard| groups_in_shard(manager, stream, shard))).await?;
     let groups: Vec<_> = records
@@ -74,9 +77,9 @@ pub async fn run_home_follower(manager: GroupManager) {
 fn forced_moves_by_old_home(manager: &GroupManager) -> BTreeMap<RegionId, BTreeMap<StreamId, u64>> {
     let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
     let mut moves: BTreeMap<RegionId, BTreeMap<StreamId, u64>> = BTreeMap::new();
-    for (stream, home) in
-        catalog.homes().iter().filter(|(_, home)| home.origin == origin && !home.is_ordered())
-    {
+    for (stream, home) in catalog.homes().iter().filter(|(stream, home)| {
+        home.origin == origin && !home.is_ordered() && catalog.domain_of(*stream).is_none()
+    }) {
         for segment in &home.segments {
             if segment.kind == SegmentKind::Forced && segment.origin.region != origin.region {
                 moves.entry(segment.origin.region).or_default().insert(stream, home.revision);

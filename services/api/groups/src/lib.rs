@@ -6,6 +6,8 @@
 
 pub mod compaction;
 mod coordinate;
+mod domain;
+mod domain_resumer;
 pub mod errors;
 pub mod export;
 mod fallback;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use meridian_coordination::domain_terms::stored_domain_term;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_reads::log_ends::scan_rows_on;
 use meridian_shard::ShardHandle;
@@ -22,7 +23,8 @@ use super::errors::invalid_argument;
 use super::errors::not_leader_error;
 use super::routing::RegionStatuses;
 use crate::manager::GroupManager;
-use meridian_metadata::catalog::RegionRow;
+use meridian_metadata::catalog::{Catalog, RegionRow};
+use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
 /// Number of state rows per page. Small enough that a full page of a work queue's rows always fits into one message.
@@ -79,6 +81,13 @@ impl GroupRecord {
         self.term() + u64::from(self.handed_over_to() == Some(region))
     }
 
+    /// Whether the record's region has nodes and stores the stream.
+    pub fn is_served(&self, catalog: &Catalog, stream: StreamId) -> bool {
+        let region = self.shard.origin.region;
+        catalog.nodes().any(|node| node.region == region)
+            && catalog.stream(stream).is_some_and(|row| stores_stream(catalog, region, row))
+    }
+
     pub fn is_queue(&self) -> bool {
         self.stored_group.queue.is_some()
     }
@@ -109,6 +118,59 @@ impl GroupRecord {
             home_term => home_term <= u32::from(segment.term),
         }
     }
+}
+
+/// Returns whether one of `records` has replaced `record`. The replacement must have a higher precedence, and either
+/// come from the same region or belong to a global group.
+pub(crate) fn is_group_record_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
+    records.iter().any(|other| {
+        let is_same_group = other.shard.origin.region == record.shard.origin.region
+            || other.stored_group.scope() == v1::GroupScope::Global;
+        is_same_group && other.precedence() > record.precedence()
+    })
+}
+
+/// Selects, among the records of all logs, the one with which a failover domain continues. Until the first adoption,
+/// regional groups are independent, so one region's tombstone does not hide another region's group.
+pub(crate) fn record_to_adopt<'a>(
+    catalog: &Catalog,
+    id: &GroupId,
+    records: &'a [GroupRecord],
+) -> Option<&'a GroupRecord> {
+    records.iter().filter(|record| !is_group_record_superseded(record, records)).max_by_key(|record| {
+        let group = &record.stored_group;
+        (stored_domain_term(group), !group.deleted, record.is_served(catalog, id.stream), record.precedence())
+    })
+}
+
+/// Keeps a node whose catalog is stale from serving or taking over a group of a failover domain as an ordinary one.
+pub(crate) fn check_outside_domain(
+    manager: &GroupManager,
+    id: &GroupId,
+    record: &GroupRecord,
+) -> Result<(), ApiError> {
+    let catalog = manager.catalog().state();
+    if stored_domain_term(&record.stored_group) > catalog.revision() || catalog.domain_of(id.stream).is_some()
+    {
+        return Err(not_leader_error());
+    }
+    Ok(())
+}
+
+/// Returns the rows that hold a group's positions, settled events, jobs and dead-letter records.
+pub(crate) async fn progress_rows(
+    manager: &GroupManager,
+    id: &GroupId,
+    source: RowSource,
+) -> Result<Vec<StateRow>, ApiError> {
+    let mut rows = Vec::new();
+    for prefix in
+        [id.positions_key_prefix(), id.settled_rows_key_prefix(), id.jobs_key_prefix(), id.dead_letters_key()]
+    {
+        rows.extend(manager.scan_rows_of(source, prefix).await?);
+    }
+    rows.retain(|row| !row.value.is_empty());
+    Ok(rows)
 }
 
 /// Returns the highest term (ownership generation) of any group with this name. This includes deleted groups that
@@ -172,6 +234,9 @@ impl GroupManager {
             self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
         let (other_records, unreachable_shard) = self.find_in_other_origins(id).await?;
         let record = parse_group_records(local_rows).chain(other_records).max_by_key(GroupRecord::precedence);
+        if let Some(record) = &record {
+            check_outside_domain(self, id, record)?;
+        }
         match unreachable_shard {
             Some(unreachable_shard) if record.is_none() => {
                 Err(self.reads().shard_unreachable_error(unreachable_shard))
@@ -318,6 +383,8 @@ impl GroupManager {
 
 #[cfg(test)]
 mod tests {
+    use meridian_coordination::domain_terms::first_group_term;
+    use meridian_types::TenantId;
     use meridian_types::home::Segment;
 
     use super::super::routing::{RegionUnreachable, RemoteGroupStatus};
@@ -372,6 +439,26 @@ mod tests {
                 follows && now_ms < FOLLOW_HOME_PERIOD_MS,
                 "a queue follows only a recent move"
             );
+        }
+    }
+
+    #[test]
+    fn domain_adopts_the_latest_home_or_else_the_live_regional_group() {
+        use v1::GroupScope::{Global, Region};
+        let id = GroupId { tenant: TenantId(1), name: "billing".into(), stream: StreamId(1) };
+        let record = |region, (term, scope, deleted): (u64, v1::GroupScope, bool)| GroupRecord {
+            shard: ShardId { origin: Origin::first(region), no: ShardNo(0) },
+            stored_group: v1::StoredGroup { term, scope: scope.into(), deleted, ..Default::default() },
+        };
+        for (loser, winner) in [
+            ((5, Region, true), (1, Region, false)),
+            ((1, Global, false), (2, Global, true)),
+            ((5, Region, false), (first_group_term(7), Global, true)),
+            ((first_group_term(7) + 5, Global, false), (first_group_term(9), Global, false)),
+        ] {
+            let records = [record(US, loser), record(EU, winner)];
+            let adopted = record_to_adopt(&Catalog::default(), &id, &records).unwrap();
+            assert_eq!(adopted.shard.origin.region, EU, "{loser:?} {winner:?}");
         }
     }
 

@@ -10,11 +10,13 @@ use meridian_reads::reads::ReadRouter;
 
 use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
+use crate::runtime::home_nodes::HomeNodeSelector;
 use crate::runtime::last_stored::LatestHlcReader;
 use crate::transaction_log::TransactionFailureLogger;
 
 struct GroupManagerState {
     coordinators: Coordinators,
+    home_node_selector: HomeNodeSelector,
     catch_up_estimator: CatchUpEstimator,
     transaction_failure_logger: TransactionFailureLogger,
 }
@@ -33,6 +35,7 @@ impl GroupManager {
         let latest_hlcs = LatestHlcReader::new(gateway.shard_host().clone(), gateway.catalog().clone());
         let state = GroupManagerState {
             coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
+            home_node_selector: HomeNodeSelector::default(),
             catch_up_estimator: CatchUpEstimator::default(),
             transaction_failure_logger: TransactionFailureLogger::default(),
         };
@@ -64,6 +67,10 @@ impl GroupManager {
 
     pub fn coordinators(&self) -> &Coordinators {
         &self.state.coordinators
+    }
+
+    pub(crate) fn home_node_selector(&self) -> &HomeNodeSelector {
+        &self.state.home_node_selector
     }
 
     pub fn catch_up_estimator(&self) -> &CatchUpEstimator {

@@ -12,12 +12,11 @@ use meridian_coordination::stored::{GroupId, decode_group, tenant_groups_key_pre
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
-use meridian_wire::{ApiError, Reason, v1};
+use meridian_wire::{ApiError, Reason};
 
-use super::lookup::GroupRecord;
+use super::lookup::{GroupRecord, is_group_record_superseded};
 use crate::manager::GroupManager;
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
-use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of group rows that fit into one message.
@@ -39,16 +38,6 @@ pub(super) fn disable_protection_hint(
         "{kind} {name} has deletion protection; to turn the protection off, run `meridian {kind} update \
          {stream} {name} --tenant {tenant} --region {region} --deletion-protection=false`"
     )
-}
-
-/// Returns whether one of `records` has replaced `record`. The replacement must have a higher precedence, and either
-/// come from the same region or belong to a global group.
-pub(crate) fn is_group_record_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
-    records.iter().any(|other| {
-        let is_same_group = other.shard.origin.region == record.shard.origin.region
-            || other.stored_group.scope() == v1::GroupScope::Global;
-        is_same_group && other.precedence() > record.precedence()
-    })
 }
 
 /// Checks that no group or queue of `stream` has deletion protection.
@@ -79,10 +68,9 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
             let region = row.shard.origin.region;
             // Ignore the deletion protection of a group in a region that has no nodes or has left the stream, because
             // nobody could turn that protection off.
-            let is_served = || {
-                catalog.nodes().any(|node| node.region == region) && stores_stream(&catalog, region, stream)
-            };
-            if !row.stored_group.deletion_protection || is_group_record_superseded(row, rows) || !is_served()
+            if !row.stored_group.deletion_protection
+                || is_group_record_superseded(row, rows)
+                || !row.is_served(&catalog, stream.id)
             {
                 continue;
             }

@@ -20,6 +20,7 @@ use v1::group_start::From;
 
 use super::errors::invalid_argument;
 use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
+use crate::domain::is_covered;
 use crate::fallback::{check_fallback, fallback_source, known_fallback_source, wrong_region_error};
 use crate::manager::GroupManager;
 use crate::queue::exposure::dlq_exposes_source_events;
@@ -143,6 +144,7 @@ impl QueueApi {
             return check_fallback(&self.0, id, endpoint, true).await;
         }
         if region == self.0.local_node().region.as_str()
+            || is_covered(&self.0, id)
             || self.find_queue(id).await?.is_some_and(|group| group.scope() == v1::GroupScope::Global)
         {
             return Ok(());

@@ -18,9 +18,9 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::group_service::unexpected_response_error;
-use crate::lookup::GroupRecord;
+use crate::lookup::{GroupRecord, is_group_record_superseded};
 use crate::manager::GroupManager;
-use crate::protection::{is_group_record_superseded, scan_groups};
+use crate::protection::scan_groups;
 use crate::routing::build_coordinator_request;
 
 /// Maximum number of groups that are moved concurrently. It is high because a move mostly waits for another region.
@@ -50,7 +50,7 @@ fn blocked_by(obstacle: String) -> v1::MoveGroupResponse {
 }
 
 /// Returns the global groups and queues that are active in `region`, according to this region's logs and mirrors. A
-/// group whose handover is unfinished counts for both its regions.
+/// group whose handover is unfinished counts for both its regions. Groups that move with a failover domain are omitted.
 ///
 /// # Errors
 /// SHARD_UNREACHABLE if a shard that may store a group cannot be read.
@@ -72,6 +72,7 @@ pub async fn list_active_groups(
     for (id, record) in scanned.into_iter().flatten() {
         groups.entry(id).or_default().push(record);
     }
+    groups.retain(|id, _| catalog.domain_of(id.stream).is_none());
     let active_groups = groups.into_iter().filter_map(|(id, records)| {
         let record = records.iter().find(|record| {
             (record.shard.origin.region == region || record.handed_over_to() == Some(region))

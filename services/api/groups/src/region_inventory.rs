@@ -1,18 +1,18 @@
 //! Lists the groups, queues and unfinished transactions of one region, from this region's copy of its logs. Tenants
-//! that this region does not store are omitted.
+//! that this region does not store are omitted, and so are the groups that move with a failover domain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
-use meridian_coordination::stored::{GroupId, all_groups_key_prefix};
+use meridian_coordination::stored::{GroupId, all_groups_key_prefix, tenant_groups_key_prefix};
 use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX};
 use meridian_reads::residency::stores_tenant;
 use meridian_reads::state_rows::StateRowQuery;
-use meridian_types::{Origin, RegionId, ShardId, TenantId};
+use meridian_types::{Origin, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::v1::stored_transaction::State;
 use meridian_wire::{ApiError, Message as _, v1};
 
-use crate::lookup::GroupRecord;
+use crate::lookup::{GroupRecord, is_group_record_superseded};
 use crate::manager::GroupManager;
 use crate::protection::scan_groups;
 use crate::region_failover::ActiveGlobalGroup;
@@ -51,8 +51,41 @@ pub async fn list_stored_groups(
     records.sort_by_key(|(_, record)| record.precedence());
     let mut groups: BTreeMap<GroupId, v1::StoredGroup> = BTreeMap::new();
     groups.extend(records.into_iter().map(|(id, record)| (id, record.stored_group)));
-    groups.retain(|_, group| !group.deleted);
+    groups.retain(|id, group| !group.deleted && catalog.domain_of(id.stream).is_none());
     Ok(groups)
+}
+
+/// Names ("STREAM/GROUP") the tenant's groups and queues that exist independently in several regions, as far as this
+/// region has mirrored them. A failover domain would adopt only one of each.
+///
+/// # Errors
+/// This region does not store the tenant, or a shard that may store a group cannot be read.
+pub async fn conflicting_groups(
+    manager: &GroupManager,
+    tenant: TenantId,
+    excluded: &BTreeSet<StreamId>,
+) -> Result<Vec<String>, ApiError> {
+    manager.check_stores_tenant(tenant)?;
+    let catalog = manager.catalog().state();
+    let scans: Vec<_> = catalog
+        .regions()
+        .flat_map(|region| catalog.group_state_shards(region.id, tenant))
+        .map(|shard| scan_groups(manager, tenant_groups_key_prefix(tenant), shard))
+        .collect();
+    let mut groups: BTreeMap<GroupId, Vec<GroupRecord>> = BTreeMap::new();
+    for (id, record) in try_join_all(scans).await?.into_iter().flatten() {
+        groups.entry(id).or_default().push(record);
+    }
+    let conflicts = groups.iter().filter_map(|(id, records)| {
+        let stream = catalog.stream(id.stream).filter(|row| !excluded.contains(&row.id))?;
+        let live = records.iter().filter(|record| {
+            !record.stored_group.deleted
+                && record.is_served(&catalog, id.stream)
+                && !is_group_record_superseded(record, records)
+        });
+        (live.count() > 1).then(|| format!("{}/{}", stream.name, id.name))
+    });
+    Ok(conflicts.collect())
 }
 
 /// Returns the transactions of `origin` that are open, or whose outcome has not reached all their lanes and groups.

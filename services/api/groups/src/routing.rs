@@ -1,4 +1,5 @@
-//! Routes a request to a group's coordinator, in this region or in the region where the group is active.
+//! Routes a request to a group's coordinator, in this region, in the home of its failover domain, or in the region
+//! where the group is active.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::stored::GroupId;
+use meridian_metadata::catalog::FailoverDomain;
 use meridian_region::LeaderLocation;
 use meridian_types::{NodeId, RegionId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -14,7 +16,8 @@ use tokio::time::Instant;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use super::errors::not_leader_error;
+use super::errors::{home_unavailable_error, not_leader_error};
+use crate::domain::{domain_of_group, is_covered, wait_for_catalog};
 use crate::manager::GroupManager;
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::peers::PeerError;
@@ -27,6 +30,8 @@ const GROUP_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 const REMOTE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a region has not responded after this delay, the query is also relayed through the other regions.
 const DELAY_BEFORE_RELAY: Duration = Duration::from_millis(300);
+/// Timeout for a heartbeat that is forwarded to the home, so that a frozen node does not use up the member's session.
+const FORWARDED_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The GROUP_NOT_FOUND error detail that carries a deleted group's term (ownership generation) between regions. Nodes
 /// before release 0.3.0 omit it.
@@ -61,6 +66,7 @@ impl GroupManager {
         Box::pin(self.send_to_coordinator(id, request)).await
     }
 
+    /// A request that another region has forwarded is not forwarded again, so stale catalogs cannot cause a loop.
     pub(crate) async fn send_to_coordinator(
         &self,
         id: &GroupId,
@@ -77,19 +83,12 @@ impl GroupManager {
         };
         loop {
             self.check_stores_tenant(id.tenant)?;
-            let response = match self.region().leader_location(self.shard_of_group(id)) {
-                LeaderLocation::Local(_) => self.handle_as_coordinator(id.clone(), request.clone()).await,
-                LeaderLocation::Remote(node) => {
-                    match self.reads().peers().query_group(node, request.clone()).await {
-                        Ok(response) => answer_or_error(response),
-                        Err(PeerError::Rejected(error)) => Err(error),
-                        Err(PeerError::Unreachable(reason)) => {
-                            tracing::debug!(%node, reason, "the group coordinator is unreachable");
-                            Err(not_leader_error())
-                        }
-                    }
-                }
-                LeaderLocation::NoLeader => Err(not_leader_error()),
+            let domain = domain_of_group(&self.catalog().state(), id)
+                .filter(|_| request.min_domain_term == 0)
+                .cloned();
+            let response = match domain {
+                Some(domain) => Box::pin(self.send_to_home(&domain, id, request.clone())).await,
+                None => self.send_to_shard_leader(id, &request).await,
             };
             match response {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
@@ -98,6 +97,66 @@ impl GroupManager {
                 response => return response,
             }
         }
+    }
+
+    async fn send_to_shard_leader(
+        &self,
+        id: &GroupId,
+        request: &v1::AskGroupRequest,
+    ) -> Result<Answer, ApiError> {
+        match self.region().leader_location(self.shard_of_group(id)) {
+            LeaderLocation::Local(_) => self.handle_as_coordinator(id.clone(), request.clone()).await,
+            LeaderLocation::Remote(node) => self.send_to_node(node, request).await,
+            LeaderLocation::NoLeader => Err(not_leader_error()),
+        }
+    }
+
+    async fn send_to_node(&self, node: NodeId, request: &v1::AskGroupRequest) -> Result<Answer, ApiError> {
+        match self.reads().peers().query_group(node, request.clone()).await {
+            Ok(response) => answer_or_error(response),
+            Err(PeerError::Rejected(error)) => Err(error),
+            Err(PeerError::Unreachable(reason)) => {
+                tracing::debug!(%node, reason, "the group coordinator is unreachable");
+                Err(not_leader_error())
+            }
+        }
+    }
+
+    /// Makes one attempt at the domain's home. A call to another region is abandoned when the domain's term ends.
+    async fn send_to_home(
+        &self,
+        domain: &FailoverDomain,
+        id: &GroupId,
+        mut request: v1::AskGroupRequest,
+    ) -> Result<Answer, ApiError> {
+        if domain.pending_move.is_some() {
+            return Err(home_unavailable_error());
+        }
+        request.min_domain_term = domain.term;
+        if domain.home.region == self.shard_host().local_origin().region {
+            return self.send_to_shard_leader(id, &request).await;
+        }
+        let mut nodes = self.reads().nodes_in(|region| region == domain.home.region);
+        // Spread this region's nodes over those of the home.
+        let first = self.local_node().node.0 as usize % nodes.len().max(1);
+        nodes.rotate_left(first);
+        let selector = self.home_node_selector();
+        let node = selector.select(nodes.into_iter(), Instant::now()).ok_or_else(home_unavailable_error)?;
+        let has_term_ended =
+            || domain_of_group(&self.catalog().state(), id).is_none_or(|current| current.term != domain.term);
+        let is_heartbeat = matches!(request.ask, Some(Ask::Heartbeat(_)));
+        let response = tokio::select! {
+            biased;
+            response = self.send_to_node(node, &request) => response,
+            () = wait_for_catalog(self, has_term_ended) => Err(home_unavailable_error()),
+            () = tokio::time::sleep(FORWARDED_HEARTBEAT_TIMEOUT), if is_heartbeat => Err(home_unavailable_error()),
+            () = self.wait_until_draining() => Err(self.not_ready_error()),
+        };
+        match &response {
+            Err(error) if error.reason == Reason::NotLeader => selector.record_failure(node, Instant::now()),
+            _ => selector.record_success(node),
+        }
+        response
     }
 
     /// Relays a query for a region that cannot reach the target region directly.
@@ -114,6 +173,9 @@ impl GroupManager {
     /// Waits, up to a timeout, until the other regions know of a global group. A member that joins in a region that
     /// does not yet know of the group would create a regional group instead.
     pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
+        if is_covered(self, id) {
+            return;
+        }
         let deadline = Instant::now() + GROUP_PROPAGATION_TIMEOUT;
         let region_waits = self.other_regions_storing_stream(id).into_iter().map(|region| async move {
             while self.group_status_in(region, id).await.is_none() && Instant::now() < deadline {

@@ -215,7 +215,7 @@ impl GroupRequestContext<'_> {
                 None => creates_global && state.active_region == ActiveRegion::Local,
             }
         };
-        if !is_first_start {
+        if !is_first_start || self.is_covered() {
             return Ok(());
         }
         let statuses = self.manager.query_group_statuses(&self.id, false).await;

@@ -14,6 +14,7 @@ use v1::hand_over_group_response::Status;
 
 use super::GroupRequestContext;
 use super::queue::workers_as_members;
+use crate::domain::is_covered;
 use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument, not_leader_error};
 use crate::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
@@ -52,6 +53,9 @@ pub async fn confirm_groups_active(
     for positions in positions {
         let Some(lane) = positions.lanes.first().and_then(|first| first.lane) else { continue };
         let id = GroupId { tenant, name: positions.group.clone(), stream: StreamId(lane.stream_id) };
+        if is_covered(manager, &id) {
+            continue;
+        }
         calls.push(async move { manager.call_coordinator(&id, Vec::new(), Ask::ConfirmActive(true)).await });
     }
     try_join_all(calls).await.map(drop)
@@ -67,7 +71,7 @@ impl GroupRequestContext<'_> {
         let target =
             u16::try_from(request.region).ok().map(RegionId).filter(|region| *region != origin.region);
         let target = target.ok_or_else(|| invalid_argument("a handover must name another region"))?;
-        if !self.manager.supports_handovers() {
+        if !self.manager.supports_handovers() || self.is_covered() {
             return Err(not_leader_error());
         }
         let _handover_guard = self.group_cell.handover_lock.lock().await;

@@ -40,7 +40,8 @@ impl GroupRequestContext<'_> {
         let is_compatible = |previous_group: &v1::StoredGroup| {
             !previous_group.deleted
                 && previous_group.queue.is_some() == is_queue
-                && [v1::GroupScope::Unspecified, previous_group.scope()].contains(&scope)
+                && (self.is_covered()
+                    || [v1::GroupScope::Unspecified, previous_group.scope()].contains(&scope))
         };
         let Some(previous_group) = self.find_group_on_deleted_stream().await?.filter(is_compatible) else {
             return Ok(());

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix};
+use meridian_coordination::domain_terms::group_term_after_forced_move;
 use meridian_coordination::group::Group;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::Catalog;
@@ -25,7 +26,7 @@ pub(super) async fn apply_journalled_commit(
     call: &GroupRequestContext<'_>,
     mut commit: v1::CommitPart,
 ) -> Result<u64, ApiError> {
-    let min_term = min_term_after_forced_move(call, StreamId(commit.stream_id));
+    let forced_term = last_forced_home_term(call, StreamId(commit.stream_id));
     let (term, ticket) = {
         let mut state = call.state()?;
         if state.queue_state.is_some() || call.remote_active_region_name(&state).is_some() {
@@ -41,6 +42,7 @@ pub(super) async fn apply_journalled_commit(
                 .for_each(|lane| lane.note.clear());
         }
         let (term, changed) = (group.term, group.apply_commits(&commit, call.manager.clock().now()));
+        let min_term = group_term_after_forced_move(group.effective_term(), forced_term);
         let raises_term = group.is_global && group.effective_term() < min_term;
         if raises_term {
             group.min_term = min_term;
@@ -56,13 +58,13 @@ pub(super) async fn apply_journalled_commit(
 
 /// A replaced home may have started terms of the group that are not mirrored yet. Their commits are excluded, so a
 /// group that commits in the new home needs a term above all of them.
-fn min_term_after_forced_move(call: &GroupRequestContext<'_>, stream: StreamId) -> u64 {
+fn last_forced_home_term(call: &GroupRequestContext<'_>, stream: StreamId) -> u16 {
     let catalog = call.manager.catalog().state();
     let home =
         catalog.homes().get(stream).filter(|home| home.origin == call.manager.shard_host().local_origin());
     let last_cut =
         home.and_then(|home| home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced));
-    last_cut.map_or(0, |segment| u64::from(segment.term) << 32)
+    last_cut.map_or(0, |segment| segment.term)
 }
 
 /// Moves the group back before the transactions that a forced move has excluded, so that their input is repeated.

@@ -30,8 +30,9 @@ impl GroupRequestContext<'_> {
                     state.active_region != ActiveRegion::Local,
                 )
             };
-            if is_standby || is_global == Some(true) {
+            if is_standby || is_global == Some(true) || self.is_covered() {
                 // Limit the long poll, because a change of the queue's active region is noticed only between requests.
+                // In a failover domain, short polls let other regions tell a waiting node from a dead one.
                 request.wait_ms = request.wait_ms.min(saturating_millis(MAX_GLOBAL_GROUP_POLL_WAIT));
             }
             if is_standby {

@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason};
 
 use super::{GroupRequestContext, active_in_other_region_error};
 use crate::errors::group_not_found_error;
-use crate::lookup::wait_until_commits_applied;
+use crate::lookup::{progress_rows, wait_until_commits_applied};
 use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupRequestContext<'_> {
@@ -113,7 +113,8 @@ impl GroupRequestContext<'_> {
             state.last_write_ticket
         };
         self.wait_until_write_committed(last_ticket).await?;
-        let dependent_keys = self.progress_row_keys().await?;
+        wait_until_commits_applied(&self.coordinator.shard_leader).await?;
+        let progress = progress_rows(self.manager, &self.id, self.coordinator.shard_leader.id.into()).await?;
         let ticket = {
             let mut state = self.state()?;
             self.check_no_deletion_protection(state.group.as_ref())?;
@@ -123,7 +124,7 @@ impl GroupRequestContext<'_> {
             // Write the tombstone first, because a group that lost only its positions would restart from the
             // beginning.
             let mut rows = vec![group_tombstone_row(&self.id, term, is_global)];
-            rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
+            rows.extend(progress.into_iter().map(|row| StateRow { key: row.key, value: Bytes::new() }));
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
@@ -148,24 +149,5 @@ impl GroupRequestContext<'_> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
-    }
-
-    /// Returns the keys of the state rows that hold the group's positions, settled events, jobs and dead-letter
-    /// records. The group's main row is not included.
-    async fn progress_row_keys(&self) -> Result<Vec<Bytes>, ApiError> {
-        let shard = self.coordinator.shard_leader.id;
-        wait_until_commits_applied(&self.coordinator.shard_leader).await?;
-        let mut keys = Vec::new();
-        let id = &self.id;
-        for prefix in [
-            id.positions_key_prefix(),
-            id.settled_rows_key_prefix(),
-            id.jobs_key_prefix(),
-            id.dead_letters_key(),
-        ] {
-            let rows = self.manager.scan_state_rows(prefix, shard).await?;
-            keys.extend(rows.into_iter().filter(|row| !row.value.is_empty()).map(|row| row.key));
-        }
-        Ok(keys)
     }
 }

@@ -21,7 +21,7 @@ use super::GroupRequestContext;
 use super::failover::TAKEOVER_TIMEOUT;
 use crate::coordinate::journalled_commits::align_with_cuts;
 use crate::errors::{group_not_found_error, not_leader_error};
-use crate::lookup::{GroupRecord, RowSource};
+use crate::lookup::{GroupRecord, RowSource, check_outside_domain};
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::{ActiveRegion, GroupState};
 
@@ -388,6 +388,7 @@ impl GroupRequestContext<'_> {
         if !is_exact && !Box::pin(align_with_cuts(self, &mut group, record.shard.origin)).await? {
             return Err(Obstacle::UndecidedCommits);
         }
+        check_outside_domain(self.manager, &self.id, record)?;
         self.apply_partition_increase(&mut group);
         self.record_home_term(&mut group);
         if record.handed_over_to() == Some(from) {

@@ -79,7 +79,7 @@ impl QueueHandle {
     }
 
     /// Publishes the next batch of dead letters. The batch and its producer sequence are persisted first, so that a
-    /// retry stores no duplicates.
+    /// retry stores no duplicates, even from the next home of a failover domain.
     pub async fn publish_dead_letters(&self) -> Result<(), ApiError> {
         let ((pending, last_batch, name), mut ticket) = self.update(|queue_state, _| {
             let queue = &queue_state.queue;
@@ -169,7 +169,7 @@ impl QueueHandle {
                 self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }
         // Wait on a retry too, because persisting the batch may have timed out on the first attempt.
-        self.wait_persisted(ticket).await?;
+        self.wait_confirmed(ticket).await?;
         let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + DEAD_LETTER_PUBLISH_TIMEOUT };
         let manager = &self.manager;
         let checked_batch = manager.gateway().validate_internal_batch(

@@ -15,6 +15,7 @@ use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as WireOutcome;
 
 use super::super::errors::{commit_error_to_api, group_not_found_error, invalid_argument, not_leader_error};
+use crate::domain::confirm_queued_rows;
 use crate::manager::GroupManager;
 use crate::queue::transactions::explain_if_withheld_by_transaction;
 use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
@@ -59,6 +60,12 @@ impl QueueHandle {
 
     pub async fn wait_persisted(&self, ticket: WriteTicket) -> Result<(), ApiError> {
         self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)
+    }
+
+    /// Like [`Self::wait_persisted`], but in a failover domain also waits until the changes survive a failover.
+    pub(super) async fn wait_confirmed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
+        self.wait_persisted(ticket).await?;
+        confirm_queued_rows(&self.manager, &self.coordinator, &self.id, self.group_cell.domain_term).await
     }
 
     /// Applies a worker's settlements and persists them in one frame.

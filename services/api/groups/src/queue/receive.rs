@@ -174,7 +174,7 @@ impl QueueHandle {
             leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
         let ticket = if NodeMutant::LeasedBeforeKept.is_enabled() { WriteTicket::default() } else { ticket };
         let (persisted, fetched) = tokio::join!(
-            self.wait_persisted(ticket),
+            self.wait_confirmed(ticket),
             self.fetch_events(positions_to_fetch, TARGET_RESPONSE_BYTES)
         );
         persisted?;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::join_all;
 use meridian_coordination::stored::{GroupId, all_groups_key_prefix, decode_group};
 use meridian_region::LeaderLocation;
 use meridian_types::{LeaderEpoch, ShardId};
@@ -14,6 +15,8 @@ use v1::ask_group_request::Ask;
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
 use super::super::routing::build_coordinator_request;
+use crate::domain::{is_active_term, is_covered};
+use crate::domain_resumer::DomainResumer;
 use crate::manager::GroupManager;
 
 /// Interval between checks for newly led shards.
@@ -24,10 +27,17 @@ const RESUME_QUEUES_TIMEOUT: Duration = Duration::from_secs(5);
 /// Resumes the queues of each shard that this node starts to lead. Never returns.
 pub async fn run_queue_resumer(manager: GroupManager) {
     let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+    let mut domain_resumer = DomainResumer::default();
     let mut ticker = tokio::time::interval(LEADERSHIP_POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
+        if manager.catalog().state().homes().domain_revision() > 0 {
+            domain_resumer.update(&manager);
+            for shard in retire_outdated_groups(&manager).await {
+                resumed_epochs.remove(&shard);
+            }
+        }
         let local_origin = manager.shard_host().local_origin();
         for shard in manager.shard_host().all_shards() {
             let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == local_origin);
@@ -50,7 +60,25 @@ pub async fn run_queue_resumer(manager: GroupManager) {
     }
 }
 
-/// Loads each queue of a shard.
+/// Retires the groups whose failover domain has been created, moved or deleted since they were loaded. Returns the shards
+/// of those that no domain covers now.
+async fn retire_outdated_groups(manager: &GroupManager) -> Vec<ShardId> {
+    let (mut shards, mut retirements) = (Vec::new(), Vec::new());
+    for coordinator in manager.coordinators().all() {
+        for (id, cell) in coordinator.group_cells() {
+            if !is_active_term(manager, &id, cell.domain_term) {
+                shards.extend((!is_covered(manager, &id)).then_some(coordinator.shard_leader.id));
+                let coordinator = coordinator.clone();
+                retirements.push(async move { coordinator.retire_group(&id, &cell).await });
+            }
+        }
+    }
+    // The next tick or request repeats a retirement that fails.
+    let _ = tokio::time::timeout(RESUME_QUEUES_TIMEOUT, join_all(retirements)).await;
+    shards
+}
+
+/// Loads each queue of a shard that no failover domain covers.
 async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
     let LeaderLocation::Local(leader) = manager.region().leader_location(shard) else {
         return Err(not_leader_error());
@@ -60,7 +88,7 @@ async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), Api
     for row in manager.scan_state_rows(all_groups_key_prefix(), shard).await? {
         let is_queue = decode_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
         let Some(id) = GroupId::from_group_key(&row.key).filter(|_| is_queue) else { continue };
-        if manager.shard_of_group(&id) != shard {
+        if manager.shard_of_group(&id) != shard || is_covered(manager, &id) {
             continue;
         }
         let request = build_coordinator_request(&id, Ask::Get(v1::GetGroupRequest::default()));

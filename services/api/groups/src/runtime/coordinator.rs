@@ -88,6 +88,8 @@ pub struct GroupState {
     pub handover_blocked: Option<(Instant, Instant)>,
     /// The stream's last known partition count.
     pub partition_count: u32,
+    /// Set by [`Coordinator::retire_group`].
+    is_retired: bool,
     last_used_at: Instant,
     memory_reservation: Option<MemoryReservation>,
 }
@@ -108,6 +110,7 @@ impl GroupState {
             offered_seq: None,
             handover_blocked: None,
             partition_count: 0,
+            is_retired: false,
             last_used_at: now,
             memory_reservation: None,
         }
@@ -116,6 +119,8 @@ impl GroupState {
 
 /// A group's lazily loaded state and its wakeup signals.
 pub struct GroupCell {
+    /// The term of the failover domain in which the state is valid, or `None` if no domain covers the group.
+    pub domain_term: Option<u64>,
     pub state: OnceCell<Mutex<GroupState>>,
     /// Notified whenever the membership or assignment changes.
     pub membership_changed: watch::Sender<()>,
@@ -133,10 +138,11 @@ pub struct GroupCell {
     pub takeover_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Default for GroupCell {
-    fn default() -> Self {
+impl GroupCell {
+    fn new(domain_term: Option<u64>) -> Self {
         let (event_available, prefetch_consumed, maintenance_due, waiting_worker_count) = Default::default();
         Self {
+            domain_term,
             state: OnceCell::new(),
             membership_changed: watch::Sender::new(()),
             waiting_workers: event_available,
@@ -147,14 +153,12 @@ impl Default for GroupCell {
             takeover_lock: Arc::default(),
         }
     }
-}
 
-impl GroupCell {
-    /// Locks the state and marks it as used. Returns `None` if it is not loaded yet.
+    /// Locks the state and marks it as used. Returns `None` if it is not loaded yet, or has been retired.
     pub fn lock(&self) -> Option<MutexGuard<'_, GroupState>> {
         let mut state = self.state.get()?.lock();
         state.last_used_at = Instant::now();
-        Some(state)
+        (!state.is_retired).then_some(state)
     }
 }
 
@@ -177,8 +181,44 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Returns the cell that holds the group's in-memory state, creating an empty cell if necessary.
-    pub fn group_cell(&self, id: &GroupId) -> Arc<GroupCell> {
-        self.group_cells.lock().entry(id.clone()).or_default().clone()
+    ///
+    /// # Errors
+    /// The cell was not valid in `domain_term`. A retry gets a new one.
+    pub async fn group_cell(
+        &self,
+        id: &GroupId,
+        domain_term: Option<u64>,
+    ) -> Result<Arc<GroupCell>, CommitError> {
+        let cell = self
+            .group_cells
+            .lock()
+            .entry(id.clone())
+            .or_insert_with(|| Arc::new(GroupCell::new(domain_term)))
+            .clone();
+        let is_retired = cell.state.get().is_some_and(|state| state.lock().is_retired);
+        if cell.domain_term == domain_term && !is_retired {
+            return Ok(cell);
+        }
+        Box::pin(self.retire_group(id, &cell)).await?;
+        Err(CommitError::NotLeader)
+    }
+
+    /// Discards a group's in-memory state, and fails the requests and tasks that use it. The cell stays in the map until
+    /// its last rows are committed, so that its successor cannot miss them or be overwritten by them.
+    pub async fn retire_group(&self, id: &GroupId, cell: &Arc<GroupCell>) -> Result<(), CommitError> {
+        let retired = || GroupState { is_retired: true, ..GroupState::new(None, 0, ActiveRegion::Local) };
+        // This waits for a load in progress, which writes rows too.
+        let state = cell.state.get_or_init(|| std::future::ready(Mutex::new(retired()))).await;
+        let ticket = {
+            let mut state = state.lock();
+            *state = GroupState { last_write_ticket: self.row_writer.last_queued_ticket(), ..retired() };
+            state.last_write_ticket
+        };
+        cell.membership_changed.send_replace(());
+        cell.waiting_workers.notify_waiters();
+        self.row_writer.wait_committed(ticket).await?;
+        remove_cell(&mut self.group_cells.lock(), id, cell);
+        Ok(())
     }
 
     /// Returns all groups in memory.
@@ -290,8 +330,15 @@ impl Coordinator {
             cell.state.get().is_none_or(|state| self.row_writer.is_committed(state.lock().last_write_ticket))
         };
         if Arc::strong_count(cell) == 2 && is_persisted() {
-            cells.remove(id);
+            remove_cell(&mut cells, id, cell);
         }
+    }
+}
+
+/// Removes `cell`, unless another cell has replaced it.
+fn remove_cell(cells: &mut HashMap<GroupId, Arc<GroupCell>>, id: &GroupId, cell: &Arc<GroupCell>) {
+    if cells.get(id).is_some_and(|current| Arc::ptr_eq(current, cell)) {
+        cells.remove(id);
     }
 }
 

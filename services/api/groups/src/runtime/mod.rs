@@ -5,6 +5,7 @@
 
 pub mod catch_up;
 pub mod coordinator;
+pub(crate) mod home_nodes;
 pub mod last_stored;
 pub mod memory;
 pub(crate) mod row_writer;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_coordination::backlog::StateRowBacklog;
+use meridian_coordination::stored::barrier_row;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
-use meridian_types::{LeaderEpoch, TenantId};
+use meridian_types::{LeaderEpoch, Seq, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -45,6 +46,10 @@ enum CommitProgress {
 /// Rows that have not been sent to the log yet.
 struct PendingRows {
     last_write_ticket: WriteTicket,
+    /// The ticket of the last change that had any rows.
+    last_nonempty_ticket: WriteTicket,
+    /// The seq of this writer's last committed frame.
+    committed_seq: Seq,
     backlog: StateRowBacklog,
     /// Row keys changed since the current compaction rewrite began, or `None` if no rewrite is running.
     keys_changed_during_rewrite: Option<BTreeSet<Bytes>>,
@@ -57,6 +62,8 @@ impl PendingRows {
     fn new(memory_reservation: Option<MemoryReservation>) -> Self {
         Self {
             last_write_ticket: WriteTicket(0),
+            last_nonempty_ticket: WriteTicket(0),
+            committed_seq: Seq::ZERO,
             backlog: StateRowBacklog::new(TARGET_FRAME_BYTES),
             keys_changed_during_rewrite: None,
             in_flight_bytes: 0,
@@ -66,6 +73,9 @@ impl PendingRows {
 
     fn add(&mut self, rows: Vec<StateRow>) -> WriteTicket {
         self.last_write_ticket.0 += 1;
+        if !rows.is_empty() {
+            self.last_nonempty_ticket = self.last_write_ticket;
+        }
         if let Some(changed_keys) = &mut self.keys_changed_during_rewrite {
             changed_keys.extend(rows.iter().map(|row| row.key.clone()));
         }
@@ -134,6 +144,19 @@ impl RowWriter {
     /// Returns the ticket of the most recently queued change, which can be passed to `wait_committed`.
     pub fn last_queued_ticket(&self) -> WriteTicket {
         self.pending_rows.lock().last_write_ticket
+    }
+
+    /// Queues a barrier row, unless any row has been queued after `ticket`.
+    pub fn ensure_write_after(&self, ticket: WriteTicket) {
+        let has_later_write = self.pending_rows.lock().last_nonempty_ticket > ticket;
+        if !has_later_write {
+            self.enqueue(vec![barrier_row()]);
+        }
+    }
+
+    /// Returns a seq that covers all of this writer's committed changes.
+    pub fn committed_seq(&self) -> Seq {
+        self.pending_rows.lock().committed_seq
     }
 
     /// Begins rewriting rows that are already in the log. Only one rewrite may run at a time.
@@ -227,8 +250,11 @@ async fn run_row_writer(
         let (last_ticket, frames) = pending.lock().take_frames();
         for payload in frames.into_iter().map(|rows| StateRow::encode_all(&rows)) {
             // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.
-            let has_lost_leadership = leader.progress().leader_epoch != Some(epoch);
-            if has_lost_leadership || leader.store_state_rows(TenantId(0), payload).await.is_err() {
+            if leader.progress().leader_epoch == Some(epoch)
+                && let Ok(ack) = leader.store_state_rows(TenantId(0), payload).await
+            {
+                pending.lock().committed_seq = ack.seq;
+            } else {
                 progress_tx.send_replace(CommitProgress::Failed);
                 return;
             }

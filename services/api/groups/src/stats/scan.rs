@@ -21,8 +21,7 @@ use meridian_types::{Cursor, ShardId, StreamId, StreamName};
 use meridian_wire::v1;
 
 use super::rows::{ROWS_PER_PAGE, RowPageSource, RowReader, ShardUnreadable};
-use crate::lookup::GroupRecord;
-use crate::protection::is_group_record_superseded;
+use crate::lookup::{GroupRecord, is_group_record_superseded};
 use crate::runtime::coordinator::GroupCell;
 
 const MAX_CONCURRENT_SHARD_SCANS: usize = 8;
@@ -233,9 +232,12 @@ impl GroupScan<'_> {
     fn other_shards_of_group(&self, id: &GroupId, record: &GroupRecord) -> Vec<ShardId> {
         let (own_origin, is_global) =
             (record.shard.origin, record.stored_group.scope() == v1::GroupScope::Global);
+        // A failover domain, even one that has since been deleted, may have adopted a regional group in another region.
+        let homes = self.catalog.homes();
+        let may_be_adopted = homes.domain_revision() > 0 && homes.home_of_any_stream(id.stream).is_some();
         self.catalog
             .regions()
-            .filter(|region| is_global || region.id == own_origin.region)
+            .filter(|region| is_global || may_be_adopted || region.id == own_origin.region)
             .flat_map(|region| region.origins())
             .filter(|origin| *origin != own_origin)
             .filter_map(|origin| self.catalog.shard_of_group(origin, id.tenant, &id.name))

@@ -1,12 +1,15 @@
-//! Converts a regional group or queue to a global one, keeping its positions and members.
+//! Updates the scope and the deletion protection of a group or queue. One that becomes global keeps its positions and
+//! members.
 
+use meridian_coordination::group::Group;
 use meridian_types::RegionId;
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::errors::{group_not_found_error, invalid_argument};
 use super::super::lookup::highest_group_term;
-use super::GroupRequestContext;
+use super::super::protection::disable_protection_hint;
 use super::failover::{apply_region_statuses, find_active_region, regional_group_exists_error};
+use super::{GroupRequestContext, active_in_other_region_error};
 
 impl GroupRequestContext<'_> {
     /// Handles `UpdateGroup`.
@@ -31,7 +34,7 @@ impl GroupRequestContext<'_> {
                 None => return Err(group_not_found_error(&self.id)),
             }
         };
-        if is_global && scope == v1::GroupScope::Region {
+        if is_global && scope == v1::GroupScope::Region && !self.is_covered() {
             return Err(invalid_argument(format!(
                 "group {} is global and cannot become regional. Instead, save the group's cursor, delete \
                  the group, and create a group from that cursor in each region",
@@ -71,5 +74,34 @@ impl GroupRequestContext<'_> {
         }
         apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);
         Ok(())
+    }
+
+    /// Turns deletion protection on or off. Returns whether the setting changed.
+    async fn set_deletion_protection(&self, enabled: bool) -> Result<bool, ApiError> {
+        let (changed, ticket) = {
+            let mut state = self.state()?;
+            if let Some(region) = self.remote_active_region_name(&state) {
+                return Err(active_in_other_region_error(&region));
+            }
+            let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
+            let changed = group.deletion_protection != enabled;
+            if changed {
+                group.deletion_protection = enabled;
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
+            }
+            (changed, state.last_write_ticket)
+        };
+        self.wait_until_write_committed(ticket).await?;
+        Ok(changed)
+    }
+
+    /// Rejects the deletion of a protected group.
+    pub(super) fn check_no_deletion_protection(&self, group: Option<&Group>) -> Result<(), ApiError> {
+        let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
+        let (catalog, local_region) =
+            (self.manager.catalog().state(), self.manager.shard_host().local_origin().region);
+        let message =
+            disable_protection_hint(&catalog, &self.id, group.queue_settings.is_some(), local_region);
+        Err(ApiError::new(Reason::CatalogRefused, message).with("group", &self.id.name))
     }
 }

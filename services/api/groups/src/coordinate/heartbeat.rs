@@ -1,0 +1,227 @@
+//! Handles the heartbeats of a consumer group's members, and responds with their assignments.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use meridian_coordination::group::{Group, Heartbeat, TimeAndPartitionHlcs};
+use meridian_coordination::queue_settings::saturating_millis;
+use meridian_types::{Cursor, Partition};
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT, colocation};
+use crate::errors::{commit_error_to_api, group_not_found_error, invalid_argument, not_leader_error};
+
+/// Maximum number of members per group. Every membership change writes the full member list to the log.
+const MAX_GROUP_MEMBERS: usize = 1000;
+
+/// The result of applying a member's heartbeat.
+enum HeartbeatOutcome {
+    /// This region is on standby, because the group is active in the named region. Also returned, with an empty name,
+    /// when a member leaves a group that does not exist.
+    Standby(String),
+    /// The group is active in this region. `is_new_member` is set if the member has just joined.
+    Active { is_new_member: bool, is_global: bool },
+}
+
+impl GroupRequestContext<'_> {
+    fn apply_heartbeat(
+        &self,
+        heartbeat: Heartbeat,
+        scope: v1::GroupScope,
+    ) -> Result<HeartbeatOutcome, ApiError> {
+        let mut state = self.state()?;
+        // Track departures even while the group is active elsewhere, because this region may take over soon.
+        if !state.departed_members.accept_heartbeat(&heartbeat, Instant::now()) {
+            let message = format!(
+                "member {} has left the group: use a new random UUID each time a member joins",
+                heartbeat.member_id
+            );
+            return Err(invalid_argument(message));
+        }
+        if let Some(region) = self.remote_active_region_name(&state) {
+            return Ok(HeartbeatOutcome::Standby(region));
+        }
+        if state.group.is_none() && heartbeat.is_leaving {
+            return Ok(HeartbeatOutcome::Standby(String::new()));
+        }
+        if state.group.is_none() && heartbeat.generation > 0 {
+            // The member belonged to a group that has been deleted. Do not recreate the group here, because the client
+            // must choose the new group's start position.
+            return Err(group_not_found_error(&self.id));
+        }
+        let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
+        if group.members.len() >= MAX_GROUP_MEMBERS
+            && !heartbeat.is_leaving
+            && !group.members.contains_key(&heartbeat.member_id)
+        {
+            let message = format!("the group has reached its limit of {MAX_GROUP_MEMBERS} members");
+            return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_GROUP_MEMBERS));
+        }
+        let is_global = group.is_global;
+        let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
+        let outcome = group
+            .on_heartbeat(heartbeat, self.partition_count, TimeAndPartitionHlcs { now, last_hlc: &last_hlc })
+            .map_err(|fenced| {
+                let message = format!(
+                    "this member was fenced by another process with the same instance id ({}); to run both \
+                 processes, give each a unique instance id",
+                    fenced.replaced_by
+                );
+                ApiError::new(Reason::GroupMemberFenced, message)
+            })?;
+        self.start_partition_increase_watch(group);
+        if outcome.has_group_changed || !existed {
+            self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
+        }
+        Ok(HeartbeatOutcome::Active { is_new_member: outcome.is_new_member, is_global })
+    }
+
+    pub(super) async fn heartbeat(
+        &self,
+        request: v1::HeartbeatRequest,
+    ) -> Result<v1::HeartbeatResponse, ApiError> {
+        let known_generation = request.generation;
+        let (scope, mut group_changed) = (request.scope(), self.group_cell.membership_changed.subscribe());
+        let (heartbeat, wait) = parse_heartbeat(request);
+        let (member, is_leaving, timeout) =
+            (heartbeat.member_id.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
+        // With a short session, leave time for forwarding and confirming the response.
+        let wait = if self.is_covered() { wait.min(timeout / 6) } else { wait };
+        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
+            HeartbeatOutcome::Standby(region) => {
+                if known_generation > 0 && !is_leaving {
+                    let _ =
+                        tokio::time::timeout(wait.min(MAX_GLOBAL_GROUP_POLL_WAIT), group_changed.changed())
+                            .await;
+                }
+                return Ok(self.standby_response(region, timeout));
+            }
+            HeartbeatOutcome::Active { is_new_member, is_global } => (is_new_member, is_global),
+        };
+        let must_respond_immediately = known_generation == 0 || is_leaving || is_new;
+        let deadline =
+            tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_GROUP_POLL_WAIT) } else { wait };
+        let mut catalog = self.manager.catalog().watch_applied_entry_count();
+        loop {
+            // Mark the group and catalog watches as seen before reading the state, so that no later change is missed.
+            group_changed.borrow_and_update();
+            catalog.borrow_and_update();
+            let (response, ticket) = {
+                let state = self.state()?;
+                if let Some(region) = self.remote_active_region_name(&state) {
+                    return Ok(self.standby_response(region, timeout));
+                }
+                let Some(group) = &state.group else { return Err(group_not_found_error(&self.id)) };
+                let has_update =
+                    must_respond_immediately || !group.is_assignment_current(&member, known_generation);
+                let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
+                (
+                    (has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)),
+                    state.last_write_ticket,
+                )
+            };
+            if let Some(response) = response {
+                // Before returning the assignment, wait until it is committed and confirm leadership. Otherwise a new
+                // coordinator might not know the assignment, or might have changed it.
+                self.wait_until_write_committed(ticket).await?;
+                if !response.partitions.is_empty() {
+                    self.coordinator.confirm_leadership().await.map_err(commit_error_to_api)?;
+                }
+                return Ok(response);
+            }
+            tokio::select! {
+                _ = tokio::time::timeout_at(deadline, group_changed.changed()) => {}
+                Ok(()) = catalog.changed() => {}
+            }
+            if self.coordinator.row_writer.has_failed() {
+                return Err(not_leader_error());
+            }
+        }
+    }
+
+    /// Returns whether the stream has gained partitions since the heartbeat request arrived. If so, the request stops
+    /// waiting for an assignment change, because the member's subscription waits for the member's next heartbeat.
+    fn has_new_partitions(&self) -> bool {
+        let catalog = self.manager.catalog().state();
+        catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partition_count)
+    }
+
+    fn standby_response(&self, active_region: String, timeout: Duration) -> v1::HeartbeatResponse {
+        v1::HeartbeatResponse {
+            stream_id: self.id.stream.0,
+            generation: 1,
+            cursor: Cursor::start(self.id.stream).to_bytes().into(),
+            next_within_ms: heartbeat_interval_ms(timeout, true),
+            active_region,
+            stream_partitions: self.partition_count,
+            ..v1::HeartbeatResponse::default()
+        }
+    }
+
+    fn assignment_response(&self, group: &Group, member: &str, timeout: Duration) -> v1::HeartbeatResponse {
+        let assignment = group.assignment(member);
+        let partitions: BTreeSet<Partition> =
+            assignment.iter().map(|assignment| assignment.partition).collect();
+        let assigned_partitions = assignment.iter().map(|assignment| v1::AssignedPartition {
+            partition: assignment.partition.0,
+            epoch: assignment.epoch,
+            give_up: assignment.is_revoked,
+            repeated_before_hlc: assignment.possible_redelivery_before.0,
+            repeated_region: assignment.other_serving_region.map_or(0, |region| u32::from(region.0)),
+        });
+        v1::HeartbeatResponse {
+            stream_id: self.id.stream.0,
+            generation: group.generation,
+            partitions: assigned_partitions.collect(),
+            cursor: group.resume_cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
+            next_within_ms: heartbeat_interval_ms(timeout, group.is_global),
+            active_region: String::new(),
+            // The partition count that this assignment was made for. The stream may have gained partitions since the
+            // request arrived.
+            stream_partitions: group.partition_ownership.len() as u32,
+        }
+    }
+
+    /// Starts the task that lets a group spread newly added partitions over its members, if that task is needed.
+    fn start_partition_increase_watch(&self, group: &mut Group) {
+        if group.members.len() > 1
+            && group.partition_colocation.oldest_increase().is_some()
+            && !group.partition_colocation.is_watch_task_running
+        {
+            group.partition_colocation.is_watch_task_running = true;
+            let manager = self.manager.for_internal_caller();
+            tokio::spawn(colocation::run_partition_increase_watch(
+                manager,
+                self.coordinator.clone(),
+                self.group_cell.clone(),
+                self.id.clone(),
+            ));
+        }
+    }
+}
+
+/// Returns the heartbeat interval for members. The interval is shorter for global groups, so that members learn quickly
+/// when the group may also be active in another region.
+fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
+    saturating_millis(if is_global {
+        MAX_GLOBAL_GROUP_POLL_WAIT.min(session_timeout / 3)
+    } else {
+        session_timeout / 3
+    })
+}
+
+/// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.
+fn parse_heartbeat(request: v1::HeartbeatRequest) -> (Heartbeat, Duration) {
+    let requested_wait = Duration::from_millis(request.wait_ms);
+    let heartbeat = Heartbeat {
+        member_id: request.member.into(),
+        instance_name: request.instance,
+        client_host: request.host,
+        session_timeout: Duration::from_millis(request.session_timeout_ms),
+        partitions_held: request.holds.iter().map(|held| Partition(held.partition)).collect(),
+        generation: request.generation,
+        is_leaving: request.leaves,
+    };
+    let max_wait = heartbeat.session_timeout / 3;
+    (heartbeat, requested_wait.min(max_wait))
+}

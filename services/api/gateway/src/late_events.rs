@@ -9,6 +9,7 @@ use meridian_batch::{
     decode_batch, with_offset_and_epoch,
 };
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
+use meridian_reads::visibility::quarantine_end;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::home::{LATE_HEADER, StreamHome};
 use meridian_types::limits::BATCH_BYTES;
@@ -24,6 +25,7 @@ const MAX_READ_GROWTH_BYTES: usize = 256 * 1024;
 
 /// Converts the batches of a read that started at `from` to those that readers receive. Only late batches change:
 ///
+/// - A quarantined batch counts as aborted.
 /// - A transactional batch counts as aborted, because its producer may have repeated the transaction in the new home. In a
 ///   compacted topic, it is also hidden.
 /// - A batch that its producer also stored in another home is hidden.
@@ -127,6 +129,9 @@ async fn resolve_late_batch(
     min_hidden_status: KeyStatus,
 ) -> Result<Option<Vec<LaneBatch>>, ApiError> {
     let base_offset = batch.base_offset;
+    if quarantine_end(&gateway.catalog().state(), lane, base_offset).is_some() {
+        return Ok(Some(vec![LaneBatch { transaction_status: TransactionStatus::Aborted, ..batch }]));
+    }
     let damaged_error = move |error: BatchError| damaged_batch_error(lane, base_offset, &error);
     let view = BatchView::new(&batch.batch).map_err(damaged_error)?;
     if view.is_control() {

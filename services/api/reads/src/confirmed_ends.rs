@@ -29,7 +29,8 @@ type ExtentsAndUnconfirmedShards = (Vec<StoredLaneExtent>, BTreeSet<ShardId>);
 
 impl ReadRouter {
     /// Returns the lane extents of the shards, as confirmed by each shard's leader. Retries with the next leader if one
-    /// does not respond.
+    /// does not respond. In a failover domain, they include unconfirmed events, so readers use
+    /// [`crate::acknowledged_ends`] instead.
     ///
     /// # Errors
     /// NOT_LEADER if a shard has no leader that a majority confirms.

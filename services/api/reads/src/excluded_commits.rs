@@ -14,6 +14,7 @@ use crate::lane_index::query_local_lane_index;
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::reads::ReadRouter;
 use crate::routed_read::read_lane_in_region;
+use crate::visibility::quarantine_end;
 
 const READ_BYTES: usize = 256 << 10;
 const MAX_READS_PER_PAGE: usize = 16;
@@ -100,7 +101,10 @@ fn candidate_ranges(catalog: &Catalog, home: &StreamHome, lane: Lane, first_term
         span.is_late && span.origin == lane.origin && home.segments[span.segment_index].term >= first_term
     });
     in_cuts
-        .chain(late.map(|span| span.lane_start.0..span.lane_end.0))
+        .chain(
+            late.filter(|span| quarantine_end(catalog, lane, span.lane_start).is_none())
+                .map(|span| span.lane_start.0..span.lane_end.0),
+        )
         .filter(|range| !range.is_empty())
         .collect()
 }

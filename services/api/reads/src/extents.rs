@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
+use meridian_types::{Lane, Offset, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses, parse_unserved_shards};
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
+use crate::visibility::{LaneVisibility, started_domain};
 
 /// The offset range of a lane that the region stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +21,39 @@ pub struct StoredLaneExtent {
     pub offset_at_time: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
     pub last_stable_offset: Offset,
+    /// Set for the home streams of a failover domain.
+    pub visibility: Option<LaneVisibility>,
+}
+
+impl StoredLaneExtent {
+    /// Returns the extent of a lane that was never written.
+    pub const fn empty(lane: Lane) -> Self {
+        Self {
+            lane,
+            start_offset: Offset::ZERO,
+            end_offset: Offset::ZERO,
+            retained_bytes: 0,
+            offset_at_time: Offset::ZERO,
+            last_stable_offset: Offset::ZERO,
+            visibility: None,
+        }
+    }
+
+    /// Returns the part that readers may receive.
+    #[must_use]
+    pub fn visible(self) -> Self {
+        self.visibility.map_or(self, |visibility| self.with_end(visibility.end_offset))
+    }
+
+    pub(crate) fn with_end(self, end_offset: Offset) -> Self {
+        Self {
+            start_offset: self.start_offset.min(end_offset),
+            end_offset,
+            offset_at_time: self.offset_at_time.min(end_offset),
+            last_stable_offset: self.last_stable_offset.min(end_offset),
+            ..self
+        }
+    }
 }
 
 impl ReadRouter {
@@ -60,7 +94,7 @@ impl ReadRouter {
             && state.nodes().any(|node| node.region == lane.origin.region)
     }
 
-    /// Returns the extents of a stream's lanes in the given shards, sorted by lane.
+    /// Returns the visible extents of a stream's lanes in the given shards, sorted by lane.
     ///
     /// # Errors
     /// SHARD_UNREACHABLE, DAMAGED.
@@ -70,8 +104,40 @@ impl ReadRouter {
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
+        let extents = Box::pin(self.stored_lane_extents(stream, shards, time)).await?;
+        Ok(extents.into_iter().map(StoredLaneExtent::visible).collect())
+    }
+
+    /// Like [`Self::lane_extents`], but includes the events that a failover domain's home is still confirming. A reader
+    /// has not caught up before these ends, because a node with more receipts may have acknowledged those events.
+    ///
+    /// # Errors
+    /// SHARD_UNREACHABLE, DAMAGED.
+    pub async fn expected_lane_extents(
+        &self,
+        stream: StreamId,
+        shards: impl IntoIterator<Item = ShardId>,
+    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
+        let extents = Box::pin(self.stored_lane_extents(stream, shards, None)).await?;
+        let home = started_domain(&self.catalog().state(), stream).map(|domain| domain.home);
+        let expected = |extent: StoredLaneExtent| {
+            if Some(extent.lane.origin) == home { extent } else { extent.visible() }
+        };
+        Ok(extents.into_iter().map(expected).collect())
+    }
+
+    /// Like [`Self::lane_extents`], but includes all events that readers may not receive.
+    ///
+    /// # Errors
+    /// SHARD_UNREACHABLE, DAMAGED.
+    pub async fn stored_lane_extents(
+        &self,
+        stream: StreamId,
+        shards: impl IntoIterator<Item = ShardId>,
+        time: Option<Timestamp>,
+    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let ShardQueryResponses { responses, unreachable_shards } =
-            self.reachable_lane_extents(stream, shards, time, SHARD_QUERY_TIMEOUT).await?;
+            self.gather_stored_extents(stream, shards, time, SHARD_QUERY_TIMEOUT).await?;
         if let Some(&shard) = unreachable_shards.first() {
             return Err(self.shard_unreachable_error(shard));
         }
@@ -80,12 +146,24 @@ impl ReadRouter {
         Ok(extents)
     }
 
-    /// Returns the extents of the stream's lanes, unsorted, from each of `shards` that some node serves within
+    /// Returns the visible extents of the stream's lanes, unsorted, from each of `shards` that some node serves within
     /// `timeout`.
     ///
     /// # Errors
     /// DAMAGED if a shard's data is damaged.
     pub async fn reachable_lane_extents(
+        &self,
+        stream: StreamId,
+        shards: impl IntoIterator<Item = ShardId>,
+        time: Option<Timestamp>,
+        timeout: Duration,
+    ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
+        let mut gathered = Box::pin(self.gather_stored_extents(stream, shards, time, timeout)).await?;
+        gathered.responses.iter_mut().flatten().for_each(|extent| *extent = extent.visible());
+        Ok(gathered)
+    }
+
+    async fn gather_stored_extents(
         &self,
         stream: StreamId,
         shards: impl IntoIterator<Item = ShardId>,
@@ -108,7 +186,7 @@ pub fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<Store
     response.lanes.iter().map(extent_from_wire).collect()
 }
 
-fn extent_from_wire(extent: &v1::ReadExtent) -> Result<StoredLaneExtent, ApiError> {
+pub(crate) fn extent_from_wire(extent: &v1::ReadExtent) -> Result<StoredLaneExtent, ApiError> {
     let lane = extent.lane.as_ref().ok_or_else(|| {
         ApiError::new(
             Reason::Internal,
@@ -123,6 +201,11 @@ fn extent_from_wire(extent: &v1::ReadExtent) -> Result<StoredLaneExtent, ApiErro
         retained_bytes: extent.bytes,
         offset_at_time: extent.at.map_or(end_offset, Offset),
         last_stable_offset: extent.stable.map_or(end_offset, Offset),
+        visibility: extent.visibility.map(|visibility| LaneVisibility {
+            end_offset: Offset(visibility.end),
+            last_seq: Seq(visibility.last_seq),
+            is_uncertain: visibility.uncertain,
+        }),
     })
 }
 
@@ -134,6 +217,11 @@ pub fn extents_to_wire(extents: Vec<StoredLaneExtent>) -> Vec<v1::ReadExtent> {
         bytes: extent.retained_bytes,
         at: Some(extent.offset_at_time.0),
         stable: (extent.last_stable_offset < extent.end_offset).then_some(extent.last_stable_offset.0),
+        visibility: extent.visibility.map(|visibility| v1::ReadVisibility {
+            end: visibility.end_offset.0,
+            last_seq: visibility.last_seq.0,
+            uncertain: visibility.is_uncertain,
+        }),
     });
     lanes.collect()
 }

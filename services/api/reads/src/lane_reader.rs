@@ -123,6 +123,8 @@ impl LaneReader<'_> {
                 continue;
             }
             match self.read_within_budget(ReadSource::Peer(remote_range.node)).await {
+                // The node stores the events, but does not know yet that they are confirmed.
+                Ok(Some((_, end, _))) if end <= start_offset => search.record_failure(remote_range),
                 Ok(Some((mut batches, _, memory))) => {
                     if search.accept_batches(&mut batches) {
                         debug_assert!(

@@ -14,11 +14,12 @@ use meridian_wire::{ApiError, Reason};
 use crate::extents::StoredLaneExtent;
 use crate::lane_read::LaneBatch;
 use crate::reads::ReadRouter;
+use crate::visibility::{ReadLimit, lane_visibility};
 
 const NOT_READY_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl ReadRouter {
-    /// Returns the extents of a stream's lanes in the local replicas of `shards`. The offsets exclude trimmed batches
+    /// Returns the stored extents of a stream's lanes in the local replicas of `shards`. The offsets exclude trimmed batches
     /// even before the cleaner has deleted them.
     pub async fn local_lane_extents(
         &self,
@@ -28,8 +29,9 @@ impl ReadRouter {
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let (reads, reader) = (self.clone(), self.shard_host().reader());
         run_blocking(move || {
-            let (catalog, mut extents) = (reads.catalog().state(), Vec::new());
-            for (lane, state) in reader.lanes_of(stream)? {
+            let (lanes, catalog, mut extents) =
+                (reader.lanes_of(stream)?, reads.catalog().state(), Vec::new());
+            for (lane, state) in lanes {
                 if !shards.contains(&state.shard) || lane.partition == ORDER_PARTITION {
                     continue;
                 }
@@ -58,6 +60,7 @@ impl ReadRouter {
                     retained_bytes,
                     offset_at_time,
                     last_stable_offset,
+                    visibility: lane_visibility(&reads, &catalog, lane, state.end_offset)?,
                 });
             }
             Ok(extents)
@@ -65,7 +68,8 @@ impl ReadRouter {
         .await
     }
 
-    /// Reads consecutive batches of a lane from the local replica. Also returns the lane's end offset.
+    /// Reads consecutive visible batches of a lane from the local replica. Also returns the lane's visible end.
+    /// Quarantined batches count as aborted.
     pub async fn read_local(
         &self,
         lane: Lane,
@@ -78,7 +82,7 @@ impl ReadRouter {
         // Caught-up readers are served from the cache without a blocking thread.
         let cached_read =
             self.shard_of(lane).and_then(|shard| reader.cached_lane_frames(shard, lane, start, limit));
-        let lane_read = match cached_read {
+        let mut lane_read = match cached_read {
             Some(lane_read) => lane_read,
             None => {
                 let lane_reader = reader.clone();
@@ -90,9 +94,18 @@ impl ReadRouter {
                 lane_read
             }
         };
-        if lane_read.frames.is_empty() && from < lane_read.lane_end_offset {
+        let (catalog, mut end) = (self.catalog().state(), lane_read.lane_end_offset);
+        if let Some(read_limit) = ReadLimit::for_lane(self, &catalog, lane, end) {
+            let reader = self.shard_host().reader();
+            end = match read_limit.cached_visible_end(&reader) {
+                Some(end) => end,
+                None => Box::pin(run_blocking(move || read_limit.visible_end(&reader))).await?,
+            };
+            lane_read.frames.retain(|frame| frame.header.base_offset < end);
+        }
+        if lane_read.frames.is_empty() && from < end {
             // No events are retained between `from` and the end offset observed before the read.
-            return Ok((vec![LaneBatch::gap_before(lane_read.lane_end_offset)], lane_read.lane_end_offset));
+            return Ok((vec![LaneBatch::gap_before(end)], end));
         }
         let events = lane_read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
         let batches = events.map(|frame| LaneBatch {
@@ -107,7 +120,12 @@ impl ReadRouter {
             Box::pin(self.resolve_transaction_outcomes(lane, &mut batches, lane_read.lane_end_offset))
                 .await?;
         }
-        Ok((batches, lane_read.lane_end_offset))
+        for range in catalog.homes().quarantined_ranges(lane) {
+            for batch in batches.iter_mut().filter(|batch| range.contains(&batch.base_offset)) {
+                batch.transaction_status = TransactionStatus::Aborted;
+            }
+        }
+        Ok((batches, end))
     }
 
     async fn resolve_transaction_outcomes(

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_types::{Cursor, Hlc, NodeId, Origin, StreamId, Timestamp};
+use meridian_types::{Cursor, Hlc, NodeId, Origin, ShardId, ShardRange, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
+use crate::extents::extents_to_wire;
 use crate::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
 use crate::reads::ReadRouter;
 
@@ -77,7 +78,16 @@ impl ReadRouter {
                 Some(node) => vec![node],
                 None => self.nodes_in(|region| region != local_region),
             };
-            match self.query_origin_ends_from_any(nodes, &request).await {
+            let reply = if origin == self.shard_host().local_origin() {
+                let request = v1::ReadOriginEndsRequest { call: None, ..request };
+                Box::pin(self.handle_origin_ends(request))
+                    .await
+                    .ok()
+                    .map(|reply| (self.local_node().node, reply))
+            } else {
+                self.query_origin_ends_from_any(nodes, &request).await
+            };
+            match reply {
                 Some((node, Some(response))) => {
                     if let Ok(end_offsets) = Cursor::from_bytes(&response.ends) {
                         *preferred_node = Some(node);
@@ -126,8 +136,7 @@ impl ReadRouter {
         };
         let shards = state.shard_range(origin, state.stream(stream).and_then(|row| row.shard_set_shards));
         let shard_numbers = shards.into_iter().flat_map(|shards| shards.iter());
-        let replicas =
-            shard_numbers.filter_map(|no| self.shard_host().get(meridian_types::ShardId { origin, no }));
+        let replicas = shard_numbers.filter_map(|no| self.shard_host().get(ShardId { origin, no }));
         let covered_hlc = replicas.map(|replica| replica.progress().applied_hlc).fold(covered_hlc, Hlc::max);
         let previous_ends = shared_ends.latest();
         if previous_ends.deliverable_up_to_hlc == Hlc::ZERO
@@ -145,7 +154,7 @@ impl ReadRouter {
     }
 
     /// Queries all nodes concurrently, so that dead nodes add no delay. Returns `None` if every call fails.
-    async fn query_origin_ends_from_any(
+    pub(crate) async fn query_origin_ends_from_any(
         &self,
         nodes: Vec<NodeId>,
         request: &v1::ReadOriginEndsRequest,
@@ -198,16 +207,28 @@ impl ReadRouter {
         let stream_row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready_error)?;
         let mut origin_shards = self.shards_of_stream(&stream_row);
         origin_shards.retain(|shard| shard.origin == origin);
+        let catalog = self.catalog().state();
+        let is_home_stream = catalog.homes().get(stream).is_some();
+        if catalog.domain_of_home_stream(stream).is_some() {
+            // The stream may have partitions that this node does not know yet.
+            let numbers = catalog
+                .shard_range(origin, stream_row.shard_set_shards)
+                .into_iter()
+                .flat_map(ShardRange::iter);
+            origin_shards.extend(numbers.map(|no| ShardId { origin, no }));
+        }
+        let extents = self.leader_confirmed_extents(stream, origin_shards).await?;
         let mut lane_ends = Cursor::start(stream);
-        for extent in self.leader_confirmed_extents(stream, origin_shards).await? {
+        for extent in &extents {
             // If an open transaction blocks the lane, report an end offset just after the transaction's first event. A
             // reader then sees the transaction and can decide whether to wait.
             let lane_end_offset = self
-                .transaction_blocking_offset(&extent)
+                .transaction_blocking_offset(extent)
                 .map_or(extent.end_offset, |first_open_offset| first_open_offset.plus(1));
             lane_ends.set(origin, extent.lane.partition, lane_end_offset);
         }
-        Ok(Some(v1::ReadOriginEndsResponse { ends: lane_ends.to_bytes().into(), time_ms }))
+        let lanes = if is_home_stream { extents_to_wire(extents) } else { Vec::new() };
+        Ok(Some(v1::ReadOriginEndsResponse { ends: lane_ends.to_bytes().into(), time_ms, lanes }))
     }
 }
 

@@ -253,7 +253,12 @@ async fn find_search_end(
                 let extents = reachable.responses.concat();
                 let lane_ends: Vec<(Lane, Offset)> =
                     extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
-                (lane_ends, Vec::new(), !reachable.unreachable_shards.is_empty() || !gateway.is_ready())
+                let may_lack_receipts = gateway.catalog().state().domain_of_home_stream(stream.id).is_some();
+                (
+                    lane_ends,
+                    Vec::new(),
+                    may_lack_receipts || !reachable.unreachable_shards.is_empty() || !gateway.is_ready(),
+                )
             }
             Err(error) => return Err(error),
         };

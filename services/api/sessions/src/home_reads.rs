@@ -16,7 +16,8 @@ use meridian_types::{Lane, Offset, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
 use crate::home_view::{
-    OffsetBounds, check_current_home_term, earliest_stream_offset, home_partition_bounds, stored_lanes,
+    OffsetBounds, check_current_home_term, earliest_stream_offset, home_partition_bounds,
+    lowest_equivalent_offset, next_readable_span, quarantined_in, stored_lanes,
 };
 use crate::ordered_reads::{OrderedRead, ordered_partition_extents};
 use crate::read::{FetchedLane, LaneExtent, LaneFetch};
@@ -130,7 +131,9 @@ impl ProtocolSession {
             }
             Err(error) => return ReadPlan::Rejected(error),
         };
-        let span = home.span_at(fetch.lane.partition, fetch.from_offset);
+        let catalog = self.0.read_call.gateway().catalog().state();
+        let span =
+            next_readable_span(&home, fetch.lane, fetch.from_offset, quarantined_in(&catalog, fetch.lane));
         stored_fetches.push(LaneFetch {
             lane: Lane { origin: span.origin, ..fetch.lane },
             from_offset: span.lane_offset(fetch.from_offset),
@@ -212,7 +215,7 @@ impl ProtocolSession {
                 )
             });
             let OffsetBounds { start_offset, stable_offset, end_offset } =
-                home_partition_bounds(home, lane, &bounds.collect());
+                home_partition_bounds(home, lane, &bounds.collect(), quarantined_in(&catalog, lane));
             let offset_at_time =
                 earliest_stream_offset(home, lanes.iter().map(|stored| (stored.lane, stored.offset_at_time)));
             LaneExtent {
@@ -237,14 +240,18 @@ async fn combine_home_stream_reads(
     reads: Vec<Result<FetchedLane, ApiError>>,
 ) -> Result<FetchedLane, ApiError> {
     let mut reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let mut read = reads.remove(0);
+    let (catalog, mut read) = (gateway.catalog().state(), reads.remove(0));
     let lane_bounds = reads.iter().map(|lane| OffsetBounds {
         start_offset: lane.start_offset,
         stable_offset: lane.stable_offset,
         end_offset: lane.end_offset,
     });
-    let bounds =
-        home_partition_bounds(home, fetch.lane, &home.origins().into_iter().zip(lane_bounds).collect());
+    let bounds = home_partition_bounds(
+        home,
+        fetch.lane,
+        &home.origins().into_iter().zip(lane_bounds).collect(),
+        quarantined_in(&catalog, fetch.lane),
+    );
     let (lane, lane_from) = (Lane { origin: span.origin, ..fetch.lane }, span.lane_offset(fetch.from_offset));
     debug_assert_eq!(
         span.stream_offset(lane_from),
@@ -280,7 +287,9 @@ async fn combine_home_stream_reads(
         });
     }
     // An offset in a hole is valid even if no event follows it yet. A lower end would make the client reset its offset.
-    if home.offset_before_holes(lane.partition, fetch.from_offset) < fetch.from_offset {
+    if lowest_equivalent_offset(home, fetch.lane, fetch.from_offset, quarantined_in(&catalog, fetch.lane))
+        < fetch.from_offset
+    {
         read_end = read_end.max(fetch.from_offset);
     }
     read.end_offset = bounds.end_offset.max(read_end);

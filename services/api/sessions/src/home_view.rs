@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use meridian_metadata::catalog::Catalog;
+use meridian_reads::visibility::quarantine_end;
 use meridian_types::home::{Span, StreamHome};
 use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason};
@@ -32,16 +34,57 @@ pub(crate) fn stored_lanes(home: &StreamHome, view: Lane) -> impl Iterator<Item 
     home.origins().into_iter().map(move |origin| Lane { origin, ..view })
 }
 
+/// Returns a test for the quarantined spans of `view`. The view treats them as holes, because not every Kafka client can
+/// pass batches without events.
+pub(crate) fn quarantined_in(catalog: &Catalog, view: Lane) -> impl Fn(&Span) -> bool {
+    move |span: &Span| {
+        span.is_late
+            && quarantine_end(catalog, Lane { origin: span.origin, ..view }, span.lane_start).is_some()
+    }
+}
+
+/// Returns the span from which a reader at a stream offset receives its next event.
+pub(crate) fn next_readable_span(
+    home: &StreamHome,
+    view: Lane,
+    offset: Offset,
+    is_quarantined: impl Fn(&Span) -> bool,
+) -> Span {
+    let mut span = home.span_at(view.partition, offset);
+    while is_quarantined(&span) {
+        span = home.span_at(view.partition, span.stream_offset(span.lane_end));
+    }
+    span
+}
+
+/// Returns the lowest stream offset from which a reader receives the same events as from `offset`.
+pub(crate) fn lowest_equivalent_offset(
+    home: &StreamHome,
+    view: Lane,
+    offset: Offset,
+    is_quarantined: impl Fn(&Span) -> bool,
+) -> Offset {
+    home.spans(view.partition)
+        .take_while(|span| span.stream_start < offset)
+        .filter(|span| span.lane_start < span.lane_end && !is_quarantined(span))
+        .last()
+        .map_or(Offset::ZERO, |span| span.stream_offset(span.lane_end).min(offset))
+}
+
 /// Combines the bounds of a partition's stored lanes into stream offsets. The partition ends at the first event that
 /// this region does not have yet.
 pub(crate) fn home_partition_bounds(
     home: &StreamHome,
     view: Lane,
     lanes: &BTreeMap<Origin, OffsetBounds>,
+    is_quarantined: impl Fn(&Span) -> bool,
 ) -> OffsetBounds {
     let offset_of = |bound: fn(&Span, OffsetBounds) -> Offset| {
         let lane_bounds = |span: &Span| lanes.get(&span.origin).copied().unwrap_or_default();
-        home.first_unread_offset(view.partition, |span| bound(span, lane_bounds(span)))
+        let position =
+            |span: &Span| if is_quarantined(span) { span.lane_end } else { bound(span, lane_bounds(span)) };
+        let span = home.unfinished_span(view.partition, position);
+        lowest_equivalent_offset(home, view, span.stream_offset(position(&span)), &is_quarantined)
     };
     let end_offset = offset_of(|_, lane| lane.end_offset);
     let start_offset = offset_of(|_, lane| lane.start_offset).min(end_offset);
@@ -70,8 +113,12 @@ mod tests {
     const US: Origin = Origin::first(RegionId(1));
     const EU: Origin = Origin::first(RegionId(2));
 
-    /// The order is us 0..10, eu 0..5, the late us 10..13, and then eu from 5 on.
     fn bounds(us: [u64; 3], eu: [u64; 3]) -> [u64; 3] {
+        bounds_with_quarantine(us, eu, false)
+    }
+
+    /// The order is us 0..10, eu 0..5, the late us 10..13, and then eu from 5 on.
+    fn bounds_with_quarantine(us: [u64; 3], eu: [u64; 3], is_quarantined: bool) -> [u64; 3] {
         let mut home = StreamHome::new(US, false);
         for (is_forced, us_end, eu_end) in [(true, 10, 0), (false, 13, 5)] {
             let mut ends = Cursor::start(StreamId(1));
@@ -87,7 +134,9 @@ mod tests {
         };
         let view = Lane { stream: StreamId(1), partition: Partition(0), origin: home.view_origin() };
         let OffsetBounds { start_offset: start, stable_offset: stable, end_offset: end } =
-            home_partition_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into());
+            home_partition_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into(), |span| {
+                is_quarantined && span.is_late
+            });
         [start.0, stable.0, end.0]
     }
 
@@ -102,6 +151,13 @@ mod tests {
     fn only_transactions_that_are_not_late_block_readers() {
         assert_eq!(bounds([0, 11, 13], [0, 7, 9]), [0, 20, 22]);
         assert_eq!(bounds([0, 4, 13], [0, 9, 9]), [0, 4, 22]);
+    }
+
+    #[test]
+    fn view_neither_ends_with_quarantined_offsets_nor_waits_for_them() {
+        assert_eq!(bounds_with_quarantine([0, 13, 13], [0, 5, 5], true), [0, 15, 15]);
+        assert_eq!(bounds_with_quarantine([0, 10, 10], [0, 5, 9], true), [0, 15, 22]);
+        assert_eq!(bounds_with_quarantine([10, 13, 13], [7, 9, 9], true), [20, 22, 22]);
     }
 
     #[test]

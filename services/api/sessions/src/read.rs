@@ -23,6 +23,7 @@ use meridian_gateway::gateway::observed_clients::ClientRole;
 use meridian_gateway::gateway::quota_table::limit::FETCH_RATE_LIMIT_KINDS;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_gateway::subscribe::delivery_tracker::count_delivered_events;
+use meridian_reads::acknowledged_ends::acknowledged_extents;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::ShardQueryResponses;
@@ -34,6 +35,7 @@ use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 use meridian_reads::remote_ranges::MissingOlderEvents;
 use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::visibility::{lane_visibility, visible_seq};
 
 /// Maximum size of one read of a lane.
 const MAX_BYTES_PER_LANE_READ: usize = 4 << 20;
@@ -194,7 +196,7 @@ impl ProtocolSession {
         fetches.iter().map(lane_bounds_for).collect()
     }
 
-    /// Remembers how far each lane's shard has applied its log, so that `wait_for_stored_lanes` can detect events appended
+    /// Remembers how far each lane's shard is visible, so that `wait_for_stored_lanes` can detect events appended
     /// after this read.
     fn record_read_seqs(&self, gateway: &Gateway, lanes: &[Lane]) {
         let mut last_read_seqs = self.0.last_read_seqs.lock();
@@ -203,10 +205,12 @@ impl ProtocolSession {
             // and finds no events.
             last_read_seqs.clear();
         }
-        let applied_seq = |lane: &Lane| {
-            Some(gateway.shard_host().get(gateway.reads().shard_of(*lane)?)?.progress().applied_seq)
-        };
-        last_read_seqs.extend(lanes.iter().filter_map(|lane| Some((*lane, applied_seq(lane)?))));
+        let catalog = gateway.catalog().state();
+        last_read_seqs.extend(lanes.iter().filter_map(|lane| {
+            let shard = catalog.shard_of(*lane)?;
+            let applied_seq = gateway.shard_host().get(shard)?.progress().applied_seq;
+            Some((*lane, visible_seq(gateway.reads(), &catalog, lane.stream, shard, applied_seq)))
+        }));
     }
 
     async fn fetch_lane(
@@ -345,8 +349,7 @@ impl ProtocolSession {
         let mut watches: BTreeMap<StreamId, LaneWatch> = BTreeMap::new();
         for ((stream, shard), seq) in resume_seqs {
             if let Some(shard) = gateway.shard_host().get(shard) {
-                let watch =
-                    watches.entry(stream).or_insert_with(|| LaneWatch::new(stream, gateway.shard_host()));
+                let watch = watches.entry(stream).or_insert_with(|| LaneWatch::new(stream, gateway.reads()));
                 watch.watch_shard_after_seq(&shard, seq);
             }
         }
@@ -464,14 +467,34 @@ fn lane_unreachable_error(gateway: &Gateway, lane: Lane) -> ApiError {
         .map_or_else(|| gateway.not_ready_error(), |shard| gateway.reads().shard_unreachable_error(shard))
 }
 
+/// Fails if the visible end is uncertain, because the client would take it for the end of the partition.
+fn bounds_of(extent: &StoredLaneExtent) -> LaneBounds {
+    if extent.visibility.is_some_and(|visibility| visibility.is_uncertain) {
+        let message = format!(
+            "this region does not know yet which events of lane {} are confirmed; try again",
+            extent.lane
+        );
+        return Err(ApiError::new(Reason::NotLeader, message));
+    }
+    Ok((extent.start_offset, extent.last_stable_offset, extent.end_offset))
+}
+
 /// Returns the bounds of lanes in this node's replicas.
 async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
-    let (reader, requested_lanes) = (gateway.shard_host().reader(), lanes.clone());
+    let (reads, reader, requested_lanes) =
+        (gateway.reads().clone(), gateway.shard_host().reader(), lanes.clone());
     let bounds_future = run_blocking(move || {
         let read_lane_bounds = |lane: Lane| {
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane_state(lane)? else { return Ok((lane, Ok(Default::default()))) };
-            Ok((lane, Ok((state.start_offset, reader.last_stable_offset(lane, &state)?, state.end_offset))))
+            let extent = StoredLaneExtent {
+                start_offset: state.start_offset,
+                end_offset: state.end_offset,
+                last_stable_offset: reader.last_stable_offset(lane, &state)?,
+                visibility: lane_visibility(&reads, &reads.catalog().state(), lane, state.end_offset)?,
+                ..StoredLaneExtent::empty(lane)
+            };
+            Ok((lane, bounds_of(&extent.visible())))
         };
         requested_lanes
             .into_iter()
@@ -494,9 +517,7 @@ async fn remote_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lan
         match gateway.reads().reachable_lane_extents(stream, shards, None, Duration::ZERO).await {
             Ok(gathered_extents) => {
                 let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
-                bounds.extend(extents.into_iter().map(|(lane, extent)| {
-                    (lane, Ok((extent.start_offset, extent.last_stable_offset, extent.end_offset)))
-                }));
+                bounds.extend(extents.into_iter().map(|(lane, extent)| (lane, bounds_of(&extent))));
             }
             Err(error) => bounds.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
         }
@@ -520,14 +541,22 @@ async fn current_lane_extents(
     let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
     let (origin_shards, mirror_shards): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
         shards.partition(|shard| shard.origin == local_origin);
-    let mut origin_extents =
-        gateway.reads().leader_confirmed_extents(stream_row.id, origin_shards.clone()).await?;
-    if since.is_some() {
-        origin_extents = gateway.reads().lane_extents(stream_row.id, origin_shards, since).await?;
-    }
-    let mut gathered_extents =
-        gateway.reads().reachable_lane_extents(stream_row.id, mirror_shards, since, Duration::ZERO).await?;
-    gathered_extents.responses.push(origin_extents);
+    let gathered_extents =
+        if let Some(extents) = acknowledged_extents(gateway.reads(), stream_row.id, since).await? {
+            ShardQueryResponses { responses: vec![extents], unreachable_shards: BTreeSet::new() }
+        } else {
+            let mut origin_extents =
+                gateway.reads().leader_confirmed_extents(stream_row.id, origin_shards.clone()).await?;
+            if since.is_some() {
+                origin_extents = gateway.reads().lane_extents(stream_row.id, origin_shards, since).await?;
+            }
+            let mut gathered_extents = gateway
+                .reads()
+                .reachable_lane_extents(stream_row.id, mirror_shards, since, Duration::ZERO)
+                .await?;
+            gathered_extents.responses.push(origin_extents);
+            gathered_extents
+        };
     let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
     // Check for gaps in this region's mirror before the reader's start position. The reader would otherwise skip those
     // events without notice.
@@ -621,15 +650,7 @@ fn extents_by_lane(
         responses.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
     let has_shard_responded =
         |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
-    let empty_extent = |lane| StoredLaneExtent {
-        lane,
-        start_offset: Offset::ZERO,
-        end_offset: Offset::ZERO,
-        retained_bytes: 0,
-        offset_at_time: Offset::ZERO,
-        last_stable_offset: Offset::ZERO,
-    };
     let lane_with_extent =
-        |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| empty_extent(lane)));
+        |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| StoredLaneExtent::empty(lane)));
     lanes.into_iter().filter(has_shard_responded).map(lane_with_extent).collect()
 }

@@ -404,10 +404,43 @@ impl LogReader {
         })
     }
 
-    /// Returns the lanes of a shard that have applied frames after `seq`, from memory only. `None` if the cache does
-    /// not reach back that far.
-    pub fn lanes_written_after(&self, shard: ShardId, seq: Seq) -> Option<BTreeSet<Lane>> {
-        self.tail(shard)?.lanes_written_after(seq)
+    /// Like [`LogReader::lane_end_at`], but from memory only. Returns `None` if the frames are not cached.
+    pub fn cached_lane_end_at(&self, shard: ShardId, lane: Lane, seq: Seq) -> Option<Offset> {
+        self.tail(shard)?.lane_end_at(lane, seq)
+    }
+
+    /// Returns the offset of a lane's first retained frame after `seq`, or else `end`. Searches only before `end`.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn lane_end_at(&self, lane: Lane, seq: Seq, mut end: Offset) -> Result<Offset, ReadError> {
+        // The result is usually near the end, so search backwards in growing steps before bisecting.
+        let (mut low, mut high, mut step) = (0_u64, end.0, 1_u64);
+        while low < high {
+            let probe = high.saturating_sub(step).max(low.midpoint(high));
+            step = step.saturating_mul(8);
+            match self.index.read_lane(lane, Offset(probe), 1)?.pop() {
+                Some(frame) if frame.seq <= seq => low = frame.next_offset().0,
+                Some(frame) => (end, high) = (end.min(frame.base_offset), probe.min(frame.base_offset.0)),
+                None => high = probe,
+            }
+        }
+        Ok(end)
+    }
+
+    /// Returns the seq of the frame that contains the event before `end`, if it is retained. Reads only the index.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn seq_before_offset(&self, lane: Lane, end: Offset) -> Result<Option<Seq>, ReadError> {
+        let frame = self.index.read_lane(lane, Offset(end.0.saturating_sub(1)), 1)?.pop();
+        Ok(frame.filter(|frame| frame.base_offset < end).map(|frame| frame.seq))
+    }
+
+    /// Returns the lanes of a shard that have applied frames after `seq`, up to `through`, from memory only. `None` if
+    /// the cache does not reach back that far.
+    pub fn lanes_written_after(&self, shard: ShardId, seq: Seq, through: Seq) -> Option<BTreeSet<Lane>> {
+        self.tail(shard)?.lanes_written_after(seq, through)
     }
 
     /// Reads the frames that `next_locations` lists, up to `max_bytes`. A read for replication may fetch a whole span

@@ -180,13 +180,31 @@ impl LogTail {
         state.applied_frames.get(position).cloned()
     }
 
-    /// Returns the lanes that have applied frames after `seq`. `None` if some of those frames are not cached.
-    pub fn lanes_written_after(&self, seq: Seq) -> Option<BTreeSet<Lane>> {
+    /// Returns a lane's end offset as of frame `seq`. `None` if the cached frames do not show it.
+    pub fn lane_end_at(&self, lane: Lane, seq: Seq) -> Option<Offset> {
+        let state = self.state.read();
+        let first_seq = state.applied_frames.front()?.header.seq;
+        let positions =
+            state.frame_positions_by_lane.get(&lane).filter(|_| first_seq.0 <= seq.0.saturating_add(1))?;
+        if let Some((base_offset, _)) = positions.get(positions.partition_point(|(_, other)| *other <= seq)) {
+            return Some(*base_offset);
+        }
+        let last_index = usize::try_from(positions.back()?.1.0.checked_sub(first_seq.0)?).ok()?;
+        Some(state.applied_frames.get(last_index)?.header.next_offset())
+    }
+
+    /// Returns the lanes that have applied frames after `seq`, up to `through`. `None` if some of those frames are not
+    /// cached.
+    pub fn lanes_written_after(&self, seq: Seq, through: Seq) -> Option<BTreeSet<Lane>> {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
         let position = usize::try_from(seq.next().0.checked_sub(first_seq.0)?).ok()?;
-        let event_frames =
-            state.applied_frames.iter().skip(position).filter(|frame| frame.header.kind == FrameKind::Events);
+        let event_frames = state
+            .applied_frames
+            .iter()
+            .skip(position)
+            .take_while(|frame| frame.header.seq <= through)
+            .filter(|frame| frame.header.kind == FrameKind::Events);
         Some(event_frames.map(|frame| frame.header.lane()).collect())
     }
 
@@ -425,6 +443,20 @@ mod tests {
     }
 
     #[test]
+    fn finds_a_lane_end_as_of_a_cached_frame() {
+        let (tail, lane) =
+            (TailCache::new(3 * cache_bytes_per_frame()).new_tail(), tick_frame(1).header.lane());
+        for seq in 1..=5 {
+            let mut frame = tick_frame(seq);
+            (frame.header.kind, frame.header.base_offset, frame.header.event_count) =
+                (FrameKind::Events, Offset(10 * (seq - 1)), 10);
+            push(&tail, frame);
+        }
+        let ends = [1, 2, 4, 5, 9].map(|seq| tail.lane_end_at(lane, Seq(seq)).map(|end| end.0));
+        assert_eq!(ends, [None, Some(20), Some(40), Some(50), Some(50)]);
+    }
+
+    #[test]
     fn lists_lanes_with_new_cached_frames() {
         let tail = TailCache::new(3 * cache_bytes_per_frame()).new_tail();
         for seq in 1..=5 {
@@ -436,7 +468,7 @@ mod tests {
             push(&tail, frame);
         }
         let list_partitions_changed_after = |after| {
-            tail.lanes_written_after(Seq(after))
+            tail.lanes_written_after(Seq(after), Seq(5))
                 .map(|lanes| lanes.iter().map(|lane| lane.partition.0).collect())
         };
         assert_eq!(list_partitions_changed_after(2), Some(vec![3, 5]));

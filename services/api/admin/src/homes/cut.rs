@@ -119,7 +119,11 @@ pub(super) async fn stored_lane_offset_ranges(
     let origins = home.origins();
     admin
         .reads()
-        .lane_extents(stream.id, shards_of_stream(admin, stream, |origin| origins.contains(&origin)), None)
+        .stored_lane_extents(
+            stream.id,
+            shards_of_stream(admin, stream, |origin| origins.contains(&origin)),
+            None,
+        )
         .await
 }
 
@@ -257,6 +261,7 @@ mod tests {
             retained_bytes: 0,
             offset_at_time: Offset(9),
             last_stable_offset: Offset(4),
+            visibility: None,
         }];
         let home = StreamHome::new(lane.origin, false);
         let cut = |is_forced| {

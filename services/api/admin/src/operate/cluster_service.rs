@@ -61,7 +61,7 @@ impl ClusterApi {
             self.0.check_stores_stream(&stream_row)?;
             self.0
                 .reads()
-                .lane_extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None)
+                .stored_lane_extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None)
                 .await?
         };
         let state = self.0.catalog().state();

@@ -43,7 +43,7 @@ impl Admin {
     /// Returns the lane end offsets of a stream that is about to be deleted.
     pub(crate) async fn end_offsets_before_deletion(&self, row: &StreamRow) -> Cursor {
         let mut end_offsets = Cursor::start(row.id);
-        let extents = self.reads().lane_extents(row.id, self.reads().shards_of_stream(row), None);
+        let extents = self.reads().stored_lane_extents(row.id, self.reads().shards_of_stream(row), None);
         match tokio::time::timeout(END_OFFSET_LOOKUP_TIMEOUT, extents).await {
             Ok(Ok(extents)) => {
                 extents.iter().for_each(|e| end_offsets.set(e.lane.origin, e.lane.partition, e.end_offset));
@@ -144,7 +144,7 @@ impl Admin {
                 && (!local_origin_only
                     || should_check_stray_events_in(&state, local_region, shard.origin.region))
         });
-        let extents = self.reads().lane_extents(deletion.stream.id, shards, None).await?;
+        let extents = self.reads().stored_lane_extents(deletion.stream.id, shards, None).await?;
         let ranges_after_deletion = extents.into_iter().filter_map(|extent| {
             let first_stray_offset = deletion.first_stray_offset(extent.lane)?.max(extent.start_offset);
             (first_stray_offset < extent.end_offset).then_some(StrayEventRange {

@@ -223,7 +223,8 @@ impl Admin {
                     RetentionBounds { expire_before: Some(Timestamp(time)), ..RetentionBounds::default() };
             }
         }
-        let extents = self.reads().lane_extents(row.id, self.reads().shards_of_stream(&row), None).await?;
+        let extents =
+            self.reads().stored_lane_extents(row.id, self.reads().shards_of_stream(&row), None).await?;
         let lane_retention =
             stream::iter(extents).map(|extent| self.lane_retention_effect(extent, &bounds, now));
         let lane_retention: Vec<LaneRetentionEffect> =
@@ -426,6 +427,7 @@ mod tests {
             retained_bytes,
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
+            visibility: None,
         }
     }
 

@@ -1,11 +1,14 @@
 //! Finds the cursor at the current end of a stream. The cursor is past every event that any node of this region has
 //! already acknowledged.
 //!
-//! Other regions acknowledge the events of their own lanes, so those lanes end where the local mirror ends.
+//! Other regions acknowledge the events of their own lanes, so those lanes end where the local mirror ends. In a failover
+//! domain, the cursor of a home stream is past the events that any region has acknowledged.
 
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::StreamRow;
+use meridian_reads::acknowledged_ends::acknowledged_extents;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_types::{Cursor, Lane, Offset, ShardId, ShardRange};
 use meridian_wire::ApiError;
 
@@ -27,6 +30,31 @@ pub async fn latest_cursor_and_blocking_offsets(
     gateway: &Gateway,
     stream_row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
+    let extents = match acknowledged_extents(gateway.reads(), stream_row.id, None).await? {
+        Some(extents) => extents,
+        None => Box::pin(latest_extents_in_region(gateway, stream_row)).await?,
+    };
+    let (mut cursor, mut open_transactions) = (Cursor::start(stream_row.id), Vec::new());
+    for extent in extents {
+        cursor.set(extent.lane.origin, extent.lane.partition, extent.end_offset);
+        open_transactions.extend(
+            gateway
+                .reads()
+                .transaction_blocking_offset(&extent)
+                .map(|blocked_offset| (extent.lane, blocked_offset)),
+        );
+    }
+    if let Some(home) = gateway.catalog().state().homes().get(stream_row.id) {
+        cursor = home.longest_prefix(&cursor);
+    }
+    advance_to_end_of_order(gateway, &mut cursor).await?;
+    Ok((cursor, open_transactions))
+}
+
+async fn latest_extents_in_region(
+    gateway: &Gateway,
+    stream_row: &StreamRow,
+) -> Result<Vec<StoredLaneExtent>, ApiError> {
     let local_origin = gateway.shard_host().local_origin();
     // Query every shard that the stream can use, not only those of its known partitions, because the stream may have
     // gained partitions that this node does not know of yet.
@@ -42,21 +70,7 @@ pub async fn latest_cursor_and_blocking_offsets(
         gateway.reads().leader_confirmed_extents(stream_row.id, current_shards.chain(local_shards).collect());
     let (confirmed_extents, mirrored) =
         tokio::try_join!(confirmed_extents, gateway.reads().lane_extents(stream_row.id, mirrored, None))?;
-    let (mut cursor, mut open_transactions) = (Cursor::start(stream_row.id), Vec::new());
-    for extent in confirmed_extents.into_iter().chain(mirrored) {
-        cursor.set(extent.lane.origin, extent.lane.partition, extent.end_offset);
-        open_transactions.extend(
-            gateway
-                .reads()
-                .transaction_blocking_offset(&extent)
-                .map(|blocked_offset| (extent.lane, blocked_offset)),
-        );
-    }
-    if let Some(home) = gateway.catalog().state().homes().get(stream_row.id) {
-        cursor = home.longest_prefix(&cursor);
-    }
-    advance_to_end_of_order(gateway, &mut cursor).await?;
-    Ok((cursor, open_transactions))
+    Ok([confirmed_extents, mirrored].concat())
 }
 
 /// Advances a cursor of an ordered stream past all events that are already ordered, including those that this region

@@ -423,6 +423,18 @@ impl ReadPlan {
         }
     }
 
+    /// Records that the reader has not caught up until a read reports at least `end` as the lane's end.
+    pub fn expect_end(&mut self, lane: Lane, end: Offset) {
+        self.is_behind_other_replica(lane, end);
+    }
+
+    /// Queues the lanes that wait for events for another read.
+    pub fn requeue_lagging_lanes(&mut self) {
+        for lane in self.lagging_lanes.clone() {
+            self.requeue_lane(lane);
+        }
+    }
+
     /// Returns whether another replica has reported an end offset above `end`.
     fn is_behind_other_replica(&mut self, lane: Lane, end: Offset) -> bool {
         let Some(shard) = self.shard(lane).and_then(|shard| self.shards.get_mut(&shard)) else {

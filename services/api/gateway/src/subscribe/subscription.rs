@@ -51,6 +51,7 @@ use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::read_plan::{ReadPlan, ReadSourceChange};
 use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
 use crate::subscribe::uneven_drops::lanes_with_newer_dropped_events;
+use meridian_reads::acknowledged_ends::extents_for_seek;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::LocalGap;
 use meridian_reads::lane_reader::RemoteRangesCache;
@@ -216,6 +217,7 @@ async fn spawn_subscription(
             has_added_partitions: !stream.past_partition_counts.is_empty(),
             finished_segment_count: 0,
             reader_knows_newer_home: false,
+            shards_with_expected_ends: Vec::new(),
         }),
         order_state: gateway
             .sequencer()
@@ -226,7 +228,7 @@ async fn spawn_subscription(
             .then(|| KeyOrderMergeState::new(order)),
         key_index: newest_by_key.map(KeyIndex::new),
         credit_bytes: saturating_i64(start.credit_bytes),
-        local_lane_watch: LaneWatch::new(stream.id, gateway.shard_host()),
+        local_lane_watch: LaneWatch::new(stream.id, gateway.reads()),
         peer_watches: BTreeMap::new(),
         remote_update_notify: Arc::default(),
         pending_repairs: PendingRepairs::default(),
@@ -541,7 +543,7 @@ impl Subscription {
             tracing::debug!(%error, "failed to find the start of an ordered stream; reading it from offset 0");
             cursor = Cursor::start(self.stream);
         }
-        self.plan.start_at(self.align_cursor_to_stream_order(cursor));
+        self.start_in_stream_order(cursor);
     }
 
     /// Sets the cursor to `time`, or to the end if `time` is `None`.
@@ -549,9 +551,8 @@ impl Subscription {
         // Require a ready node, because a node that is cut off from its region may not know the offsets at `time` or
         // at the end.
         self.gateway.check_ready()?;
-        let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
-        let extents = self.gateway.reads().lane_extents(self.stream, shards, time).await?;
+        let extents = extents_for_seek(self.gateway.reads(), row, time).await?;
         let missing_history = if time.is_some() {
             self.find_missing_history(time).await
         } else {
@@ -570,7 +571,7 @@ impl Subscription {
         if time.is_none() {
             Box::pin(advance_to_end_of_order(&self.gateway, &mut cursor)).await?;
         }
-        self.plan.start_at(self.align_cursor_to_stream_order(cursor));
+        self.start_in_stream_order(cursor);
         self.plan.allow_any_start_offset();
         Ok(())
     }

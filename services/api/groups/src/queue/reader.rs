@@ -175,7 +175,13 @@ impl QueueHandle {
             Some(order) => Some(order.decided_order().await?),
             None => None,
         };
-        for extent in self.manager.stream_extents(self.id.stream).await? {
+        let reads = self.manager.reads();
+        let extents = match self.source_stream().filter(|row| !row.past_partition_counts.is_empty()) {
+            // A moved key's earlier event may be acknowledged, although this node lacks its receipts.
+            Some(row) => reads.expected_lane_extents(row.id, reads.shards_of_stream(&row)).await?,
+            None => self.manager.stream_extents(self.id.stream).await?,
+        };
+        for extent in extents {
             let mut end_offset =
                 self.manager.reads().transaction_blocking_offset(&extent).unwrap_or(extent.end_offset);
             if let Some(decided) = &decided {

@@ -14,7 +14,7 @@ use meridian_wire::v1;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::lag::{age_ms, remaining_events_and_bytes};
+use crate::lag::{age_ms, is_late_event, remaining_events_and_bytes, unread_events_and_bytes};
 use crate::manager::GroupManager;
 
 /// Timeout for one lookup, so that an unreachable node does not use up the time of the whole pass.
@@ -143,7 +143,8 @@ impl<'a> StreamLagCalculator<'a> {
         for (extent, position) in lagging_lanes {
             let next_event = self.next_event(&extent, position).await;
             let next_offset = next_event.map_or(position, |next_event| next_event.offset);
-            let (events, bytes) = remaining_events_and_bytes(&extent, next_offset);
+            let (events, bytes) =
+                unread_events_and_bytes(&self.manager.catalog().state(), &extent, next_offset);
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
             if let Some(next_event) = next_event.filter(|_| events > 0) {
                 let now = self.manager.clock().now();
@@ -173,7 +174,10 @@ impl<'a> StreamLagCalculator<'a> {
         let key = (extent.lane, position);
         let cached =
             self.cache.next_events.get(&key).or_else(|| self.previous_event_lookups.get(&key)).copied();
-        let next_event = match cached.filter(|cached| cached.is_valid_for(extent)) {
+        // An event can be hidden when it becomes late, which does not change the extent.
+        let is_late = cached
+            .is_some_and(|cached| is_late_event(&self.manager.catalog().state(), extent.lane, cached.offset));
+        let next_event = match cached.filter(|cached| !is_late && cached.is_valid_for(extent)) {
             Some(cached) => cached,
             None => {
                 let start = cached.map_or(position, |cached| cached.offset);
@@ -289,6 +293,7 @@ mod tests {
             retained_bytes: 0,
             offset_at_time: Offset(now.1),
             last_stable_offset: Offset(now.0),
+            visibility: None,
         };
         NextDeliverableEvent {
             offset: Offset(offset),

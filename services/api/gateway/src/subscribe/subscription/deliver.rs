@@ -98,6 +98,10 @@ impl Subscription {
             self.advance_merge(due_read.lane);
             return Ok(true);
         }
+        if let Some(end) = self.quarantine_end_at_cursor(due_read.lane) {
+            Box::pin(self.skip_quarantined_range(due_read, end, out)).await?;
+            return Ok(true);
+        }
         if self.waits_for_other_lane(due_read.lane) {
             return Ok(true);
         }
@@ -183,6 +187,22 @@ impl Subscription {
         self.pack_batches(due_read.lane, batch_selections, out).await?;
         self.response_packer.finish_lane();
         Ok(is_small_read)
+    }
+
+    /// Advances a lane to `next_offset` without reading it, so that there is no gap even if the range was deleted.
+    async fn skip_quarantined_range(
+        &mut self,
+        due_read: PlannedRead,
+        next_offset: Offset,
+        out: &ResponseStream<ResponseChunk>,
+    ) -> Result<(), CloseReason> {
+        let (lane, first_offset) = (due_read.lane, due_read.from_offset);
+        self.plan.apply_read(lane, vec![LaneBatch::gap_before(next_offset)], next_offset);
+        self.advance_home_order(lane, first_offset);
+        self.response_packer.start_lane(BytePermit::default(), RESPONSE_OVERHEAD_BYTES);
+        self.pack_batches(lane, vec![BatchSelection::Skipped { first_offset, next_offset }], out).await?;
+        self.response_packer.finish_lane();
+        Ok(())
     }
 
     /// For a home stream or an ordered stream, returns the synthetic HLC that a latest-by-key read uses to compare the

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::visibility::{quarantine_end, started_domain};
 use meridian_types::home::{Span, StreamHome};
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Cursor, Lane, Offset, Partition};
+use meridian_types::{Cursor, Lane, Offset, Partition, ShardId};
 use meridian_wire::{ApiError, Reason};
 
 use super::Subscription;
@@ -29,6 +30,8 @@ pub(super) struct HomeStreamReadState {
     /// Whether the reader's cursor comes from a home move that this node has not applied yet. The reader must then wait
     /// for this node to catch up.
     pub reader_knows_newer_home: bool,
+    /// The shards for which [`Subscription::expect_unconfirmed_events`] has run since the last move.
+    pub shards_with_expected_ends: Vec<ShardId>,
 }
 
 impl Subscription {
@@ -45,20 +48,27 @@ impl Subscription {
         state.has_added_partitions = !row.past_partition_counts.is_empty();
         if home.revision != state.home.revision {
             state.home = home.clone();
+            state.shards_with_expected_ends.clear();
             self.restart_merge();
             self.update_lanes(row);
             self.plan.resume_paused_lanes();
+            self.plan.requeue_lagging_lanes();
             return self.check_cursor_not_past_cut();
         }
         Ok(())
     }
 
-    /// Moves a start position that was computed for each lane separately to a point in the stream's order.
-    pub(super) fn align_cursor_to_stream_order(&self, cursor: Cursor) -> Cursor {
-        match &self.home_state {
-            Some(state) if state.delivers_in_order => state.home.longest_prefix(&cursor),
-            _ => cursor,
+    /// Starts at a position that was computed for each lane separately, after moving it to a point in the stream's order.
+    pub(super) fn start_in_stream_order(&mut self, mut cursor: Cursor) {
+        let catalog = self.gateway.catalog().state();
+        if let Some(state) = self.home_state.as_mut().filter(|state| state.delivers_in_order)
+            && let Some(home) = catalog.homes().get(self.stream)
+        {
+            // The home may have moved while the position was looked up.
+            state.home = home.clone();
+            cursor = home.longest_prefix(&cursor);
         }
+        self.plan.start_at(cursor);
     }
 
     /// Checks that the reader's start cursor in a home stream is not past the cut of a forced move.
@@ -88,14 +98,24 @@ impl Subscription {
         else {
             return Ok(());
         };
+        let (catalog, may_be_stale) = (self.gateway.catalog().state(), *reader_knows_newer_home);
+        // No reader passes the cut of a failover domain, so such a cursor comes from after a failback.
+        let is_after_failback = may_be_stale
+            && started_domain(&catalog, self.stream).is_some()
+            && self.plan.cursor().lanes().any(|(lane, next)| {
+                lane.origin != home.origin && next > home.ordered_end(lane.partition, lane.origin)
+            });
         *reader_knows_newer_home =
-            is_cursor_from_newer_home(home, self.plan.cursor(), *reader_knows_newer_home);
+            is_after_failback || is_cursor_from_newer_home(home, self.plan.cursor(), may_be_stale);
         if *reader_knows_newer_home || NodeMutant::ReaderNotToldOfCut.is_enabled() {
             return Ok(());
         }
         let Some((lane, cut)) = first_event_read_past_cut(home, self.plan.cursor()) else { return Ok(()) };
+        if quarantine_end(&catalog, lane, cut).is_some() {
+            return Ok(());
+        }
         let (stream, partition) = (&self.stream_row.name, lane.partition);
-        let region = self.gateway.catalog().state().origin_name(lane.origin);
+        let region = catalog.origin_name(lane.origin);
         if self.partition_count_at_assignment > 0 {
             tracing::warn!(%stream, %partition, region, %cut, "a consumer group read past a forced move of the stream's home, so it received some events earlier than other readers do");
             return Ok(());
@@ -116,10 +136,39 @@ impl Subscription {
             return false;
         }
         self.plan.pause_lane(lane);
-        if self.home_state.as_ref().is_some_and(|state| state.home.pauses_readers()) {
+        if self.home_state.as_ref().is_some_and(|state| {
+            state.home.pauses_readers()
+                || (state.reader_knows_newer_home
+                    && started_domain(&self.gateway.catalog().state(), self.stream).is_some())
+        }) {
             self.plan.mark_lane_lagging(lane);
         }
         true
+    }
+
+    /// Returns the end of the quarantined range in which the reader is, if there is one.
+    pub(super) fn quarantine_end_at_cursor(&self, lane: Lane) -> Option<Offset> {
+        let home = &self.home_state.as_ref().filter(|state| !state.home.segments.is_empty())?.home;
+        let next = self.plan.cursor().next(lane.origin, lane.partition);
+        // The catalog can be newer than `home`.
+        quarantine_end(&self.gateway.catalog().state(), lane, next)
+            .filter(|end| *end <= home.ordered_end(lane.partition, lane.origin))
+    }
+
+    /// Keeps the reader of a failover domain from catching up before it has the events that the lane's shard stored at its
+    /// first read. They may be acknowledged, although this node lacks their receipts.
+    async fn expect_unconfirmed_events(&mut self, lane: Lane) -> Result<(), ApiError> {
+        let (Some(state), Some(shard)) = (&mut self.home_state, self.plan.shard(lane)) else { return Ok(()) };
+        if lane.origin != state.home.origin || state.shards_with_expected_ends.contains(&shard) {
+            return Ok(());
+        }
+        if started_domain(&self.gateway.catalog().state(), self.stream).is_some() {
+            for extent in self.gateway.reads().expected_lane_extents(self.stream, [shard]).await? {
+                self.plan.expect_end(extent.lane, extent.end_offset);
+            }
+        }
+        state.shards_with_expected_ends.push(shard);
+        Ok(())
     }
 
     fn next_readable_lane_range(&mut self, lane: Lane) -> Option<Span> {
@@ -155,6 +204,10 @@ impl Subscription {
     ) -> Result<Option<Offset>, ApiError> {
         // The home may have moved during the read.
         self.refresh_home()?;
+        match self.expect_unconfirmed_events(lane).await {
+            Err(error) if error.reason == Reason::ShardUnreachable => return Ok(None),
+            result => result?,
+        }
         let Some(home) = self.home_state.as_ref().map(|state| state.home.clone()) else {
             return Ok(Some(end));
         };
@@ -162,6 +215,9 @@ impl Subscription {
         let from = self.plan.cursor().next(lane.origin, lane.partition);
         let end = truncate_batches_at(span.lane_end, from, batches, end);
         if span.is_late {
+            if self.quarantine_end_at_cursor(lane).is_some() {
+                return Ok(None);
+            }
             let resolved =
                 resolve_late_batches(&self.gateway, &home, lane, from, std::mem::take(batches)).await?;
             let Some(resolved) = resolved else { return Ok(None) };

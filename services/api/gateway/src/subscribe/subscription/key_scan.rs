@@ -21,6 +21,7 @@ use crate::late_events::resolve_late_batches;
 use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::response_packer::ResponseChunk;
+use meridian_reads::acknowledged_ends::extents_for_seek;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, to_read_committed_view};
 use meridian_reads::routed_read::read_lane_in_region;
@@ -170,8 +171,7 @@ impl KeyScanner {
         loop {
             // If the stream was deleted, return no lanes. The subscription reports the deletion separately.
             let Some(row) = self.gateway.readable_stream(cursor.stream, false) else { return Ok(Vec::new()) };
-            let shards = self.gateway.reads().shards_of_stream(&row);
-            let extents = match self.gateway.reads().lane_extents(row.id, shards, None).await {
+            let extents = match extents_for_seek(self.gateway.reads(), &row, None).await {
                 Err(error) if error.reason == Reason::ShardUnreachable => {
                     // Wait indefinitely for an unreachable shard, as all readers do.
                     wait_started_at = Instant::now();

@@ -21,6 +21,7 @@ use crate::subscribe::read_plan::{PlannedRead, ReadPlan};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
+use meridian_reads::visibility::started_domain;
 use meridian_transport::byte_budget::BytePermit;
 
 /// Total bytes to read for one lane family (the lanes that may hold the same keys). The family's lanes share this
@@ -95,7 +96,11 @@ impl Subscription {
             row.settings.partitions,
             &row.past_partition_counts,
         );
-        for origin in mirrored_origins {
+        // Shards are also confirmed independently, so the home of a failover domain must ask itself for the ends.
+        let local_home = started_domain(&gateway.catalog().state(), row.id)
+            .map(|domain| domain.home)
+            .filter(|home| home.region == local_region && !row.past_partition_counts.is_empty());
+        for origin in mirrored_origins.into_iter().chain(local_home) {
             if self.reads_deleted_stream
                 || !gateway.reads().has_live_origin(Lane { origin, ..Lane::default() })
             {

@@ -226,6 +226,17 @@ tests:
       - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="MeridianCommitsExcluded"}', value: 1}]}
       - {expr: *firing, eval_time: 3m, exp_samples: []}
 
+  - name: MeridianTenantOutOfSync
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tenant_out_of_sync{tenant="shop",instance="us-1"}', values: '0 1 1 0'}
+      # A node that is cut off does not learn of the change.
+      - {series: 'meridian_tenant_out_of_sync{tenant="shop",instance="eu-1"}', values: '0 0 0 0'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="MeridianTenantOutOfSync"}', value: 1}]}
+      - {expr: *firing, eval_time: 3m, exp_samples: []}
+
   - name: MeridianDropsEarly
     interval: 1m
     input_series:

@@ -176,6 +176,14 @@ groups:
           summary: "A forced move excluded {{ $value }} committed transaction(s); the log of {{ $labels.instance }} names their streams"
           runbook_url: docs/operate/runbook.md#meridiancommitsexcluded
 
+      - alert: MeridianTenantOutOfSync
+        expr: max by (tenant) (meridian_tenant_out_of_sync) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Tenant {{ $labels.tenant }} cannot fail over, so it would not survive the loss of its home region"
+          runbook_url: docs/operate/runbook.md#meridiantenantoutofsync
+
       - alert: MeridianDropsEarly
         expr: increase(meridian_dropped_early_events_total[1h]) > 0
         labels: {severity: warning}

@@ -72,6 +72,8 @@ impl CallKind {
             | "/meridian.v1.QueueService/Receive"
             | "/meridian.v1.SearchService/SearchEvents"
             | "/meridian.v1.TopologyService/ListExcludedCommits"
+            // `SetSurvival` may name thousands of excluded streams.
+            | "/meridian.v1.AccessService/SetSurvival"
             // `Settle` shares the larger size limit of calls that carry a cursor, because it may carry the outcomes of
             // a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::UnaryWithCursor,

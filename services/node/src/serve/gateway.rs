@@ -149,6 +149,8 @@ impl ClientServers {
         tasks.spawn(meridian_admin::homes::mover::run_late_event_appender(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_voter_changes(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::domain_mover::run_domain_moves(admin_api.clone()));
+        tasks.spawn(meridian_admin::homes::automatic_failover::run_domain_failover(admin_api.clone()));
+        tasks.spawn(meridian_admin::homes::catalog_leader::run_catalog_leader_placement(admin_api.clone()));
         tasks.spawn(meridian_reads::receipt_exchange::run_receipt_exchange(gateway.reads().clone()));
         tasks.spawn(gateway.clone().run_sequencer());
         tasks.spawn(meridian_reads::lane_index::run_producer_lookups(gateway.reads().clone()));

@@ -172,6 +172,19 @@ fn old_homes_to_fetch(
             }
         }
     }
+    // A failover domain has state even if it has no home stream.
+    for domain in catalog.homes().domains() {
+        if domain.home.region != local_region
+            && domain.pending_move.is_some_and(|pending| pending.is_forced && pending.to == local_region)
+        {
+            roles.insert(domain.home, LinkRole::Takeover);
+        }
+        for &origin in interrupted.iter().filter(|origin| **origin != domain.home) {
+            if domain.log_ends.keys().any(|shard| shard.origin == origin) {
+                roles.entry(origin).or_insert(LinkRole::Supplementary);
+            }
+        }
+    }
     roles
 }
 

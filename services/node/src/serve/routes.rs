@@ -124,8 +124,9 @@ pub async fn build_routes(
     let link_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         LinkServiceServer::new(LinkApi(admin.with_gateway(caller_gateway)))
     });
-    let access_service =
-        AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
+    let access_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        AccessServiceServer::new(AccessApi(admin.with_gateway(caller_gateway)))
+    });
     let schema_service = AuthService::new(gateway, |caller_gateway| {
         SchemaServiceServer::new(SchemaApi(caller_gateway)).max_decoding_message_size(MAX_MESSAGE_BYTES)
     });

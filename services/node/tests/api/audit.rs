@@ -140,6 +140,8 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ = owner.call_unary("AccessService/SetTenantRegions", v1::SetTenantRegionsRequest::default()).await;
     let defaults_request = v1::SetKafkaDefaultsRequest { tenant: "default".into(), defaults: None };
     let _ = owner.call_unary("AccessService/SetKafkaDefaults", defaults_request).await;
+    let survival_request = v1::SetSurvivalRequest { tenant: "default".into(), ..Default::default() };
+    let _ = owner.call_unary("AccessService/SetSurvival", survival_request).await;
     let move_request = v1::MoveHomeRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call_unary("TopologyService/MoveHome", move_request).await;
     let _ = owner.call_unary("TopologyService/FailOverRegion", v1::FailOverRegionRequest::default()).await;

@@ -1,5 +1,7 @@
 //! Admin calls for access control: tenants, service accounts, API keys and grants.
 
+use std::time::Duration;
+
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::v1::{self, Grant};
 use meridian_wire::{ApiError, Reason};
@@ -9,6 +11,9 @@ use crate::client::Channel;
 use crate::error::explain_unimplemented;
 use crate::residency::active_regions;
 use crate::{Admin, SdkError};
+
+/// Timeout of `SetSurvival`. The server gives up on each of its steps well before this timeout, and reports why.
+const SET_SURVIVAL_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Admin {
     service!(access, AccessServiceClient);
@@ -102,6 +107,33 @@ impl Admin {
         let request = v1::SetKafkaDefaultsRequest { tenant: tenant.to_owned(), defaults: Some(defaults) };
         let response = call!(self.access, set_kafka_defaults, request);
         Ok(response.map_err(|error| explain_unimplemented(error, "set Kafka defaults"))?.changed)
+    }
+
+    /// Sets which failure a tenant's acknowledged writes survive, or moves the tenant's home, and waits until the tenant
+    /// can fail over. The call is idempotent. [`Admin::list_tenants`] reports the current setting.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`] if the cluster or a stream does not allow the setting,
+    /// [`Reason::DeadlineExceeded`] if a region does not catch up in time, or [`Reason::VersionUnsupported`] if the
+    /// node runs a release before 0.4.0.
+    pub async fn set_survival(
+        &self,
+        request: v1::SetSurvivalRequest,
+    ) -> Result<v1::SetSurvivalResponse, SdkError> {
+        let attempt = |channel: Channel| {
+            let request = request.clone();
+            async move { AccessServiceClient::new(channel).set_survival(request).await }
+        };
+        Box::pin(self.call_waiting_for_moves(SET_SURVIVAL_TIMEOUT, attempt)).await.map_err(
+            |error| match error {
+                SdkError::Foreign { code, .. } if code == "Unimplemented" => {
+                    let message = "cannot set the survival goal: a node runs a release older than 0.4.0; \
+                               upgrade all nodes";
+                    ApiError::new(Reason::VersionUnsupported, message).into()
+                }
+                error => error,
+            },
+        )
     }
 
     /// Lists the tenants in which this client has any permission.

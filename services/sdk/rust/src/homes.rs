@@ -188,7 +188,6 @@ impl Admin {
         Ok(events)
     }
 
-    /// Makes a call that waits for moves. An attempt may take `timeout`, even if that exceeds the client's `retry_for`.
     async fn call_waiting_for_home_moves<T, F>(
         &self,
         timeout: Duration,
@@ -197,8 +196,22 @@ impl Admin {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let result =
+            self.call_waiting_for_moves(timeout, |channel| call(TopologyServiceClient::new(channel))).await;
+        result.map_err(|error| explain_unimplemented(error, "move a home"))
+    }
+
+    /// Makes a call that waits for moves. An attempt may take `timeout`, even if that exceeds the client's `retry_for`.
+    pub(crate) async fn call_waiting_for_moves<T, F>(
+        &self,
+        timeout: Duration,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, SdkError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let attempt = |(_, channel)| {
-            let response = call(TopologyServiceClient::new(channel));
+            let response = call(channel);
             async move {
                 match response.await {
                     Ok(response) => Ok(response.map(Ok)),
@@ -210,9 +223,10 @@ impl Admin {
                 }
             }
         };
-        match self.client().call_with_min_attempt_timeout(timeout, timeout, attempt).await {
-            Ok(outcome) => outcome.value.map_err(SdkError::Refused),
-            Err(error) => Err(explain_unimplemented(error, "move a home")),
-        }
+        self.client()
+            .call_with_min_attempt_timeout(timeout, timeout, attempt)
+            .await?
+            .value
+            .map_err(SdkError::Refused)
     }
 }

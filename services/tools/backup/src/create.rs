@@ -107,7 +107,9 @@ pub async fn create_backup(
     let (mut tenants, mut tenant_regions) =
         (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
     let mut kafka_defaults = std::mem::take(&mut previous_backup.kafka_defaults);
+    let mut survival = std::mem::take(&mut previous_backup.survival);
     for tenant in list_user_tenants(client).await? {
+        survival.insert(tenant.name.clone(), Base64Protobuf(tenant.survival.unwrap_or_default()));
         kafka_defaults.insert(tenant.name.clone(), Base64Protobuf(tenant.kafka_defaults.unwrap_or_default()));
         tenant_regions.insert(tenant.name.clone(), active_regions(&tenant.regions));
         tenants.insert(tenant.name);
@@ -175,6 +177,7 @@ pub async fn create_backup(
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
     kafka_defaults
         .retain(|tenant, defaults| tenants.contains(tenant) && *defaults != Base64Protobuf::default());
+    survival.retain(|tenant, setting| tenants.contains(tenant) && *setting != Base64Protobuf::default());
     tenant_regions.retain(|tenant, regions| tenants.contains(tenant) && !regions.is_empty());
 
     let mut summary = BackupSummary {
@@ -345,6 +348,7 @@ pub async fn create_backup(
         billing_config: billing_terms,
         share_groups,
         kafka_defaults,
+        survival,
         schemas,
         streams,
     };

@@ -65,6 +65,7 @@ fn test_manifest(backup_number: u64, begun_at_ms: u64, streams: &[&StreamEntry])
         billing_config: None,
         share_groups: BTreeMap::new(),
         kafka_defaults: BTreeMap::new(),
+        survival: BTreeMap::new(),
         schemas: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
     }

@@ -44,6 +44,7 @@ mod schemas;
 mod share_groups;
 mod size_limit;
 mod stream_copier;
+mod survival;
 mod usage;
 mod verify;
 

@@ -63,6 +63,9 @@ pub(crate) struct Manifest {
     /// The defaults for Kafka clients of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
+    /// The setting of each tenant that survives the loss of a region. Releases before 0.4.0 ignore it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub survival: BTreeMap<String, Base64Protobuf<v1::Survival>>,
     /// The schema registry of each tenant that uses it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, SchemaRegistry>,
@@ -515,6 +518,7 @@ mod tests {
             billing_config: None,
             share_groups: BTreeMap::new(),
             kafka_defaults: BTreeMap::new(),
+            survival: BTreeMap::new(),
             schemas: BTreeMap::new(),
             streams: vec![stream],
         }

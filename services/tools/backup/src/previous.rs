@@ -29,6 +29,7 @@ pub(crate) struct PreviousBackup {
     /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
     pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
+    pub survival: BTreeMap<String, Base64Protobuf<v1::Survival>>,
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
@@ -50,6 +51,7 @@ impl PreviousBackup {
             billing_config: latest_manifest.billing_config,
             share_groups: latest_manifest.share_groups,
             kafka_defaults: latest_manifest.kafka_defaults,
+            survival: latest_manifest.survival,
             schemas: latest_manifest.schemas,
             streams: latest_manifest.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
         }

@@ -24,7 +24,7 @@ use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::residency::RestoreRegions;
 use crate::schema_restore::SchemaRestorePlan;
-use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback, homes};
+use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback, homes, survival};
 
 /// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -207,6 +207,7 @@ pub async fn plan_restore(
     });
     let regions =
         Box::pin(RestoreRegions::read(client, &topology, &manifest.tenant_regions, idle_timeout)).await?;
+    let tenants = Box::pin(client.admin().list_tenants()).await?;
     let stored_packs = archive.list_packs().await?;
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
@@ -278,7 +279,9 @@ pub async fn plan_restore(
             (settings.regions, settings.priority) = (source.regions, source.priority);
         }
         if state == StreamRestoreState::Missing
-            && let Err(reason) = regions.check_min_regions(&tenant, &settings)
+            && let Err(reason) = regions
+                .check_min_regions(&tenant, &settings)
+                .and_then(|()| survival::adapt_new_stream(&tenants, &tenant, &topology.region, &mut settings))
         {
             state = StreamRestoreState::Conflict(reason);
         }
@@ -374,6 +377,7 @@ fn filter_manifest(
     manifest.tenant_regions.retain(|tenant, _| matches_tenant(tenant));
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
     manifest.kafka_defaults.retain(|tenant, _| matches_tenant(tenant));
+    manifest.survival.retain(|tenant, _| matches_tenant(tenant));
     manifest.schemas.retain(|tenant, _| matches_tenant(tenant) && !options.skips_schemas);
     if options.skips_schemas {
         manifest.streams.iter_mut().for_each(|entry| entry.contract = None);
@@ -406,6 +410,7 @@ fn filter_manifest(
         manifest.billing_config = None;
         manifest.share_groups.clear();
         manifest.kafka_defaults.clear();
+        manifest.survival.clear();
     }
     if let Some(tenant) = &options.tenant {
         manifest.billing_config = manifest.billing_config.take().map(|terms| terms.of_tenant(tenant));

@@ -16,7 +16,7 @@ use crate::merge::{MergedBatches, decode_records};
 use crate::schema_restore::restore_contract;
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{BackupError, BackupProgress, ProgressCallback, StreamProblem, homes, kafka_defaults};
+use crate::{BackupError, BackupProgress, ProgressCallback, StreamProblem, homes, kafka_defaults, survival};
 
 /// The outcome of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,6 +98,7 @@ pub async fn execute_restore(
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
             || plan.manifest.kafka_defaults.contains_key(tenant)
+            || plan.manifest.survival.contains_key(tenant)
             || plan.schemas.changes_tenant(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
         if let Some(regions) = plan.tenants_to_restrict.get(tenant).filter(|_| is_tenant_needed) {
@@ -240,6 +241,10 @@ pub async fn execute_restore(
         };
         Box::pin(group_restore.run(end, &mut summary.groups)).await?;
     }
+    // Restore this setting after the streams, because only existing streams can be excluded from it.
+    summary
+        .rejection_messages
+        .extend(Box::pin(survival::restore_survival(client, &plan.manifest, idle_timeout)).await?);
     // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
     // avoids billing the restored events a second time.
     if let Some(terms) = &plan.manifest.billing_config {

@@ -3,7 +3,7 @@
 use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
-    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListShardsResponse, Node, NodeCondition,
+    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListShardsResponse, Node, NodeCondition, Tenant,
     WorldRegion,
 };
 
@@ -14,6 +14,8 @@ pub struct ClusterDiagnostics {
     /// The topology and shards of each reachable region, as reported by a node in that region.
     pub regions: Vec<RegionDiagnostics>,
     pub nodes: Vec<NodeDiagnostics>,
+    /// The tenants that the caller may view.
+    pub tenants: Vec<Tenant>,
     /// Display names of the nodes.
     pub node_names: NodeNames,
 }

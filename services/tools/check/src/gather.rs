@@ -50,7 +50,14 @@ pub async fn gather_cluster_diagnostics(
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
     let nodes = nodes.map(|(region, node)| query_node(&admin, region, node, request));
     let (regions, nodes) = join(join_all(clients.map(query_region)), join_all(nodes)).await;
-    Ok(ClusterDiagnostics { regions: regions.into_iter().flatten().collect(), nodes, node_names, overview })
+    let tenants = Box::pin(admin.list_tenants()).await.unwrap_or_default();
+    Ok(ClusterDiagnostics {
+        regions: regions.into_iter().flatten().collect(),
+        nodes,
+        tenants,
+        node_names,
+        overview,
+    })
 }
 
 fn is_unimplemented(error: &SdkError) -> bool {

@@ -66,11 +66,6 @@ impl ClusterConnectionFlags {
         target.any_region_client(retry_timeout)
     }
 
-    /// See [`ConnectionFlags::preferred_region_client`].
-    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, CommandFailure> {
-        self.to_connection_flags().preferred_region_client(name, retry_for)
-    }
-
     /// Returns a client for the streams of `tenant`.
     pub fn tenant_client(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, CommandFailure> {
         let mut target = self.to_connection_flags();

@@ -271,6 +271,7 @@ fn link_update_warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) ->
             names.join(", ")
         ));
     }
+    warnings.extend_from_slice(&preview.tenant_warnings);
     warnings
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_connect::target::ClusterConnectionFlags;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::{Admin, v1};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, prompt};
@@ -11,9 +11,13 @@ use serde_json::json;
 
 use crate::region_failover::FailoverReport;
 
+/// How long the returning region may take to respond before another region is asked.
+const RETURNING_REGION_TIMEOUT: Duration = Duration::from_secs(3);
+
 pub const HELP: &str = "\
 Return the homes, global consumer groups and global queues that manual or automatic failovers took from a region, \
-even if they have failed over again since. Streams that were moved with `stream move` afterwards stay where they are. \
+even if they have failed over again since. Streams and tenants that were moved with `stream move` or \
+`tenant update --home` afterwards stay where they are. \
 Safe to repeat.
 
 The moves are always planned: publishers pause briefly, and no event is at risk. The exit code is 3 if any stream or \
@@ -38,12 +42,17 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    connection: ClusterConnectionFlags,
+    connection: ConnectionFlags,
 }
 
 pub async fn run(args: Args) -> CommandOutcome {
     let region = args.to.as_str();
-    let admin = args.connection.preferred_region_client(region, args.timeout)?.admin();
+    let mut admin = args.connection.preferred_region_client(region, args.timeout)?.admin();
+    let probe = tokio::time::timeout(RETURNING_REGION_TIMEOUT, Box::pin(admin.topology())).await;
+    if !matches!(probe, Ok(Ok(_))) {
+        // Another region can tell whether the returning one is down.
+        admin = args.connection.any_region_client(args.timeout)?.admin();
+    }
     if !args.dry_run && !args.yes {
         if prompt::is_interactive() {
             let preview = Box::pin(fail_back(&admin, region, true)).await?;

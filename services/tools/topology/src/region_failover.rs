@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use meridian_connect::target::ClusterConnectionFlags;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::left_behind::Kind;
 use meridian_sdk::{Admin, v1};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
@@ -26,6 +26,8 @@ consumer groups and queues that are active there. To undo it, use `region failba
 If the region is reachable, the moves are planned: publishers pause briefly, and no event is at risk. Otherwise they are \
 forced: a home stream's events that the new home does not have are appended when the old home returns, with the header `meridian-late`. \
 No move changes the order of an ordered stream. A failover needs a majority of the catalog's voters, so a cluster with two regions needs a witness.
+
+A tenant with `--survive region` moves as a whole, and loses no acknowledged write. If it is out of sync, it moves only while its home is reachable.
 
 A group that still has members in the old region is pending: it follows its consumers once those members are gone. \
 Streams without a home need no move. Regional groups and queues stay behind and are listed, as are the open transactions of a planned failover. The exit code is 3 if any stream or group cannot be moved.";
@@ -55,7 +57,7 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    connection: ClusterConnectionFlags,
+    connection: ConnectionFlags,
 }
 
 /// An estimate of the old home's events that the new home does not have. It covers all streams, because replication
@@ -102,7 +104,9 @@ pub async fn run(args: Args) -> CommandOutcome {
     if !args.dry_run && !args.yes {
         if prompt::is_interactive() {
             let preview = Box::pin(fail_over(&admin, &args, true)).await?;
-            if preview.response.moved_count + preview.response.moved_group_count > 0 {
+            if preview.response.moved_count + preview.response.moved_group_count > 0
+                || !preview.response.tenant_moves.is_empty()
+            {
                 eprint!("{}", preview.render().as_str());
                 prompt::confirm(&format!("Fail over region {} to {}?", args.from, args.to))?;
             }
@@ -141,6 +145,16 @@ impl FailoverReport {
         let v1::FailOverRegionRequest { from, to, dry_run, .. } = &self.request;
         let (response, mut page) = (&self.response, TextPage::default());
         let verb = if *dry_run { "would move" } else { "moved" };
+        if !response.tenant_moves.is_empty() {
+            page.append_line("These tenants move with their groups, queues and transactions, and lose no acknowledged write:");
+            append_home_moves_table(
+                &mut page,
+                "tenant",
+                &response.tenant_moves,
+                response.tenant_moves.len() as u64,
+                verb,
+            );
+        }
         let stream_count = response.moved_count + response.failed_count;
         if stream_count == 0 && self.is_failback {
             page.append_line(format_args!("No home has to return from {from} to {to}."));
@@ -237,8 +251,13 @@ impl FailoverReport {
                 )
             }
         };
+        let scope = if self.response.tenant_moves.is_empty() {
+            ""
+        } else {
+            " in streams that --survive region does not cover"
+        };
         format!(
-            "Data at risk: {estimate}\nEvents that region {to} does not have are appended when they arrive. They are lost if \
+            "Data at risk{scope}: {estimate}\nEvents that region {to} does not have are appended when they arrive. They are lost if \
              they exist only in {from} and it never returns.\nIn a home stream, they get the header `meridian-late: \
              {from}`. In an ordered stream, no event that a reader has received is lost or reordered."
         )
@@ -260,6 +279,10 @@ impl FailoverReport {
                 (left_behind_noun(entry.kind()), (!entry.stream.is_empty()).then_some(&entry.stream));
             json!({ "kind": kind, "tenant": entry.tenant, "stream": stream, "name": entry.name })
         });
+        let tenants = self.response.tenant_moves.iter().map(|entry| {
+            let error = (!entry.error.is_empty()).then_some(&entry.error);
+            json!({ "tenant": entry.stream.as_ref().map(|name| &name.tenant), "error": error })
+        });
         let no_risk = DataAtRisk { event_count: 0, is_estimate_complete: true, status_report_age_ms: None };
         let at_risk = if self.response.forced { self.data_at_risk } else { Some(no_risk) };
         json!({
@@ -270,6 +293,7 @@ impl FailoverReport {
             "moved": self.response.moved_count,
             "failed": self.response.failed_count,
             "streams": self.response.moves.iter().map(move_to_json).collect::<Vec<_>>(),
+            "tenants": tenants.collect::<Vec<_>>(),
             "moved_groups": self.response.moved_group_count,
             "pending_groups": self.response.pending_group_count,
             "failed_groups": self.response.failed_group_count,
@@ -286,7 +310,12 @@ impl FailoverReport {
     }
 
     pub(crate) fn outcome(&self) -> CommandOutcome {
-        let counts = [(self.response.failed_count, "stream"), (self.response.failed_group_count, "group")];
+        let failed_tenants = self.response.tenant_moves.iter().filter(|entry| !entry.error.is_empty());
+        let counts = [
+            (failed_tenants.count() as u64, "tenant"),
+            (self.response.failed_count, "stream"),
+            (self.response.failed_group_count, "group"),
+        ];
         let failures = counts.into_iter().filter(|(count, _)| *count > 0);
         let failures: Vec<String> =
             failures.map(|(count, noun)| human::format_count_with_noun(count, noun)).collect();
@@ -331,8 +360,8 @@ fn append_home_moves_table(
             "" => verb.to_owned(),
             error => format!("cannot be moved: {error}"),
         };
-        let separator = if entry.group.is_empty() { "" } else { "/" };
-        vec![format!("{}/{}{separator}{}", name.tenant, name.stream, entry.group), result]
+        let path = format!("{}/{}/{}", name.tenant, name.stream, entry.group);
+        vec![if entry.group.is_empty() { path.trim_end_matches('/').to_owned() } else { path }, result]
     });
     append_table(page, &[Text(noun), Text("result")], rows);
     let hidden_count = total_count.saturating_sub(moves.len().min(row_limit) as u64);
@@ -405,6 +434,18 @@ shop/orders/billing  moved
         assert!(report.render().as_str().contains("shop/orders/jobs  regional queue"));
         assert_eq!(report.to_json()["left_behind"][0]["kind"], "queue");
         assert!(report.outcome().is_ok());
+    }
+
+    #[test]
+    fn fails_if_only_a_tenant_stays() {
+        let mut report = report(false, None);
+        let stream = Some(v1::StreamRef { tenant: "ledger".into(), stream: String::new() });
+        report.response.failed_count = 0;
+        report.response.tenant_moves =
+            vec![v1::HomeMove { stream, error: "out of sync".into(), ..Default::default() }];
+        assert!(report.render().as_str().contains("ledger  cannot be moved: out of sync"));
+        assert_eq!(report.to_json()["tenants"], json!([{ "tenant": "ledger", "error": "out of sync" }]));
+        assert!(report.outcome().unwrap_err().message.starts_with("cannot move 1 tenant from region us"));
     }
 
     #[test]

@@ -18,7 +18,9 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use super::pages::paginate;
+use super::survival::{set_survival, survival_status, survival_to_wire};
 use crate::access::new_key::build_stored_key;
+use crate::admin::Admin;
 use crate::stream_message::regions_to_wire;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::AuditedCallOutcome;
@@ -29,7 +31,7 @@ use meridian_transport::connections::Connection;
 /// Maximum number of grants in a `WhoAmI` response.
 const MAX_WHO_AM_I_GRANTS: usize = 1000;
 
-pub struct AccessApi(pub Gateway);
+pub struct AccessApi(pub Admin);
 
 fn parse_arg<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
     text.parse().map_err(|error: T::Err| ApiError::new(Reason::InvalidArgument, error.to_string()))
@@ -118,8 +120,8 @@ pub async fn add_cluster_owner(
 impl AccessApi {
     /// Commits an access change and waits until all reachable nodes have applied it. Returns `false` for a no-op.
     async fn commit_access_change(&self, change: AccessChange) -> Result<bool, ApiError> {
-        self.0.raise_feature_level(change.required_feature_level()).await?;
-        match self.0.commit_change(CatalogChange::ChangeAccess(change)).await? {
+        self.0.gateway().raise_feature_level(change.required_feature_level()).await?;
+        match self.0.gateway().commit_change(CatalogChange::ChangeAccess(change)).await? {
             CommandOutcome::AccessChanged(changed) => Ok(changed),
             other => Err(ApiError::new(
                 Reason::Internal,
@@ -129,8 +131,8 @@ impl AccessApi {
     }
 
     fn who_am_i(&self) -> v1::WhoAmIResponse {
-        let tenant = self.0.default_tenant().map(|tenant| tenant.to_string()).unwrap_or_default();
-        let Caller::Authenticated(caller) = self.0.caller() else {
+        let tenant = self.0.gateway().default_tenant().map(|tenant| tenant.to_string()).unwrap_or_default();
+        let Caller::Authenticated(caller) = self.0.gateway().caller() else {
             return v1::WhoAmIResponse { tenant, ..v1::WhoAmIResponse::default() };
         };
         let state = self.0.catalog().state();
@@ -159,7 +161,7 @@ impl AccessApi {
         let (permission, resource): (Permission, Resource) =
             (parse_arg(&request.permission)?, parse_arg(&request.resource)?);
         let state = self.0.catalog().state();
-        let caller = self.0.identity();
+        let caller = self.0.gateway().identity();
         let subject: Option<PrincipalName> = Some(&request.principal)
             .filter(|name| !name.is_empty())
             .map(|name| parse_arg(name))
@@ -202,9 +204,10 @@ impl AccessApi {
     ) -> Result<v1::SetTenantRegionsResponse, ApiError> {
         let name: TenantName = parse_arg(&request.name)?;
         let regions = request.regions.iter().map(|region| parse_arg(region)).collect::<Result<_, _>>()?;
-        let tenant = self.0.principal_for_tenant(name)?.tenant;
-        self.0.raise_feature_level(FeatureLevel::V0_3).await?;
+        let tenant = self.0.gateway().principal_for_tenant(name)?.tenant;
+        self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         self.0
+            .gateway()
             .commit_change(CatalogChange::ShardSets(ShardSetChange::RestrictTenant { tenant, regions }))
             .await?;
         Ok(v1::SetTenantRegionsResponse {})
@@ -214,11 +217,11 @@ impl AccessApi {
         &self,
         request: v1::SetKafkaDefaultsRequest,
     ) -> Result<v1::SetKafkaDefaultsResponse, ApiError> {
-        let tenant_id = self.0.authorize_tenant(&request.tenant)?.tenant.0;
-        self.0.raise_feature_level(FeatureLevel::V0_3).await?;
+        let tenant_id = self.0.gateway().authorize_tenant(&request.tenant)?.tenant.0;
+        self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         let change =
             HomeChange::SetKafkaDefaults(v1::CatalogKafkaDefaults { tenant_id, defaults: request.defaults });
-        let changed = self.0.commit_change(CatalogChange::from_home_change(change)).await?
+        let changed = self.0.gateway().commit_change(CatalogChange::from_home_change(change)).await?
             == CommandOutcome::HomesChanged(true);
         Ok(v1::SetKafkaDefaultsResponse { changed })
     }
@@ -232,12 +235,15 @@ impl AccessApi {
     fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
         let last_listed_name: Option<TenantName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows =
-            state.tenants_after(last_listed_name.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
+        let rows = state
+            .tenants_after(last_listed_name.as_ref())
+            .filter(|row| self.0.gateway().can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant {
             name: row.name.to_string(),
             regions: regions_to_wire(&state, row.shard_set_shards),
             kafka_defaults: state.homes().kafka_defaults(row.id),
+            survival: state.homes().domain(row.id).map(|domain| survival_to_wire(&state, domain)),
+            survival_status: state.homes().domain(row.id).map(|domain| survival_status(&state, domain)),
         });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
@@ -322,8 +328,8 @@ impl AccessApi {
         let state = self.0.catalog().state();
         let (access, principal) = (state.access(), &grant.principal);
         let Some(tenant) = access.default_tenant_changed_by_grant(grant) else { return Ok(()) };
-        let caller_is_cluster_owner = self.0.can_see(&Resource::Cluster);
-        let config = self.0.config();
+        let caller_is_cluster_owner = self.0.gateway().can_see(&Resource::Cluster);
+        let config = self.0.gateway().config();
         let may_have_running_clients = access.keys().any(|key| key.principal == *principal)
             || config.token_verifier.is_enabled()
             || (principal.kind() == PrincipalKind::Service && config.accepts_client_certificates);
@@ -344,10 +350,10 @@ impl AccessApi {
             );
             return Err(ApiError::new(Reason::CatalogRefused, message));
         }
-        self.0.raise_feature_level(FeatureLevel::V0_3).await?;
+        self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         let change =
             AccessChange::SetHomeTenant(principal.clone(), Some(HomeTenant { tenant, is_automatic: true }));
-        self.0.propose_change(CatalogChange::ChangeAccess(change)).await.map(drop)
+        self.0.gateway().propose_change(CatalogChange::ChangeAccess(change)).await.map(drop)
     }
 
     async fn create_key(
@@ -366,7 +372,8 @@ impl AccessApi {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let key = ApiKey::new(id, rand::random());
-        let stored_key = build_stored_key(&self.0, &key, parse_arg(&request.principal)?, expires_at).await?;
+        let stored_key =
+            build_stored_key(self.0.gateway(), &key, parse_arg(&request.principal)?, expires_at).await?;
         let message = api_key_to_wire(&stored_key);
         self.commit_access_change(AccessChange::CreateApiKey(stored_key)).await?;
         Ok(v1::CreateApiKeyResponse { key: Some(message), secret: key.reveal() })
@@ -384,7 +391,7 @@ impl AccessApi {
         let rows = state.access().keys_after(last_listed_name).map(|key| {
             // Include uses of the API key that this node has not yet recorded in the catalog, such as the current
             // call.
-            let last_used_at = self.0.used_api_keys().last_used_at(key.id).max(key.last_used_at);
+            let last_used_at = self.0.gateway().used_api_keys().last_used_at(key.id).max(key.last_used_at);
             api_key_to_wire(&StoredApiKey { last_used_at, ..StoredApiKey::clone(key) })
         });
         let (keys, next_page_token) = paginate(rows, request.page_size, |key| key.id.clone());
@@ -393,7 +400,7 @@ impl AccessApi {
 
     async fn create_grant(&self, grant: Option<v1::Grant>) -> Result<v1::CreateGrantResponse, ApiError> {
         let grant = parse_grant(grant)?;
-        self.0.authorize(&grant.resource)?;
+        self.0.gateway().authorize(&grant.resource)?;
         // Validate here, because the catalog would reject an invalid grant only after the cluster's feature level had
         // been raised for it.
         grant.check_scope().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
@@ -404,7 +411,7 @@ impl AccessApi {
 
     async fn delete_grant(&self, grant: Option<v1::Grant>) -> Result<v1::DeleteGrantResponse, ApiError> {
         let grant = parse_grant(grant)?;
-        self.0.authorize(&grant.resource)?;
+        self.0.gateway().authorize(&grant.resource)?;
         let was_deleted = self.commit_access_change(AccessChange::DeleteGrant(grant)).await?;
         Ok(v1::DeleteGrantResponse { deleted: was_deleted })
     }
@@ -414,11 +421,12 @@ impl AccessApi {
         let state = self.0.catalog().state();
         let rows = state.access().grants().iter_after(last_listed_name.as_ref());
         let is_granted_to_caller = |grant: &Grant| {
-            self.0.identity().is_some_and(|caller| {
+            self.0.gateway().identity().is_some_and(|caller| {
                 *caller.principal() == grant.principal || caller.groups().contains(&grant.principal)
             })
         };
-        let rows = rows.filter(|grant| is_granted_to_caller(grant) || self.0.can_see(&grant.resource));
+        let rows =
+            rows.filter(|grant| is_granted_to_caller(grant) || self.0.gateway().can_see(&grant.resource));
         let (grants, next_page_token) = paginate(rows, request.page_size, Grant::to_string);
         Ok(v1::ListGrantsResponse { grants: grants.iter().map(grant_to_wire).collect(), next_page_token })
     }
@@ -437,77 +445,84 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::CheckAccessRequest>,
     ) -> Result<Response<v1::CheckAccessResponse>, Status> {
-        self.0.to_grpc_response(self.evaluate_access(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.evaluate_access(request.get_ref()))
     }
 
     async fn create_tenant(
         &self,
         request: Request<v1::CreateTenantRequest>,
     ) -> Result<Response<v1::CreateTenantResponse>, Status> {
-        self.0.to_grpc_response(self.create_tenant(&request.get_ref().name).await)
+        self.0.gateway().to_grpc_response(self.create_tenant(&request.get_ref().name).await)
     }
 
     async fn set_tenant_regions(
         &self,
         request: Request<v1::SetTenantRegionsRequest>,
     ) -> Result<Response<v1::SetTenantRegionsResponse>, Status> {
-        self.0.to_grpc_response(self.restrict_tenant_regions(request.get_ref()).await)
+        self.0.gateway().to_grpc_response(self.restrict_tenant_regions(request.get_ref()).await)
     }
 
     async fn set_kafka_defaults(
         &self,
         request: Request<v1::SetKafkaDefaultsRequest>,
     ) -> Result<Response<v1::SetKafkaDefaultsResponse>, Status> {
-        self.0.to_grpc_response(self.store_kafka_defaults(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.store_kafka_defaults(request.into_inner()).await)
+    }
+
+    async fn set_survival(
+        &self,
+        request: Request<v1::SetSurvivalRequest>,
+    ) -> Result<Response<v1::SetSurvivalResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(set_survival(&self.0, request.into_inner())).await)
     }
 
     async fn list_tenants(
         &self,
         request: Request<v1::ListTenantsRequest>,
     ) -> Result<Response<v1::ListTenantsResponse>, Status> {
-        self.0.to_grpc_response(self.list_tenants(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.list_tenants(request.get_ref()))
     }
 
     async fn delete_tenant(
         &self,
         request: Request<v1::DeleteTenantRequest>,
     ) -> Result<Response<v1::DeleteTenantResponse>, Status> {
-        self.0.to_grpc_response(self.delete_tenant(&request.get_ref().name).await)
+        self.0.gateway().to_grpc_response(self.delete_tenant(&request.get_ref().name).await)
     }
 
     async fn create_service_account(
         &self,
         request: Request<v1::CreateServiceAccountRequest>,
     ) -> Result<Response<v1::CreateServiceAccountResponse>, Status> {
-        self.0.to_grpc_response(self.create_account(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.create_account(request.into_inner()).await)
     }
 
     async fn list_service_accounts(
         &self,
         request: Request<v1::ListServiceAccountsRequest>,
     ) -> Result<Response<v1::ListServiceAccountsResponse>, Status> {
-        self.0.to_grpc_response(self.list_accounts(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.list_accounts(request.get_ref()))
     }
 
     async fn delete_service_account(
         &self,
         request: Request<v1::DeleteServiceAccountRequest>,
     ) -> Result<Response<v1::DeleteServiceAccountResponse>, Status> {
-        self.0.to_grpc_response(self.delete_account(&request.get_ref().name).await)
+        self.0.gateway().to_grpc_response(self.delete_account(&request.get_ref().name).await)
     }
 
     async fn set_home_tenant(
         &self,
         request: Request<v1::SetHomeTenantRequest>,
     ) -> Result<Response<v1::SetHomeTenantResponse>, Status> {
-        self.0.to_grpc_response(self.update_home_tenant(request.into_inner().home_tenant).await)
+        self.0.gateway().to_grpc_response(self.update_home_tenant(request.into_inner().home_tenant).await)
     }
 
     async fn list_home_tenants(
         &self,
         request: Request<v1::ListHomeTenantsRequest>,
     ) -> Result<Response<v1::ListHomeTenantsResponse>, Status> {
-        self.0.to_grpc_response(self.list_home_tenants_page(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.list_home_tenants_page(request.get_ref()))
     }
 
     async fn create_api_key(
@@ -517,41 +532,41 @@ impl v1::access_service_server::AccessService for AccessApi {
         // If auditing is on, the key id was chosen in advance and is already in the audit record.
         let preassigned_id = request.extensions().get::<NewKeyId>().map(|key| key.0);
         let id = preassigned_id.unwrap_or_else(|| KeyId(rand::random()));
-        self.0.to_grpc_response(self.create_key(request.get_ref(), id).await)
+        self.0.gateway().to_grpc_response(self.create_key(request.get_ref(), id).await)
     }
 
     async fn list_api_keys(
         &self,
         request: Request<v1::ListApiKeysRequest>,
     ) -> Result<Response<v1::ListApiKeysResponse>, Status> {
-        self.0.to_grpc_response(self.list_keys(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.list_keys(request.get_ref()))
     }
 
     async fn revoke_api_key(
         &self,
         request: Request<v1::RevokeApiKeyRequest>,
     ) -> Result<Response<v1::RevokeApiKeyResponse>, Status> {
-        self.0.to_grpc_response(self.revoke_key(&request.get_ref().id).await)
+        self.0.gateway().to_grpc_response(self.revoke_key(&request.get_ref().id).await)
     }
 
     async fn create_grant(
         &self,
         request: Request<v1::CreateGrantRequest>,
     ) -> Result<Response<v1::CreateGrantResponse>, Status> {
-        self.0.to_grpc_response(self.create_grant(request.into_inner().grant).await)
+        self.0.gateway().to_grpc_response(self.create_grant(request.into_inner().grant).await)
     }
 
     async fn list_grants(
         &self,
         request: Request<v1::ListGrantsRequest>,
     ) -> Result<Response<v1::ListGrantsResponse>, Status> {
-        self.0.to_grpc_response(self.list_grants(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.list_grants(request.get_ref()))
     }
 
     async fn delete_grant(
         &self,
         request: Request<v1::DeleteGrantRequest>,
     ) -> Result<Response<v1::DeleteGrantResponse>, Status> {
-        self.0.to_grpc_response(self.delete_grant(request.into_inner().grant).await)
+        self.0.gateway().to_grpc_response(self.delete_grant(request.into_inner().grant).await)
     }
 }

@@ -5,3 +5,4 @@
 pub mod access_service;
 pub mod new_key;
 pub(crate) mod pages;
+pub(crate) mod survival;

@@ -1,21 +1,26 @@
-//! Automatic failover of home streams: moves their homes away from a region that a majority of the regions and
-//! witnesses cannot reach. Runs on each region's placement leader.
+//! Automatic failover of home streams and failover domains: moves their homes away from a region that a majority of the
+//! regions and witnesses cannot reach. Runs on each region's placement leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{failover_voters, possible_homes, regions_of_domain};
+use meridian_metadata::catalog::{FailoverOperation, failover_voters, possible_homes, regions_of_domain};
 use meridian_types::RegionId;
 use meridian_types::home::Move;
 use tokio::time::Instant;
 
-use super::failover_records::{fail_over_automatically, fail_over_domain};
+use super::failover_records::{fail_over_automatically, fail_over_domains};
 use super::mover::is_placement_leader;
-use super::probes::{REGION_UNREACHABLE_TIMEOUT, observer_reaches_region};
+use super::probes::{REGION_UNREACHABLE_TIMEOUT, is_region_reachable, observer_reaches_region};
 use crate::admin::Admin;
 
 const REGION_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const DOMAIN_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// If a domain's home has not responded after this time, the other voters are asked without waiting for the probe.
+const SLOW_PROBE_TIME: Duration = Duration::from_millis(500);
+/// Shorter than [`REGION_UNREACHABLE_TIMEOUT`], because the move of a domain loses nothing and waits for no lease.
+const DOMAIN_HOME_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the region that takes over a stream. `voters_unable_to_reach` are the regions and witnesses that cannot
 /// reach the stream's home, and must be a majority. `candidates` are the possible homes, in order of preference.
@@ -44,9 +49,10 @@ pub async fn run_automatic_failover(admin: Admin) {
         let homes = catalog
             .homes()
             .iter()
-            .filter(|(_, home)| home.automatic_failover)
-            .map(|(_, home)| home.origin.region)
-            .chain(catalog.homes().domains().map(|domain| domain.home.region));
+            .filter(|(stream, home)| {
+                home.automatic_failover && catalog.domain_of_home_stream(*stream).is_none()
+            })
+            .map(|(_, home)| home.origin.region);
         let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
         let probed_at = Instant::now();
         let probes = regions
@@ -67,6 +73,53 @@ pub async fn run_automatic_failover(admin: Admin) {
             }
         }
     }
+}
+
+/// Like [`run_automatic_failover`], for failover domains. Its work does not depend on the number of streams.
+pub async fn run_domain_failover(admin: Admin) {
+    let local_region = admin.shard_host().local_origin().region;
+    let mut unreachable_since: BTreeMap<RegionId, Instant> = BTreeMap::new();
+    loop {
+        let mut regions: BTreeSet<RegionId> =
+            admin.catalog().state().homes().domains().map(|domain| domain.home.region).collect();
+        regions.retain(|region| *region != local_region && is_placement_leader(&admin));
+        let interval = if regions.is_empty() { REGION_PROBE_INTERVAL } else { DOMAIN_PROBE_INTERVAL };
+        let mut probes = Vec::new();
+        for region in regions {
+            let (admin, since) =
+                (&admin, unreachable_since.get(&region).copied().unwrap_or_else(Instant::now));
+            probes.push(async move {
+                (!Box::pin(probe_domain_home(admin, region, since)).await).then_some((region, since))
+            });
+        }
+        unreachable_since = join_all(probes).await.into_iter().flatten().collect();
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// Returns whether `region` is reachable. If not, takes over its domains once enough time has passed after `since`.
+async fn probe_domain_home(admin: &Admin, region: RegionId, since: Instant) -> bool {
+    if tokio::time::timeout(SLOW_PROBE_TIME, is_region_reachable(admin, region)).await.unwrap_or(false) {
+        return true;
+    }
+    let votes = voters_unable_to_reach(admin, region, true).await;
+    let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
+    if since.elapsed() >= DOMAIN_HOME_UNREACHABLE_TIMEOUT {
+        let voter_count = failover_voters(&catalog).count();
+        let mut domains: Vec<_> = catalog.homes().domains().cloned().collect();
+        domains.retain(|domain| {
+            let candidates = regions_of_domain(&catalog, domain.tenant).into_iter();
+            domain.home.region == region
+                && domain.is_in_sync()
+                && !domain.pending_move.is_some_and(|pending_move| pending_move.is_forced)
+                && choose_next_home(voter_count, &votes, candidates) == Some(local_region)
+        });
+        let operation = FailoverOperation { region, to: local_region, is_forced: true };
+        if let Err(error) = fail_over_domains(admin, &domains, operation).await {
+            tracing::warn!(%error, "automatic failover of a tenant's home failed; retrying");
+        }
+    }
+    !votes.contains(&local_region)
 }
 
 /// Returns the regions and witnesses that cannot reach `region`. Unless `is_suspect` is set, only the local region is
@@ -92,16 +145,6 @@ async fn take_over_homes(
     let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
     let voter_count = failover_voters(&catalog).count();
     let requested = Move { to: local_region, is_forced: true };
-    let domains = catalog.homes().domains().filter(|domain| {
-        let candidates = regions_of_domain(&catalog, domain.tenant).into_iter();
-        domain.home.region == failed_region
-            && domain.is_in_sync()
-            && !domain.pending_move.is_some_and(|pending_move| pending_move.is_forced)
-            && choose_next_home(voter_count, voters_unable_to_reach, candidates) == Some(local_region)
-    });
-    for domain in domains {
-        tokio::spawn(fail_over_domain(admin.clone(), domain.clone(), requested));
-    }
     let mut moves = Vec::new();
     for (stream, home) in catalog.homes().iter() {
         if let Some(row) = catalog.stream(stream)

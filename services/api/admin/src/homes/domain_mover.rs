@@ -1,22 +1,25 @@
-//! Finishes the moves of failover domains to this region, and records how many regions store the writes of the domains
-//! whose home it is. Runs on the region's placement leader.
+//! Moves failover domains. Any node can request a move. Each region's placement leader finishes the moves to its region,
+//! and records how many regions store the writes of the domains whose home it is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{
-    CatalogChange, CommandOutcome, DomainChange, FailoverDomain, domain_move_to_wire, majority_of_domain,
-    regions_of_domain,
+    Catalog, CatalogChange, CommandOutcome, DomainChange, FailoverDomain, domain_move_to_wire,
+    majority_of_domain, regions_of_domain,
 };
 use meridian_types::TenantId;
 use meridian_types::home::Move;
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::domain_cut::{fenced_log_ends, find_domain_cut};
-use super::mover::{HOME_MOVE_POLL_INTERVAL, MOVE_RETRY_DELAY, MOVE_TIMEOUT, is_placement_leader};
+use super::mover::{
+    HOME_MOVE_POLL_INTERVAL, MOVE_CANCEL_TIMEOUT, MOVE_RETRY_DELAY, MOVE_TIMEOUT,
+    explain_catalog_unavailable, is_placement_leader,
+};
 use super::probes::{REGION_UNREACHABLE_TIMEOUT, is_region_reachable};
 use crate::admin::Admin;
 
@@ -33,6 +36,69 @@ pub(crate) async fn propose_domain_change(
     Ok(Box::pin(admin.gateway().propose_change(change)).await? == CommandOutcome::HomesChanged(true))
 }
 
+fn tenant_name(catalog: &Catalog, tenant: TenantId) -> &str {
+    catalog.tenant(tenant).map_or("", |row| row.name.as_str())
+}
+
+/// Rejects a move that could only time out.
+pub(crate) fn check_domain_move(
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+    requested: Move,
+    is_home_reachable: bool,
+) -> Result<(), ApiError> {
+    let (tenant, home) = (tenant_name(catalog, domain.tenant), catalog.origin_name(domain.home));
+    let obstacle = if !regions_of_domain(catalog, domain.tenant).contains(&requested.to) {
+        "the target is not one of its active regions; choose another region".to_owned()
+    } else if !is_home_reachable && !domain.is_in_sync() {
+        format!(
+            "region {home} is unreachable, and no other region is in sync. Restart it, or run `meridian tenant update \
+             {tenant} --survive none` to fail over without the acknowledged writes that only {home} has"
+        )
+    } else if !is_home_reachable && !requested.is_forced {
+        format!(
+            "region {home} is unreachable; wait for the automatic failover, or run `meridian region failover {home} --to REGION`"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(Reason::CatalogRefused, format!("cannot move the home of tenant {tenant}: {obstacle}")))
+}
+
+/// Waits until a tenant's domain meets `condition`, for as long as a move can take. Returns the domain in any case, or
+/// `None` if it has been deleted.
+pub(crate) async fn wait_for_domain(
+    admin: &Admin,
+    tenant: TenantId,
+    condition: fn(&FailoverDomain) -> bool,
+) -> Option<Arc<FailoverDomain>> {
+    let current = || admin.catalog().state().homes().domain(tenant).cloned();
+    let mut applied = admin.catalog().watch_applied_entry_count();
+    let is_met = |_: &u64| current().as_deref().is_none_or(condition);
+    let _ = timeout(MOVE_TIMEOUT + MOVE_CANCEL_TIMEOUT, applied.wait_for(is_met)).await;
+    current()
+}
+
+/// Moves a tenant's domain, and waits until this node knows the outcome.
+pub(crate) async fn move_domain(admin: &Admin, tenant: TenantId, requested: Move) -> Result<(), ApiError> {
+    let begin = CatalogChange::from_domain_change(
+        tenant,
+        None,
+        DomainChange::BeginMove(domain_move_to_wire(requested)),
+    );
+    Box::pin(admin.gateway().propose_change(begin)).await.map_err(explain_catalog_unavailable)?;
+    let domain = wait_for_domain(admin, tenant, |domain| domain.pending_move.is_none()).await;
+    if domain.is_some_and(|domain| domain.home.region == requested.to) {
+        return Ok(());
+    }
+    let message = format!(
+        "the move of the home of tenant {} did not finish. The new home must be running, and must mirror all \
+         acknowledged writes; check `meridian lag`",
+        tenant_name(&admin.catalog().state(), tenant)
+    );
+    Err(ApiError::new(Reason::DeadlineExceeded, message))
+}
+
 /// Runs one task for the current revision of each domain. Never returns.
 pub async fn run_domain_moves(admin: Admin) {
     let (mut applied, mut tasks) = (admin.catalog().watch_applied_entry_count(), JoinSet::new());
@@ -45,7 +111,7 @@ pub async fn run_domain_moves(admin: Admin) {
         }
         let (catalog, is_leader) = (admin.catalog().state(), is_placement_leader(&admin));
         for (tenant, (previous, task)) in running.extract_if(.., |tenant, (domain, _)| {
-            !is_leader || catalog.homes().domain(*tenant) != Some(domain)
+            !is_leader || catalog.homes().domain(*tenant) != Some(&*domain)
         }) {
             task.abort();
             if let Some((row, domain)) = catalog.tenant(tenant).zip(catalog.homes().domain(tenant))
@@ -53,10 +119,12 @@ pub async fn run_domain_moves(admin: Admin) {
             {
                 if domain.term != previous.term {
                     tracing::info!(tenant = %row.name, from = catalog.origin_name(previous.home), "this region is now the tenant's home");
+                } else if previous.pending_move.is_some() && domain.pending_move.is_none() {
+                    tracing::warn!(tenant = %row.name, "cancelled the move of a tenant's home, because it timed out");
                 }
                 match (previous.is_in_sync(), domain.is_in_sync()) {
                     (true, false) => {
-                        tracing::warn!(tenant = %row.name, "no other region is in sync, so this region acknowledges the tenant's writes alone")
+                        tracing::warn!(tenant = %row.name, "no other region is in sync, so the tenant cannot fail over")
                     }
                     (false, true) => {
                         tracing::info!(tenant = %row.name, "another region is in sync, so the tenant survives the loss of a region")
@@ -77,7 +145,10 @@ async fn advance(admin: Admin, domain: Arc<FailoverDomain>) {
     let move_deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
         let step = async {
-            match Box::pin(next_change(&admin, &domain, move_deadline)).await? {
+            // A step never ends if one of the shards that it waits for is retired meanwhile.
+            let change =
+                timeout(2 * MOVE_TIMEOUT, Box::pin(next_change(&admin, &domain, move_deadline))).await;
+            match change.unwrap_or(Ok(None))? {
                 Some(change) => propose_domain_change(&admin, &domain, change).await,
                 None => Ok(false),
             }

@@ -173,8 +173,9 @@ pub async fn run_excluded_commit_counter(admin: Admin) {
             (admin.catalog().state(), admin.shard_host().local_origin(), admin.clock().now());
         let mut alerting: BTreeMap<StreamId, (u16, u16)> = BTreeMap::new();
         if is_placement_leader(&admin) {
-            let homes =
-                catalog.homes().iter().filter(|(_, home)| home.origin == origin && !home.is_ordered());
+            let homes = catalog.homes().iter().filter(|(id, home)| {
+                home.origin == origin && !home.is_ordered() && catalog.domain_of(*id).is_none()
+            });
             alerting.extend(
                 homes.filter_map(|(id, home)| Some((id, (first_alerting_term(home, now)?, home.term)))),
             );

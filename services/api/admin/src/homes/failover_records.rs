@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures::future::try_join;
+use futures::future::{join_all, try_join};
 use meridian_access::{AuditEvent, AuditStage};
 use meridian_coordination::stored::GroupId;
 use meridian_gateway::audit::changes::AuditedCallOutcome;
@@ -24,7 +24,7 @@ use crate::admin::Admin;
 /// Number of groups with the longest names that fit into one catalog command.
 const GROUPS_PER_CATALOG_COMMAND: usize = 150;
 
-/// The consumer groups and queues of one region.
+/// The consumer groups and queues of one region, except those that move with a failover domain.
 pub(crate) struct RegionGroups {
     /// The global ones that are active in the region.
     pub active: Vec<ActiveGlobalGroup>,
@@ -35,7 +35,11 @@ pub(crate) struct RegionGroups {
 impl RegionGroups {
     pub async fn list(admin: &Admin, region: RegionId) -> Result<Self, ApiError> {
         let active = Box::pin(list_active_groups(admin.groups(), region));
-        let (active, stored) = try_join(active, Box::pin(list_stored_groups(admin.groups(), region))).await?;
+        let (mut active, mut stored) =
+            try_join(active, Box::pin(list_stored_groups(admin.groups(), region))).await?;
+        let catalog = admin.catalog().state();
+        active.retain(|group| catalog.domain_of(group.id.stream).is_none());
+        stored.retain(|id, _| catalog.domain_of(id.stream).is_none());
         Ok(Self { active, stored })
     }
 
@@ -126,19 +130,22 @@ pub(super) async fn fail_over_automatically(
     results
 }
 
-/// Begins the move of a failover domain whose home has failed, and audits it.
-pub(super) async fn fail_over_domain(admin: Admin, domain: Arc<FailoverDomain>, requested: Move) {
-    match propose_domain_change(&admin, &domain, DomainChange::BeginMove(domain_move_to_wire(requested)))
-        .await
-    {
-        Ok(true) => {
-            let operation =
-                FailoverOperation { region: domain.home.region, to: requested.to, is_forced: true };
-            audit_unattended_failover(admin, operation, "automatic", Ok(())).await;
-        }
-        Ok(false) => {}
-        Err(error) => tracing::warn!(%error, "automatic failover of a tenant's home failed; retrying"),
+/// Begins the moves of failover domains whose common home has failed, and audits them in the background.
+pub(super) async fn fail_over_domains(
+    admin: &Admin,
+    domains: &[Arc<FailoverDomain>],
+    operation: FailoverOperation,
+) -> Result<(), ApiError> {
+    let requested = domain_move_to_wire(Move { to: operation.to, is_forced: operation.is_forced });
+    let mut proposals = Vec::new();
+    for domain in domains {
+        proposals.push(propose_domain_change(admin, domain, DomainChange::BeginMove(requested)));
     }
+    let results = join_all(proposals).await;
+    if results.iter().any(|result| matches!(result, Ok(true))) {
+        tokio::spawn(audit_unattended_failover(admin.clone(), operation, "automatic", Ok(())));
+    }
+    results.into_iter().try_for_each(|result| result.map(drop))
 }
 
 async fn record_groups_of_streams(admin: Admin, streams: BTreeSet<StreamId>, operation: FailoverOperation) {

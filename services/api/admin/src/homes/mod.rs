@@ -4,6 +4,7 @@
 //! survives the loss of the node that received the request.
 
 pub mod automatic_failover;
+pub mod catalog_leader;
 pub(crate) mod cut;
 mod domain_cut;
 pub mod domain_mover;

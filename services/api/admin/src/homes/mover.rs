@@ -26,7 +26,7 @@ use crate::admin::Admin;
 /// A move that has not finished after this time is cancelled, so that the old home can continue.
 pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after [`MOVE_TIMEOUT`] a request still waits for the move to be cancelled.
-const MOVE_CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const MOVE_CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const MAX_CONCURRENT_MOVES: usize = 32;
 pub(super) const HOME_MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const MOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -201,7 +201,6 @@ fn next_move_step(
     pending_for: Duration,
 ) -> Option<HomeMoveStep> {
     match home.pending_move {
-        _ if catalog.domain_of_home_stream(stream).is_some() => None,
         Some(_) if pending_for >= MOVE_TIMEOUT => Some(HomeMoveStep::Cancel),
         Some(pending_move) => (pending_move.to == region).then_some(HomeMoveStep::Finish),
         None if catalog.origin_has_ended(home.origin) => {
@@ -234,6 +233,9 @@ pub async fn run_home_moves(admin: Admin) {
         let now = Instant::now();
         let mut steps: BTreeMap<_, (Duration, Vec<_>)> = BTreeMap::new();
         for (stream, home) in catalog.homes().iter() {
+            if catalog.domain_of_home_stream(stream).is_some() {
+                continue;
+            }
             let key = (stream, home.revision);
             let mut pending_for = Duration::ZERO;
             if home.pending_move.is_some() {

@@ -12,15 +12,19 @@ use meridian_wire::v1::AtRisk;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{Atomic, Gauge};
 
+use crate::access::survival::survival_status;
 use crate::admin::Admin;
 use crate::operate::group_gauges::update_group_gauges;
-use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SettableCounter as _, SourceLabel};
+use meridian_transport::metrics::{
+    GroupLabel, Metrics, RegionLabel, SettableCounter as _, SourceLabel, TenantLabel,
+};
 
 /// Updates all scrape-time metrics.
 pub async fn collect_metrics(admin: &Admin) {
     let metrics = admin.metrics();
     admin.update_at_risk_gauges().await;
     update_shard_gauges(admin);
+    update_tenant_gauges(admin);
     admin.update_address_gauges();
     admin.update_gap_metrics();
     update_group_gauges(admin).await;
@@ -35,6 +39,15 @@ pub async fn collect_metrics(admin: &Admin) {
     let in_flight_bytes = saturating_i64(admin.gateway().request_memory_budget().used_bytes());
     metrics.requests_in_hand_bytes.set(in_flight_bytes);
     metrics.request_bytes_in_hand.set(in_flight_bytes);
+}
+
+fn update_tenant_gauges(admin: &Admin) {
+    let catalog = admin.catalog().state();
+    let series = catalog.homes().domains().filter_map(|domain| {
+        let tenant = catalog.tenant(domain.tenant)?.name.to_string();
+        Some((TenantLabel { tenant }, u64::from(!survival_status(&catalog, domain).in_sync)))
+    });
+    admin.metrics().tenant_out_of_sync.replace_series(series.collect());
 }
 
 /// Sets the shard and storage gauges. Shards that are placed only on other nodes do not count as damaged.

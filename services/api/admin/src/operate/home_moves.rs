@@ -2,7 +2,7 @@
 
 use meridian_metadata::catalog::{
     CatalogChange, CommandOutcome, FailoverChange, HomeChange, RegionRow, check_home_region,
-    require_stream_home,
+    check_stream_moves_alone, require_stream_home,
 };
 use meridian_types::StreamId;
 use meridian_types::home::Move;
@@ -57,6 +57,7 @@ pub(super) async fn move_home(
     let destination = home.pending_move.map_or(home.origin.region, |pending_move| pending_move.to);
     if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination)
     {
+        check_stream_moves_alone(&catalog, &stream)?;
         check_target_reachable(admin, target).await?;
         if !request.force && !home.is_ordered() && !is_region_reachable(admin, home.origin.region).await {
             let message = format!(

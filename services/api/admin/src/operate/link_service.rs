@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use meridian_metadata::catalog::{
-    Catalog, CatalogChange, CommandOutcome, FeatureLevel, LinkSettings, RegionRow, StreamRow, UpdateLink,
+    Catalog, CatalogChange, CommandOutcome, FailoverDomain, FeatureLevel, LinkSettings, RegionRow, StreamRow,
+    UpdateLink, majority_of_domain, regions_of_domain,
 };
 use meridian_overview::{FULL_RESOLUTION_RETENTION_MS, GapForecast};
 use meridian_types::{RegionId, ShardNo, Timestamp};
@@ -15,6 +16,7 @@ use crate::admin::Admin;
 
 /// Maximum number of blocked streams that a preview names.
 const MAX_LISTED_BLOCKED_STREAMS: usize = 10;
+const MAX_TENANT_WARNINGS: usize = 10;
 
 pub struct LinkApi(pub Admin);
 
@@ -89,6 +91,30 @@ impl LinkDirection {
             region_stores_stream(state, self.origin_region.id, row)
                 && region_stores_stream(state, self.mirror_region.id, row)
         })
+    }
+
+    /// Describes what pausing the link does to a failover domain, if its writes cross the link.
+    fn pause_warning(&self, state: &Catalog, domain: &FailoverDomain, now: Timestamp) -> Option<String> {
+        let (from, to) = (self.origin_region.id, self.mirror_region.id);
+        let regions = regions_of_domain(state, domain.tenant);
+        if !regions.contains(&from) || !regions.contains(&to) {
+            return None;
+        }
+        let copies =
+            regions.iter().filter(|id| **id != to && !state.link_settings(from, **id).is_paused(now)).count()
+                as u32;
+        let effect = match copies.checked_sub(majority_of_domain(state, domain.tenant)) {
+            None if regions.len() == 2 => "is out of sync and cannot fail over",
+            None => "cannot acknowledge writes",
+            Some(0) => "cannot acknowledge writes if another region fails",
+            Some(_) => return None,
+        };
+        let condition = if domain.home.region == from {
+            String::new()
+        } else {
+            format!(", once its home has moved to {}", self.origin_region.name)
+        };
+        Some(format!("during the pause, tenant {} {effect}{condition}", state.tenant(domain.tenant)?.name))
     }
 
     /// Whether pausing the link would leave too few regions to acknowledge the origin's publishes to `stream`.
@@ -178,6 +204,11 @@ async fn compute_link_update_preview(
         .filter(|row| link.paused && direction.would_pause_block_publishes(&state, row, now));
     let blocked_streams =
         blocked_streams.take(MAX_LISTED_BLOCKED_STREAMS).map(|row| stream_ref(&state, row)).collect();
+    let domains = state.homes().domains().filter(|_| link.paused);
+    let tenant_warnings = domains
+        .filter_map(|domain| direction.pause_warning(&state, domain, now))
+        .take(MAX_TENANT_WARNINGS)
+        .collect();
     Ok(v1::PreviewLinkUpdateResponse {
         link: Some(link),
         published_bytes_per_second: forecast.map(|forecast| forecast.publish_bytes_per_sec as u64),
@@ -185,5 +216,6 @@ async fn compute_link_update_preview(
         gap_at_ms: first_gap.map(|(ms, _)| now.0.saturating_add(ms)),
         gap_stream: first_gap.map(|(_, stream)| stream_ref(&state, stream)),
         blocked_streams,
+        tenant_warnings,
     })
 }

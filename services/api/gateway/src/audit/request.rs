@@ -560,6 +560,7 @@ mod tests {
                 "SetHome",
                 "SetKafkaDefaults",
                 "SetShardCount",
+                "SetSurvival",
                 "FinalizeUpgrade",
                 "MoveHome",
                 "FailOverRegion",

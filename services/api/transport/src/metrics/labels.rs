@@ -90,6 +90,12 @@ labels! {
         group: String,
     }
 
+    /// Identifies a tenant.
+    TenantLabel {
+        /// The tenant's name.
+        tenant: String,
+    }
+
     /// One limit of a quota.
     QuotaLabel {
         /// The quota's subject: `tenant:NAME` or a principal.

@@ -14,7 +14,8 @@ use meridian_wire::ApiError;
 
 pub use labels::{
     AddressLabel, BudgetLabel, CertificateLabel, CheckLabel, GroupLabel, ListenerLabel, NodeLabel,
-    QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
+    QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TenantLabel,
+    TraceLabel,
 };
 pub use set_counter::SettableCounter;
 pub use table::{MetricDescription, Metrics, list_metrics};

@@ -19,7 +19,8 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 use super::gauge_set::GaugeSet;
 use super::labels::{
     AddressLabel, BudgetLabel, BuildLabel, CertificateLabel, CheckLabel, GroupLabel, Labels, ListenerLabel,
-    NodeLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
+    NodeLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TenantLabel,
+    TraceLabel,
 };
 use super::maybe_gauge::OptionalGauge;
 
@@ -176,6 +177,8 @@ metrics! {
         skipped_committed_transactions: Family<SourceLabel, Gauge>, "Skipped transactions that turned out to be committed, as discovered in the last 24 hours";
         excluded_commits: Gauge, "Committed Kafka transactions that forced moves excluded. One node of each stream's home counts them, for \
          24 hours after the move or its late events, and stops after 10,000 per stream";
+        tenant_out_of_sync: GaugeSet<TenantLabel, u64>, "1 if a tenant that must survive the loss of a region cannot fail over, otherwise 0. \
+         Reported by every node";
         stray_events: OptionalGauge, "Events that this region accepted after their stream was deleted, and that await an operator's \
          decision; absent if unknown";
 

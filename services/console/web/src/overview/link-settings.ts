@@ -65,5 +65,6 @@ export function linkWarnings(preview: PreviewLinkUpdateResponse, nowMs: number):
       `Region ${region} can start to miss events in ${formatDuration(Math.max(0, Number(gapAtMs) - nowMs))} (${formatLocalTime(gapAtMs)}). At the current publish rate, retention in ${origin} then deletes events of ${nameOf(gapStream)} before they are replicated.`,
     blockedStreams.length > 0 &&
       `During the pause, ${origin} cannot acknowledge publishes to these streams, because too few regions receive their events: ${blockedStreams.map(nameOf).join(', ')}.`,
+    ...preview.tenantWarnings.map((warning) => `${warning.charAt(0).toUpperCase()}${warning.slice(1)}.`),
   ].filter((warning) => warning !== false);
 }

@@ -17,9 +17,10 @@ use super::billing_changes::{change_billing, required_billing_feature_level};
 use super::command::{BootstrapCluster, CatalogChange, Command, CreateStream, HomeChange, UpdateStream};
 use super::convert::settings_from_wire;
 use super::deletions::{record_deletion_progress, record_stream_deletion};
-use super::domain_changes::{add_stream_to_domain, change_domain, check_covered_stream};
+use super::domain_changes::{add_stream_to_domain, check_covered_stream};
+use super::domain_guards::apply_with_domain_guards;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
-use super::failover_changes::change_failovers;
+use super::failover_changes::{change_domain_and_path, change_failovers};
 use super::fields::{check_labels, invalid_name_error};
 use super::home_changes::{add_stream_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
@@ -104,7 +105,9 @@ impl Catalog {
             CatalogChange::BootstrapCluster(genesis) => self.bootstrap(genesis, proposed_at)?,
             change => {
                 self.check_change_supported(&change)?;
-                self.apply_change(change, proposed_at)?
+                apply_with_domain_guards(self, change, |catalog, change| {
+                    catalog.apply_change(change, proposed_at)
+                })?
             }
         };
         advance_shard_set_retirement(self);
@@ -171,7 +174,7 @@ impl Catalog {
             CatalogChange::Schemas(command) => change_schemas(self, *command, at),
             CatalogChange::Homes(command) => match command.change {
                 Some(HomeChange::CreateStream(create)) => self.create_home_stream(create, at),
-                Some(HomeChange::Domain(change)) => change_domain(self, change, at),
+                Some(HomeChange::Domain(change)) => change_domain_and_path(self, change, at),
                 change => change_homes(self, change, at),
             },
             CatalogChange::RaiseFeatureLevel(level) => self.raise_feature_level(level),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_types::{RegionId, StreamId, Timestamp};
+use meridian_types::{RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
@@ -122,6 +122,7 @@ impl StreamFailoverPaths {
 pub struct Failovers {
     pub(super) operations: BTreeMap<RegionId, StoredFailover>,
     pub(super) paths: RedBlackTreeMapSync<StreamId, StreamFailoverPaths>,
+    pub(super) domain_paths: RedBlackTreeMapSync<TenantId, FailoverPath>,
 }
 
 impl Failovers {
@@ -133,6 +134,11 @@ impl Failovers {
     /// Returns the path of a stream's home, or `None` unless a failover has moved the home.
     pub fn home_path(&self, stream: StreamId) -> Option<&FailoverPath> {
         self.paths.get(&stream).map(|paths| &paths.home).filter(|path| !path.is_empty())
+    }
+
+    /// Returns the path of a tenant's failover domain, or `None` unless a failover has moved it.
+    pub fn domain_path(&self, tenant: TenantId) -> Option<&FailoverPath> {
+        self.domain_paths.get(&tenant)
     }
 
     /// Returns the path of a group. Its moves are recorded in advance, so the group can be in any of these regions.
@@ -171,8 +177,12 @@ impl Failovers {
                 home: paths.home.to_wire(),
                 assigned_revision: paths.assigned_revision,
                 groups: groups.collect(),
+                tenant_id: None,
             });
         }
+        state.failover_paths.extend(self.domain_paths.iter().map(|(tenant, path)| {
+            v1::CatalogFailoverPaths { tenant_id: Some(tenant.0), home: path.to_wire(), ..Default::default() }
+        }));
     }
 
     pub(super) fn from_snapshot(state: &v1::CatalogState) -> Result<Self, CatalogError> {
@@ -184,6 +194,10 @@ impl Failovers {
             failovers.operations.insert(operation.region, stored);
         }
         for row in &state.failover_paths {
+            if let Some(tenant) = row.tenant_id {
+                failovers.domain_paths.insert_mut(TenantId(tenant), FailoverPath::from_wire(&row.home)?);
+                continue;
+            }
             let mut paths = StreamFailoverPaths {
                 home: FailoverPath::from_wire(&row.home)?,
                 assigned_revision: row.assigned_revision,

@@ -111,3 +111,43 @@ fn expired_replaced_or_reversed_operation_is_not_resumed() {
     assert!(change_at(&mut catalog, 200_000, FailoverChange::End(operation(AP, US))));
     assert!(change_at(&mut catalog, 200_000, FailoverChange::Renew(operation(AP, US))));
 }
+
+fn change_domain(catalog: &mut Catalog, change: DomainChange) {
+    assert!(apply_at(catalog, 1, CatalogChange::from_domain_change(TenantId::DEFAULT, None, change)));
+}
+
+/// Like [`catalog_with_home`], with a failover domain that is in sync.
+fn catalog_with_domain() -> (Catalog, StreamId) {
+    let (mut catalog, stream) = catalog_with_home(FeatureLevel::V0_4);
+    for change in [
+        DomainChange::Put(v1::CatalogDomainSettings { home_region: 1, ..Default::default() }),
+        DomainChange::EndMove(Default::default()),
+        DomainChange::SetCopies(v1::CatalogDomainCopies { required: 2, guaranteed: 2 }),
+    ] {
+        change_domain(&mut catalog, change);
+    }
+    (catalog, stream)
+}
+
+#[test]
+fn domain_has_one_path_for_all_its_streams() {
+    let (mut catalog, stream) = catalog_with_domain();
+    change_domain(&mut catalog, DomainChange::BeginMove(v1::CatalogDomainMove { region: 2, forced: true }));
+    change_domain(&mut catalog, DomainChange::EndMove(Default::default()));
+    assert_eq!(catalog.failovers().domain_path(TenantId::DEFAULT).unwrap().regions_after(US), [EU]);
+    let move_alone = CatalogChange::from_failover_change(FailoverChange::AssignHome(move_to(stream, AP)));
+    assert!(catalog.apply(command_at(1, move_alone)).is_err());
+    change_at(&mut catalog, 1, FailoverChange::KeepDomainHome(TenantId::DEFAULT.0));
+    assert_eq!(catalog.failovers, Failovers::default());
+}
+
+#[test]
+fn removed_region_no_longer_counts_as_a_copy_of_a_domain() {
+    let (mut catalog, _) = catalog_with_domain();
+    let planned = CatalogChange::RemoveRegion(AP, RegionRemovalStep::Begin { discard_history: false });
+    assert!(catalog.apply(command_at(1, planned)).unwrap_err().message.contains("--survive none"));
+    assert_eq!(regions_of_domain(&catalog, TenantId::DEFAULT), [US, EU, AP]);
+    let forced = RegionRemovalStep::Force { surviving_seqs: Default::default() };
+    apply_at(&mut catalog, 1, CatalogChange::RemoveRegion(AP, forced));
+    assert!(!catalog.homes().domain(TenantId::DEFAULT).unwrap().is_in_sync());
+}

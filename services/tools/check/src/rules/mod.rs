@@ -12,6 +12,7 @@ mod processes;
 mod quorum;
 mod settings;
 mod shards;
+mod tenants;
 #[cfg(test)]
 mod tests;
 
@@ -22,8 +23,13 @@ use super::finding::{Check, Finding, Verdict};
 
 /// Runs all checks in order, and omits the findings of those in `skip`.
 pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Finding> {
-    let health_checks =
-        [nodes::check_nodes, shards::check_shards, links::check_links, disks::check_data_integrity];
+    let health_checks = [
+        nodes::check_nodes,
+        shards::check_shards,
+        links::check_links,
+        tenants::check_survival,
+        disks::check_data_integrity,
+    ];
     let readiness_checks = [
         quorum::check_quorum,
         disks::check_fsync_latency,

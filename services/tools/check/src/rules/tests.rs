@@ -7,8 +7,8 @@ use meridian_node::config::{ClientTlsMode, ConfigDuration, NodeConfig, PeerTlsMo
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{
     Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
-    ListShardsResponse, Node, NodeCondition, NodeUsage, Rate, RegionSample, Shard, UnreachedAddress,
-    WorldLink, WorldRegion,
+    ListShardsResponse, Node, NodeCondition, NodeUsage, Rate, RegionSample, Shard, SurvivalStatus, Tenant,
+    UnreachedAddress, WorldLink, WorldRegion,
 };
 
 use super::super::facts::{
@@ -117,6 +117,7 @@ fn healthy_cluster() -> ClusterDiagnostics {
         }
     };
     ClusterDiagnostics {
+        tenants: Vec::new(),
         overview: GetWorldResponse {
             regions: REGIONS.iter().map(new_region).collect(),
             links: links.collect(),
@@ -183,6 +184,13 @@ fn shrink_region(facts: &mut ClusterDiagnostics, region: &str, size: usize) {
 
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
+    (
+        |facts| {
+            let survival_status = Some(SurvivalStatus { home: "us".into(), ..SurvivalStatus::default() });
+            facts.tenants.push(Tenant { name: "shop".into(), survival_status, ..Tenant::default() });
+        },
+        &[(Check::Links, Problem, "us", "tenant shop is out of sync")],
+    ),
     (|facts| facts.regions.iter_mut().for_each(|region| region.topology.supported_feature_level = 13), &[]),
     (
         |facts| facts.regions.iter_mut().for_each(|region| region.topology.supported_feature_level = 14),

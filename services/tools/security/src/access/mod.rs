@@ -6,6 +6,7 @@ pub mod grant;
 mod home_tenant;
 mod kafka_defaults;
 pub mod service_account;
+mod survival;
 pub mod tenant;
 
 use std::time::Duration;

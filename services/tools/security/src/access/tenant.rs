@@ -8,6 +8,7 @@ use meridian_types::RegionName;
 use serde_json::json;
 
 use super::kafka_defaults::{self, KafkaDefaultsArgs};
+use super::survival::{SurvivalArgs, describe_survival};
 use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion};
 
 /// Tenant commands.
@@ -15,8 +16,8 @@ use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion};
 pub enum Command {
     /// Create a tenant. Succeeds if the tenant already exists.
     Create(CreateTenantArgs),
-    /// Change the regions that store a tenant's data, or its defaults for Kafka clients. Settings that you omit are
-    /// unchanged. A tenant can first be restricted to regions only while it has no streams.
+    /// Change the regions that store a tenant's data, the failure that it survives, or its defaults for Kafka clients.
+    /// Settings that you omit are unchanged. A tenant can first be restricted to regions only while it has no streams.
     Update(UpdateTenantArgs),
     /// List the tenants in which you have any permission.
     List(ListArgs),
@@ -31,12 +32,15 @@ pub enum Command {
 
 /// Arguments for `tenant create`.
 #[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("change").multiple(true)))]
 pub struct CreateTenantArgs {
     #[command(flatten)]
     tenant: TenantArgs,
     /// Store the tenant's streams, dead letters and group state only in these regions, such as `eu,uk`.
     #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
     regions: Vec<RegionName>,
+    #[command(flatten)]
+    survival: SurvivalArgs,
 }
 
 /// Arguments for `tenant update`.
@@ -52,6 +56,8 @@ pub struct UpdateTenantArgs {
     /// Lift the restriction. Streams that have their own regions keep them.
     #[arg(long, conflicts_with = "regions", group = "change")]
     all_regions: bool,
+    #[command(flatten)]
+    survival: SurvivalArgs,
     #[command(flatten)]
     kafka_defaults: KafkaDefaultsArgs,
     /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
@@ -78,6 +84,7 @@ fn region_names_to_strings(regions: &[RegionName]) -> Vec<String> {
 async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
     if args.regions.is_empty() && !args.all_regions {
+        Box::pin(args.survival.update(&admin, name)).await?;
         return Box::pin(args.kafka_defaults.update(&admin, name)).await.map(|()| CommandExitCode::Ok);
     }
     let requested = if args.all_regions { Vec::new() } else { region_names_to_strings(&args.regions) };
@@ -90,7 +97,14 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
         args.yes || current.is_empty(),
     )?;
     Box::pin(args.kafka_defaults.update(&admin, name)).await?;
+    // The old goal can forbid the new regions, and the new goal can need them.
+    if args.survival.removes_goal() {
+        Box::pin(args.survival.update(&admin, name)).await?;
+    }
     admin.set_tenant_regions(name, &requested).await?;
+    if !args.survival.removes_goal() {
+        Box::pin(args.survival.update(&admin, name)).await?;
+    }
     if args.wait {
         regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
     }
@@ -114,10 +128,20 @@ fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
             "global_groups": defaults.global_groups,
         });
     }
+    if let (Some(survival), Some(status)) = (&tenant.survival, &tenant.survival_status) {
+        row["survival"] = json!({
+            "goal": "region",
+            "preferred_regions": survival.preferred_regions,
+            "excluded_streams": survival.excluded_streams,
+            "home": status.home,
+            "moving_to": (!status.moving_to.is_empty()).then_some(&status.moving_to),
+            "in_sync": status.in_sync,
+        });
+    }
     row
 }
 
-/// Formats a tenant as tab-separated columns. Trailing columns that have their default value are omitted.
+/// Formats a tenant as tab-separated columns. Settings that have their default value are omitted.
 fn tenant_to_text(tenant: &Tenant) -> String {
     let (name, is_restricted) = (&tenant.name, !tenant.regions.is_empty());
     let regions = if is_restricted {
@@ -125,19 +149,20 @@ fn tenant_to_text(tenant: &Tenant) -> String {
     } else {
         "all".to_owned()
     };
-    match tenant.kafka_defaults {
-        Some(defaults) => {
-            format!("{name}\t{regions}\tKafka: {}", kafka_defaults::describe_kafka_defaults(defaults))
-        }
-        None if is_restricted => format!("{name}\t{regions}"),
-        None => name.clone(),
+    let mut settings = String::new();
+    if let Some(defaults) = tenant.kafka_defaults {
+        settings += &format!("\tKafka: {}", kafka_defaults::describe_kafka_defaults(defaults));
     }
+    if let (Some(survival), Some(status)) = (&tenant.survival, &tenant.survival_status) {
+        settings += &format!("\tSurvives: {}", describe_survival(survival, status));
+    }
+    if is_restricted || !settings.is_empty() { format!("{name}\t{regions}{settings}") } else { name.clone() }
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Update(args) => return update_tenant(args).await,
-        Command::Create(CreateTenantArgs { tenant: TenantArgs { name, connection }, regions }) => {
+        Command::Create(CreateTenantArgs { tenant: TenantArgs { name, connection }, regions, survival }) => {
             let admin = connection.admin()?;
             let was_created = match regions.is_empty() {
                 true => admin.create_tenant(&name).await?,
@@ -151,6 +176,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             } else {
                 eprintln!("tenant {name} already exists");
             }
+            Box::pin(survival.update(&admin, &name)).await?;
         }
         Command::Delete(DeleteArgs { command_args: TenantArgs { name, connection }, ignore_not_found }) => {
             let admin = connection.admin()?;

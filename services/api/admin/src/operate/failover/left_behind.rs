@@ -78,6 +78,8 @@ async fn open_transaction_keys(
     streams: Option<&BTreeSet<StreamId>>,
 ) -> Result<BTreeSet<(TenantId, String, u64)>, ApiError> {
     let mut transactions = Box::pin(list_unfinished_transactions(admin.groups(), region.origin())).await?;
+    // The transactions of a failover domain move with it.
+    transactions.retain(|(tenant, _)| admin.catalog().state().homes().domain(*tenant).is_none());
     if let Some(streams) = streams {
         let is_selected =
             |lane: &v1::Lane| Lane::try_from(lane).is_ok_and(|lane| streams.contains(&lane.stream));
@@ -89,7 +91,8 @@ async fn open_transaction_keys(
 /// Returns a warning if this node cannot see the groups of a tenant that `from` and `to` both store.
 pub(super) fn hidden_tenants_warning(admin: &Admin, from: RegionId, to: &RegionRow) -> Option<String> {
     let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
-    let hidden = catalog.streams().map(|stream| stream.tenant).find(|tenant| {
+    let streams = catalog.streams().filter(|stream| catalog.domain_of(stream.id).is_none());
+    let hidden = streams.map(|stream| stream.tenant).find(|tenant| {
         let stores = |region: RegionId| stores_tenant(&catalog, region, *tenant);
         stores(from) && stores(to.id) && !stores(local_region)
     })?;

@@ -104,10 +104,15 @@ async fn renew_until_rejected(admin: &Admin, operation: FailoverOperation) {
 fn check_all_moved(result: &Result<Vec<v1::RegionTransfer>, ApiError>) -> Result<(), ApiError> {
     let results =
         result.as_ref().map_err(ApiError::clone)?.iter().filter_map(|transfer| transfer.result.as_ref());
-    match results.map(|result| result.failed_count + result.failed_group_count).sum::<u64>() {
+    let failures = results.map(|result| {
+        let tenants = result.tenant_moves.iter().filter(|entry| !entry.error.is_empty());
+        tenants.count() as u64 + result.failed_count + result.failed_group_count
+    });
+    match failures.sum::<u64>() {
         0 => Ok(()),
         count => {
-            let message = format!("cannot move {count} of the streams and groups; run the command again");
+            let message =
+                format!("cannot move {count} of the tenants, streams and groups; run the command again");
             Err(ApiError::new(Reason::CatalogRefused, message))
         }
     }

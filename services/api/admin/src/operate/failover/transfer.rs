@@ -1,25 +1,27 @@
-//! Moves homes, and then global groups and queues, from one region to another. A failover is one such transfer. A
-//! failback has one for each region that holds something to return.
+//! Moves failover domains and homes, and then global groups and queues, from one region to another. A failover is one such
+//! transfer. A failback has one for each region that holds something to return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::join3;
+use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_metadata::catalog::{
     Catalog, FailoverOperation, FailoverPath, RegionRow, StreamRow, check_home_region,
 };
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, replicas_at};
 use meridian_reads::residency::stores_tenant;
 use meridian_types::home::Move;
-use meridian_types::{RegionId, ShardId, StreamId};
+use meridian_types::{RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
 
 use super::left_behind::{hidden_tenants_warning, open_transactions, regional_groups, tenant_name};
 use crate::admin::Admin;
+use crate::homes::domain_mover::{check_domain_move, move_domain};
 use crate::homes::failover_records::{RegionGroups, are_failovers_recorded, record_group_locations};
-use crate::homes::mover::move_together;
+use crate::homes::mover::{MAX_CONCURRENT_MOVES, move_together};
 use crate::homes::probes::is_region_reachable;
 use crate::operate::group_moves::move_groups;
 
@@ -64,7 +66,11 @@ fn source_regions(catalog: &Catalog, operation: FailoverOperation) -> BTreeSet<R
     let of_homes =
         catalog.homes().iter().filter_map(|(id, _)| failovers.home_path(id)?.regions_after(to).last());
     let of_groups = failovers.group_paths().flat_map(|(_, path)| path.regions_after(to));
-    of_homes.chain(of_groups).copied().collect()
+    let of_domains = catalog
+        .homes()
+        .domains()
+        .filter_map(|domain| failovers.domain_path(domain.tenant)?.regions_after(to).last());
+    of_homes.chain(of_groups).chain(of_domains).copied().collect()
 }
 
 /// Returns the groups that are recorded as taken from `region`, but that its failback did not find. They have returned
@@ -107,8 +113,20 @@ impl Transfer<'_> {
         let mut response =
             v1::FailOverRegionResponse { forced: self.operation.is_forced, ..Default::default() };
         // List the groups now, because a forced move of a home also takes over its stream's consumer groups.
-        let (groups, homes) = join(Box::pin(self.select_groups()), Box::pin(self.move_homes())).await;
-        let homes = homes?;
+        let (groups, domains, homes) =
+            join3(Box::pin(self.select_groups()), Box::pin(self.move_domains()), Box::pin(self.move_homes()))
+                .await;
+        let mut homes = homes?;
+        for (tenant, error) in domains? {
+            let stream_error = if error.is_empty() { "" } else { "its tenant stays" };
+            for (stream, _) in self.catalog.home_streams_of_domain(tenant) {
+                homes.insert(stream.id, self.report_entry(stream, stream_error.to_owned()));
+            }
+            response.changed |= error.is_empty() && !self.dry_run;
+            let stream =
+                Some(v1::StreamRef { tenant: tenant_name(self.catalog, tenant), stream: String::new() });
+            response.tenant_moves.push(v1::HomeMove { stream, error, ..Default::default() });
+        }
         response.moved_count = homes.values().filter(|entry| entry.error.is_empty()).count() as u64;
         response.failed_count = homes.len() as u64 - response.moved_count;
         let (mut groups, is_mirror_behind) = groups.map_err(|mut error| {
@@ -167,7 +185,8 @@ impl Transfer<'_> {
         response.moves = homes.into_values().collect();
         sort_and_truncate_moves(&mut response.moves);
         sort_and_truncate_moves(&mut response.group_moves);
-        response.changed = response.moved_count + response.moved_group_count > 0 && !self.dry_run;
+        sort_and_truncate_moves(&mut response.tenant_moves);
+        response.changed |= response.moved_count + response.moved_group_count > 0 && !self.dry_run;
         Ok(response)
     }
 
@@ -195,11 +214,42 @@ impl Transfer<'_> {
         v1::HomeMove { stream: Some(name), error, ..Default::default() }
     }
 
+    /// Returns the tenant of each selected failover domain, with an error message that is empty on success.
+    async fn move_domains(&self) -> Result<Vec<(TenantId, String)>, ApiError> {
+        let mut domains: Vec<_> = self.catalog.homes().domains().cloned().collect();
+        domains.retain(|domain| {
+            domain.home.region == self.from.id
+                && (!self.operation.is_failback()
+                    || self.is_return(self.catalog.failovers().domain_path(domain.tenant)))
+        });
+        let requested = Move { to: self.to.id, is_forced: self.operation.is_forced };
+        // A probe can take seconds, so skip it unless a forced move needs the old home.
+        let needs_probe = requested.is_forced && domains.iter().any(|domain| !domain.is_in_sync());
+        let is_home_reachable =
+            if needs_probe { is_region_reachable(self.admin, self.from.id).await } else { self.is_planned() };
+        let mut moves = Vec::new();
+        for domain in domains {
+            moves.push(async move {
+                let mut result = check_domain_move(self.catalog, &domain, requested, is_home_reachable);
+                if result.is_ok() && !self.dry_run {
+                    result = move_domain(self.admin, domain.tenant, requested).await;
+                }
+                match result {
+                    Ok(()) => Ok((domain.tenant, String::new())),
+                    Err(error) if error.reason == Reason::CatalogUnavailable => Err(error),
+                    Err(error) => Ok((domain.tenant, error.message)),
+                }
+            });
+        }
+        futures::stream::iter(moves).buffer_unordered(MAX_CONCURRENT_MOVES).try_collect().await
+    }
+
     async fn move_homes(&self) -> Result<BTreeMap<StreamId, v1::HomeMove>, ApiError> {
         let mut entries = BTreeMap::new();
         let mut movable: Vec<(Arc<StreamRow>, Option<u64>)> = Vec::new();
         for (id, home) in self.catalog.homes().iter() {
             let is_selected = home.origin.region == self.from.id
+                && self.catalog.domain_of_home_stream(id).is_none()
                 && (!self.operation.is_failback() || self.is_return(self.catalog.failovers().home_path(id)));
             let Some(stream) = self.catalog.stream(id).filter(|_| is_selected) else { continue };
             let error = match check_home_region(self.catalog, stream, self.to.name.as_str()) {

@@ -1,0 +1,241 @@
+//! Implements `SetSurvival`, which creates, changes, moves and deletes a tenant's failover domain.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
+use meridian_groups::region_inventory::conflicting_groups;
+use meridian_metadata::catalog::{
+    Catalog, CatalogChange, CommandOutcome, DomainChange, FailoverChange, FailoverDomain, FeatureLevel,
+    check_may_survive, regions_of_domain, survives_region_loss,
+};
+use meridian_types::home::Move;
+use meridian_types::{RegionId, StreamId, StreamName, TenantId, listed};
+use meridian_wire::v1::survival::Goal;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::admin::Admin;
+use crate::homes::domain_mover::{check_domain_move, move_domain, wait_for_domain};
+use crate::homes::mover::move_together;
+use crate::homes::probes::is_region_reachable;
+use crate::stream_message::region_name;
+
+const MAX_GROUPS_IN_MESSAGE: usize = 50;
+
+/// Omits deleted streams and removed regions, so that the result is valid in a request.
+pub(super) fn survival_to_wire(catalog: &Catalog, domain: &FailoverDomain) -> v1::Survival {
+    let preferred = regions_of_domain(catalog, domain.tenant)
+        .into_iter()
+        .filter(|id| domain.preferred_regions.contains(id));
+    let excluded: BTreeSet<String> =
+        domain.excluded_streams.iter().filter_map(|id| Some(catalog.stream(*id)?.name.to_string())).collect();
+    v1::Survival {
+        goal: Goal::Region.into(),
+        preferred_regions: preferred.map(|id| region_name(catalog, id)).collect(),
+        excluded_streams: excluded.into_iter().collect(),
+    }
+}
+
+pub(crate) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1::SurvivalStatus {
+    v1::SurvivalStatus {
+        home: region_name(catalog, domain.home.region),
+        moving_to: domain.pending_move.map(|pending| region_name(catalog, pending.to)).unwrap_or_default(),
+        in_sync: domain.is_in_sync() && survives_region_loss(catalog),
+    }
+}
+
+/// Implements SetSurvival. Every step is idempotent, so a repeated call completes an interrupted one.
+pub(super) async fn set_survival(
+    admin: &Admin,
+    request: v1::SetSurvivalRequest,
+) -> Result<v1::SetSurvivalResponse, ApiError> {
+    let principal = admin.gateway().authorize_tenant(&request.tenant)?;
+    admin.check_serves_reads()?;
+    admin.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await.map_err(|error| {
+        ApiError::new(Reason::CatalogUnavailable, format!("cannot change the catalog: {error}"))
+            .retry_after(CATALOG_PROPOSE_TIMEOUT)
+    })?;
+    let (catalog, tenant) = (&admin.catalog().state(), principal.tenant);
+    let update = SurvivalUpdate { admin, catalog, tenant, name: principal.tenant_name.as_str() };
+    let has_domain = catalog.homes().domain(tenant).is_some();
+    let home = if request.home.is_empty() { None } else { Some(update.find_region(&request.home)?) };
+    let mut changed = match request.survival {
+        Some(survival) if survival.goal() == Goal::Region => Box::pin(update.store(&survival, home)).await?,
+        None if has_domain && home.is_some() => false,
+        survival => {
+            if home.is_some() || survival.unwrap_or_default() != v1::Survival::default() {
+                let problem = "the only goal is --survive region, and a home, preferred regions and excluded streams require it";
+                return Err(update.error(Reason::InvalidArgument, problem));
+            }
+            let changed = has_domain && update.commit(DomainChange::Delete(true)).await?;
+            return Ok(v1::SetSurvivalResponse { changed, status: None });
+        }
+    };
+    let domain = wait_for_domain(admin, tenant, |domain| domain.pending_move.is_none()).await;
+    let domain = domain.ok_or_else(|| update.not_started_error())?;
+    if let Some(to) = home.filter(|to| *to != domain.home.region) {
+        let requested = Move { to, is_forced: false };
+        update.check_reachable(to).await?;
+        check_domain_move(catalog, &domain, requested, is_region_reachable(admin, domain.home.region).await)?;
+        Box::pin(move_domain(admin, tenant, requested)).await?;
+        changed = true;
+    }
+    let domain = wait_for_domain(admin, tenant, FailoverDomain::is_in_sync).await;
+    let domain = domain.ok_or_else(|| update.not_started_error())?;
+    if home.is_some() || !has_domain {
+        // This also waits until all reachable nodes know the outcome.
+        let keep_home = CatalogChange::from_failover_change(FailoverChange::KeepDomainHome(tenant.0));
+        Box::pin(admin.gateway().commit_change(keep_home)).await?;
+    }
+    let status = survival_status(&admin.catalog().state(), &domain);
+    if status.in_sync {
+        return Ok(v1::SetSurvivalResponse { changed, status: Some(status) });
+    }
+    let cause = match domain.is_in_sync() {
+        true => "the cluster has three regions or witnesses; add one with `meridian region add`".to_owned(),
+        false => format!("another region has caught up with region {}; check `meridian lag`", status.home),
+    };
+    let message = format!("the setting is stored, but tenant {} cannot fail over until {cause}", update.name);
+    Err(ApiError::new(Reason::DeadlineExceeded, message))
+}
+
+struct SurvivalUpdate<'a> {
+    admin: &'a Admin,
+    /// The catalog before the update.
+    catalog: &'a Catalog,
+    tenant: TenantId,
+    name: &'a str,
+}
+
+impl SurvivalUpdate<'_> {
+    fn error(&self, reason: Reason, problem: &str) -> ApiError {
+        ApiError::new(reason, format!("cannot update tenant {}: {problem}", self.name))
+    }
+
+    fn not_started_error(&self) -> ApiError {
+        let problem = "--survive region is off, because the home did not mirror the other regions in time, or another \
+                       request removed the setting; check `meridian lag` and `meridian link list`, and try again";
+        self.error(Reason::DeadlineExceeded, problem)
+    }
+
+    fn find_region(&self, name: &str) -> Result<RegionId, ApiError> {
+        let regions = regions_of_domain(self.catalog, self.tenant);
+        regions.iter().copied().find(|id| region_name(self.catalog, *id) == name).ok_or_else(|| {
+            let names = listed(regions.iter().map(|id| region_name(self.catalog, *id)));
+            self.error(
+                Reason::InvalidArgument,
+                &format!("{name:?} is not one of its active regions: {names}"),
+            )
+        })
+    }
+
+    /// Fails if a region that a move needs is down, because writes would be paused until the move times out.
+    async fn check_reachable(&self, region: RegionId) -> Result<(), ApiError> {
+        if is_region_reachable(self.admin, region).await {
+            return Ok(());
+        }
+        let problem = format!(
+            "most nodes of region {} are unreachable; start them first",
+            region_name(self.catalog, region)
+        );
+        Err(self.error(Reason::CatalogRefused, &problem))
+    }
+
+    async fn commit(&self, change: DomainChange) -> Result<bool, ApiError> {
+        let change = CatalogChange::from_domain_change(self.tenant, None, change);
+        Ok(Box::pin(self.admin.gateway().commit_change(change)).await? == CommandOutcome::HomesChanged(true))
+    }
+
+    /// Creates the domain or changes its settings. Returns whether anything changed.
+    async fn store(&self, survival: &v1::Survival, home: Option<RegionId>) -> Result<bool, ApiError> {
+        if !self.catalog.has_feature_level(FeatureLevel::V0_4) {
+            let problem = "--survive region requires feature level 14; upgrade all nodes, then run `meridian upgrade finalize`";
+            return Err(self.error(Reason::CatalogRefused, problem));
+        }
+        let current = self.catalog.homes().domain(self.tenant);
+        let (mut preferred, mut excluded) = (Vec::new(), BTreeSet::new());
+        for name in &survival.preferred_regions {
+            let region = self.find_region(name)?;
+            if preferred.contains(&region) {
+                return Err(self.error(
+                    Reason::InvalidArgument,
+                    &format!("the preferred region {name} is listed twice"),
+                ));
+            }
+            preferred.push(region);
+        }
+        for name in &survival.excluded_streams {
+            let row = StreamName::new(name.as_str())
+                .ok()
+                .and_then(|name| self.catalog.stream_by_name(self.tenant, &name));
+            // A repeated request can name a stream that has been deleted since.
+            if row.is_none() && current.is_none() {
+                return Err(self.error(
+                    Reason::InvalidArgument,
+                    &format!("the excluded stream {name:?} does not exist"),
+                ));
+            }
+            excluded.extend(row.map(|row| row.id));
+        }
+        let home = match current {
+            Some(domain) => domain.home.region,
+            None => {
+                Box::pin(self.check_new_domain(&excluded)).await?;
+                Box::pin(self.gather_homes(&excluded, home.or(preferred.first().copied()))).await?
+            }
+        };
+        let settings = v1::CatalogDomainSettings {
+            home_region: home.0.into(),
+            preferred_regions: preferred.iter().map(|region| region.0.into()).collect(),
+            excluded_streams: excluded.iter().map(|stream| stream.0).collect(),
+        };
+        self.commit(DomainChange::Put(settings)).await
+    }
+
+    async fn check_new_domain(&self, excluded: &BTreeSet<StreamId>) -> Result<(), ApiError> {
+        check_may_survive(self.catalog, self.tenant, excluded)?;
+        for region in regions_of_domain(self.catalog, self.tenant) {
+            self.check_reachable(region).await?;
+        }
+        if self.catalog.stream_count(self.tenant) == 0 {
+            return Ok(());
+        }
+        let groups = Box::pin(conflicting_groups(self.admin.groups(), self.tenant, excluded)).await?;
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let problem = format!(
+            "these groups or queues exist separately in several regions: {}{}. Delete each in all regions but one, or \
+             leave its stream out with --exclude-streams",
+            listed(groups.iter().take(MAX_GROUPS_IN_MESSAGE)),
+            if groups.len() > MAX_GROUPS_IN_MESSAGE { ", and more" } else { "" }
+        );
+        Err(self.error(Reason::CatalogRefused, &problem))
+    }
+
+    /// Moves the covered home streams to the domain's first home, and returns that region.
+    async fn gather_homes(
+        &self,
+        excluded: &BTreeSet<StreamId>,
+        requested: Option<RegionId>,
+    ) -> Result<RegionId, ApiError> {
+        let (catalog, local_region) = (self.catalog, self.admin.shard_host().local_origin().region);
+        let homes: Vec<_> = catalog
+            .streams_of(self.tenant, None)
+            .filter(|row| !excluded.contains(&row.id))
+            .filter_map(|row| Some((row, catalog.homes().get(row.id)?)))
+            .collect();
+        let most_common = regions_of_domain(catalog, self.tenant).into_iter().min_by_key(|region| {
+            let stream_count = homes.iter().filter(|(_, home)| home.origin.region == *region).count();
+            (Reverse(stream_count), *region != local_region)
+        });
+        let to = requested.or(most_common).unwrap_or(local_region);
+        let streams: Vec<_> = homes
+            .into_iter()
+            .filter(|(_, home)| home.origin.region != to || home.pending_move.is_some())
+            .map(|(row, _)| (row.clone(), None))
+            .collect();
+        let results = move_together(self.admin, &streams, Move { to, is_forced: false }).await;
+        results.into_iter().find_map(Result::err).map_or(Ok(to), Err)
+    }
+}

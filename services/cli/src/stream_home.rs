@@ -241,7 +241,7 @@ mod tests {
         let segments = vec![segment(Kind::Forced, 1200), segment(Kind::Late, 1)];
         let stream = Stream {
             settings: Some(StreamSettings { home: Some(home_in("eu", true)), ..StreamSettings::default() }),
-            home: Some(HomeStatus { term: 3, moving_to: moving_to.to_owned(), segments, voters: Vec::new() }),
+            home: Some(HomeStatus { term: 3, moving_to: moving_to.into(), segments, ..Default::default() }),
             ..Stream::default()
         };
         StreamHomeRow::from_stream(&stream).unwrap()

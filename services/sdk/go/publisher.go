@@ -50,7 +50,8 @@ type PublisherOptions struct {
 	// anyway and Ack.Regions lists fewer regions: the event is stored, and replication continues. Use Client.AwaitDurable to wait longer.
 	RegionsWithin time.Duration
 	// RepeatElsewhere controls unacknowledged events during a failover to another region. If true, they are published again in the new
-	// region, which can create duplicates. If false, they fail with PublishError.MayBeStored set.
+	// region, which can create duplicates. If false, they fail with PublishError.MayBeStored set. In a home stream whose tenant survives
+	// the loss of a region, they are always resent, and are stored once.
 	RepeatElsewhere bool
 }
 
@@ -80,6 +81,10 @@ type Publisher struct {
 	mu       sync.Mutex
 	streamID uint64
 	lanes    []*lane
+	// Whether the stream had a home when the publisher was created, or has been recreated since.
+	mayHaveHome bool
+	// Time of the first rejection for unavailability since the last acknowledgement or attempt to fail over.
+	unavailableSince time.Time
 	// Partition count used to hash keys. New partitions are included only after repartitioning.
 	keyPartitions uint32
 	// sticky is the partition for keyless events until its batch closes. scan is the partition at which the search for a ready batch
@@ -153,6 +158,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		wakeup:              make(chan struct{}, 1),
 		eventLimit:          eventSizeLimit(row.GetStream().GetSettings().GetLabels()),
 		mayBeRestricted:     row.GetStream().GetShards() != nil,
+		mayHaveHome:         row.GetStream().GetHome() != nil,
 		failoverTimeout:     regionFailoverTimeout,
 		sequenceRetryPeriod: sequenceRetryPeriod,
 		streamID:            row.GetStream().GetId(),
@@ -369,7 +375,7 @@ func (p *Publisher) onPublished(now time.Time, partition int, batch *batch, publ
 			batch.count, partition, published.GetEvents(), first.GetLane().GetPartition()))
 		return
 	}
-	p.progress, p.lastErr, p.retryableErrors, p.notFoundSince = now, nil, 0, time.Time{}
+	p.progress, p.lastErr, p.retryableErrors, p.notFoundSince, p.unavailableSince = now, nil, 0, time.Time{}, time.Time{}
 	batch.receipt.ack = Ack{
 		Lane: laneOf(first.GetLane()), Offset: first.GetOffset(), HLC: first.GetHlc(), Regions: first.GetRegions(),
 		MissingRegions: first.GetMissingRegions(), Duplicate: published.GetDuplicate(),
@@ -401,6 +407,9 @@ func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *
 	case err.excludesRegion():
 		p.onExcluded(now, batch, err)
 	case err.isRetryable():
+		if p.unavailableSince.IsZero() && err.Reason != ReasonQuotaExceeded {
+			p.unavailableSince = now
+		}
 		p.retryableErrors++
 		lane.sequenceErrors = 0
 		p.scheduleRetry(now, lane, err)

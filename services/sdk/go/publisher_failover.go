@@ -59,8 +59,18 @@ func (p *Publisher) takeExclusion() *Error {
 	return err
 }
 
-// failOver switches to the first other region that is reachable and accepts the stream's events, and returns its name.
-func (p *Publisher) failOver(from string, cause *Error) (string, bool) {
+// isCutOffFromHome reports whether the region has been rejecting batches for so long that it may be unable to reach the stream's home.
+func (p *Publisher) isCutOffFromHome(now time.Time) bool {
+	return p.mayHaveHome && !p.unavailableSince.IsZero() && now.Sub(p.unavailableSince) >= p.failoverTimeout
+}
+
+// failOver switches to the first other region that is reachable and accepts the stream's events, and returns its name. Unless the current
+// region is lost, it switches only if no event can fail or be duplicated.
+func (p *Publisher) failOver(from string, cause *Error, isLost bool) (string, bool) {
+	p.mu.Lock()
+	p.unavailableSince = time.Time{}
+	mayHaveHome := p.mayHaveHome
+	p.mu.Unlock()
 	for _, node := range p.client.nodes.outsideRegion(from) {
 		topology, err := p.client.fetchTopology(p.ctx, node)
 		region, _ := p.client.nodes.regionOf(node)
@@ -71,14 +81,38 @@ func (p *Publisher) failOver(from string, cause *Error) (string, bool) {
 			p.checkRegion(node, region, meridianv1.StreamRegion_STATE_ACTIVE) != nil {
 			continue
 		}
+		var stream *meridianv1.Stream
+		if mayHaveHome {
+			var lookupErr error
+			if stream, lookupErr = p.fetchStream(node); lookupErr != nil {
+				continue
+			}
+		}
+		// The tenant's home recognises a retried batch, whichever region forwards it.
+		keepsSessions := stream.GetHome().GetFailsOverWithTenant() && !stream.GetSettings().GetHome().GetGlobalOrder()
+		if !keepsSessions && !isLost {
+			break
+		}
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.excludedBy = nil
-		p.startSwitch(&logSwitch{partitions: p.keyPartitions, cause: cause, republish: p.options.RepeatElsewhere})
-		p.repartition(time.Now())
+		if !keepsSessions {
+			p.startSwitch(&logSwitch{partitions: p.keyPartitions, cause: cause, republish: p.options.RepeatElsewhere})
+			p.repartition(time.Now())
+		}
 		return region, true
 	}
 	return "", false
+}
+
+func (p *Publisher) fetchStream(target *node) (*meridianv1.Stream, error) {
+	ctx, cancel := context.WithTimeout(p.ctx, attemptTimeout)
+	defer cancel()
+	request, response := &meridianv1.GetStreamRequest{Stream: p.stream}, &meridianv1.GetStreamResponse{}
+	if err := p.client.attempt(ctx, target, meridianv1.StreamService_GetStream_FullMethodName, request, response, nil); err != nil {
+		return nil, err
+	}
+	return response.GetStream(), nil
 }
 
 // checkRegion returns an error unless the stream is unrestricted, or the node's region has one of the states. It keeps the events of a
@@ -87,14 +121,12 @@ func (p *Publisher) checkRegion(target *node, region string, states ...meridianv
 	if !p.mayBeRestricted {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(p.ctx, attemptTimeout)
-	defer cancel()
-	request, response := &meridianv1.GetStreamRequest{Stream: p.stream}, &meridianv1.GetStreamResponse{}
-	if err := p.client.attempt(ctx, target, meridianv1.StreamService_GetStream_FullMethodName, request, response, nil); err != nil {
+	stream, err := p.fetchStream(target)
+	if err != nil {
 		return err
 	}
 	var allowed []string
-	for _, row := range response.GetStream().GetRegions() {
+	for _, row := range stream.GetRegions() {
 		if row.GetName() == region && slices.Contains(states, row.GetState()) {
 			return nil
 		}

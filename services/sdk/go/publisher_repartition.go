@@ -53,7 +53,7 @@ func (p *Publisher) onRecreated(now time.Time, lane *lane, err *Error) {
 	case id == 0 || partitions == 0 || partitions > maxPartitions:
 		p.failAll(now, protocolError("%v (the stream's current ID or partition count is missing or invalid)", err))
 	case id > p.streamID:
-		p.streamID = id
+		p.streamID, p.mayHaveHome = id, true
 		p.startSwitch(&logSwitch{partitions: uint32(partitions), cause: err})
 	case !lane.isLeaving:
 		// The node is lagging and does not know the new stream yet.

@@ -62,7 +62,7 @@ func (p *Publisher) run() {
 		last := errorOf(err, nil)
 		if !last.excludesRegion() {
 			last = p.client.handleError(node, last, sentKey)
-		} else if other, found := p.failOver(region, last); found {
+		} else if other, found := p.failOver(region, last, true); found {
 			region, wait, lostSince = other, backoff{}, time.Time{}
 			continue
 		}
@@ -76,6 +76,7 @@ func (p *Publisher) run() {
 			p.failPending(time.Now(), last)
 		}
 		p.checkProgress(time.Now())
+		isCutOff := p.isCutOffFromHome(time.Now())
 		p.mu.Unlock()
 		if hasResponse {
 			wait, lostSince = backoff{}, time.Time{}
@@ -84,8 +85,8 @@ func (p *Publisher) run() {
 		} else if lostSince.IsZero() {
 			lostSince = time.Now()
 		}
-		if !lostSince.IsZero() && time.Since(lostSince) >= p.failoverTimeout {
-			if other, found := p.failOver(region, last); found {
+		if isLost := !lostSince.IsZero() && time.Since(lostSince) >= p.failoverTimeout; isLost || isCutOff {
+			if other, found := p.failOver(region, last, isLost); found {
 				region, lostSince = other, time.Time{}
 				continue
 			}
@@ -208,7 +209,7 @@ func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan
 			}
 			continue
 		}
-		if p.retryableErrors >= maxRetryableErrors && len(p.attempts) == 0 {
+		if p.retryableErrors >= maxRetryableErrors && len(p.attempts) == 0 || p.isCutOffFromHome(now) {
 			last := asRetryable(p.lastErr)
 			p.mu.Unlock()
 			return last

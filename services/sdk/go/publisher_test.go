@@ -45,6 +45,9 @@ type fakeNode struct {
 	// If set, the node rejects batches as a region does that is being removed.
 	isClosed      atomic.Bool
 	streamRegions []*meridianv1.StreamRegion
+	home          *meridianv1.HomeStatus
+	// If set, the node stores batches, but reports that it could not confirm them.
+	isCutOff bool
 }
 
 // invalidValue violates the contract of a fakeNode's stream.
@@ -63,7 +66,7 @@ type fakeBatch struct {
 func (n *fakeNode) GetStream(context.Context, *meridianv1.GetStreamRequest) (*meridianv1.GetStreamResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	stream := &meridianv1.Stream{Id: 1, Regions: n.streamRegions, Settings: &meridianv1.StreamSettings{Partitions: n.partitions}}
+	stream := &meridianv1.Stream{Id: 1, Home: n.home, Regions: n.streamRegions, Settings: &meridianv1.StreamSettings{Partitions: n.partitions}}
 	if n.streamRegions != nil {
 		stream.Shards = &meridianv1.ShardRange{First: 1024, Count: 1}
 	}
@@ -106,6 +109,9 @@ func (n *fakeNode) PublishBatches(stream grpc.BidiStreamingServer[meridianv1.Pub
 		}
 		n.mu.Lock()
 		response := n.appendBatch(request)
+		if n.isCutOff {
+			response.Result = &meridianv1.PublishBatchesResponse_Error{Error: &meridianv1.Error{Reason: ReasonNotReady, Code: uint32(codes.Unavailable)}}
+		}
 		breaks := n.injectFault(40)
 		n.mu.Unlock()
 		if n.restartAfterNext.Swap(false) {

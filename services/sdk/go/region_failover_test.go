@@ -196,6 +196,21 @@ func publisherFor(t *testing.T, nodes ...*fakeNode) *Publisher {
 	return publisher
 }
 
+func TestPublisherKeepsItsSessionWhenItLeavesCutOffRegion(t *testing.T) {
+	us, eu := newReliableNode(1, "us"), newReliableNode(1, "eu")
+	home := &meridianv1.HomeStatus{FailsOverWithTenant: true}
+	us.home, eu.home, us.isCutOff = home, home, true
+	publisher := publisherFor(t, us, eu)
+	publisher.failoverTimeout = 50 * time.Millisecond
+	if err := publishNumbers(t, publisher, 0, 3); err != nil {
+		t.Fatal(err)
+	}
+	// Only the first session has the producer ID 1.
+	if inEU := eu.numbers(t); !slices.Equal(inEU, []int{0, 1, 2}) || eu.producers > 0 || len(eu.lanes[0].known[1]) != 3 {
+		t.Errorf("eu holds %v, from the producers %v", inEU, eu.lanes[0].known)
+	}
+}
+
 func TestPublisherLeavesDrainingRegionWithoutErrors(t *testing.T) {
 	us, eu := newReliableNode(1, "us"), newReliableNode(1, "eu")
 	publisher := publisherFor(t, us, eu)

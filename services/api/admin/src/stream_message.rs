@@ -37,7 +37,7 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
             .shard_set_shards
             .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),
         regions: regions_to_wire(catalog, row.shard_set_shards),
-        home: catalog.homes().home_of_any_stream(row.id).map(|home| home_status(catalog, home)),
+        home: catalog.homes().home_of_any_stream(row.id).map(|home| home_status(catalog, row, home)),
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::Ho
     })
 }
 
-fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
+fn home_status(catalog: &Catalog, row: &StreamRow, home: &StreamHome) -> v1::HomeStatus {
     let segments = home.segments.iter().zip(home.segment_lengths());
     let segments: Vec<_> = segments.filter(|(segment, _)| !home.is_ordered() && !segment.is_hole()).collect();
     let omitted_count = segments.len().saturating_sub(MAX_LISTED_HOME_SEGMENTS);
@@ -73,6 +73,7 @@ fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
             .unwrap_or_default(),
         segments: segments.collect(),
         voters: home.voters.iter().map(|voter| region_name(catalog, voter.region)).collect(),
+        fails_over_with_tenant: catalog.domain_of(row.id).is_some(),
     }
 }
 

@@ -24,6 +24,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Values of `goal`.
+type Survival_Goal int32
+
+const (
+	// Each stream's own settings apply.
+	Survival_GOAL_UNSPECIFIED Survival_Goal = 0
+	// The loss of any one region.
+	Survival_GOAL_REGION Survival_Goal = 1
+)
+
+// Enum value maps for Survival_Goal.
+var (
+	Survival_Goal_name = map[int32]string{
+		0: "GOAL_UNSPECIFIED",
+		1: "GOAL_REGION",
+	}
+	Survival_Goal_value = map[string]int32{
+		"GOAL_UNSPECIFIED": 0,
+		"GOAL_REGION":      1,
+	}
+)
+
+func (x Survival_Goal) Enum() *Survival_Goal {
+	p := new(Survival_Goal)
+	*p = x
+	return p
+}
+
+func (x Survival_Goal) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Survival_Goal) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_access_proto_enumTypes[0].Descriptor()
+}
+
+func (Survival_Goal) Type() protoreflect.EnumType {
+	return &file_meridian_v1_access_proto_enumTypes[0]
+}
+
+func (x Survival_Goal) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Survival_Goal.Descriptor instead.
+func (Survival_Goal) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5, 0}
+}
+
 // Request message for `WhoAmI`.
 type WhoAmIRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -317,8 +366,12 @@ type Tenant struct {
 	Regions []*StreamRegion `protobuf:"bytes,50,rep,name=regions,proto3" json:"regions,omitempty"`
 	// Unset if the tenant has none.
 	KafkaDefaults *KafkaDefaults `protobuf:"bytes,55,opt,name=kafka_defaults,json=kafkaDefaults,proto3" json:"kafka_defaults,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Unset unless the tenant survives the loss of a region.
+	Survival *Survival `protobuf:"bytes,56,opt,name=survival,proto3" json:"survival,omitempty"`
+	// Set together with `survival`.
+	SurvivalStatus *SurvivalStatus `protobuf:"bytes,57,opt,name=survival_status,json=survivalStatus,proto3" json:"survival_status,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Tenant) Reset() {
@@ -372,6 +425,266 @@ func (x *Tenant) GetKafkaDefaults() *KafkaDefaults {
 	return nil
 }
 
+func (x *Tenant) GetSurvival() *Survival {
+	if x != nil {
+		return x.Survival
+	}
+	return nil
+}
+
+func (x *Tenant) GetSurvivalStatus() *SurvivalStatus {
+	if x != nil {
+		return x.SurvivalStatus
+	}
+	return nil
+}
+
+// The failure that a tenant's acknowledged writes survive.
+type Survival struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Goal  Survival_Goal          `protobuf:"varint,1,opt,name=goal,proto3,enum=meridian.v1.Survival_Goal" json:"goal,omitempty"`
+	// The regions that take over first, in order.
+	PreferredRegions []string `protobuf:"bytes,2,rep,name=preferred_regions,json=preferredRegions,proto3" json:"preferred_regions,omitempty"`
+	// Existing streams that the goal does not cover. Cannot change while the goal is set.
+	ExcludedStreams []string `protobuf:"bytes,3,rep,name=excluded_streams,json=excludedStreams,proto3" json:"excluded_streams,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *Survival) Reset() {
+	*x = Survival{}
+	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Survival) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Survival) ProtoMessage() {}
+
+func (x *Survival) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Survival.ProtoReflect.Descriptor instead.
+func (*Survival) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Survival) GetGoal() Survival_Goal {
+	if x != nil {
+		return x.Goal
+	}
+	return Survival_GOAL_UNSPECIFIED
+}
+
+func (x *Survival) GetPreferredRegions() []string {
+	if x != nil {
+		return x.PreferredRegions
+	}
+	return nil
+}
+
+func (x *Survival) GetExcludedStreams() []string {
+	if x != nil {
+		return x.ExcludedStreams
+	}
+	return nil
+}
+
+// The state of a tenant that survives the loss of a region.
+type SurvivalStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The region that orders the tenant's writes.
+	Home string `protobuf:"bytes,1,opt,name=home,proto3" json:"home,omitempty"`
+	// The next home, during a move.
+	MovingTo string `protobuf:"bytes,2,opt,name=moving_to,json=movingTo,proto3" json:"moving_to,omitempty"`
+	// Whether another region has every acknowledged write. If not, the tenant cannot fail over.
+	InSync        bool `protobuf:"varint,3,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SurvivalStatus) Reset() {
+	*x = SurvivalStatus{}
+	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SurvivalStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SurvivalStatus) ProtoMessage() {}
+
+func (x *SurvivalStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SurvivalStatus.ProtoReflect.Descriptor instead.
+func (*SurvivalStatus) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SurvivalStatus) GetHome() string {
+	if x != nil {
+		return x.Home
+	}
+	return ""
+}
+
+func (x *SurvivalStatus) GetMovingTo() string {
+	if x != nil {
+		return x.MovingTo
+	}
+	return ""
+}
+
+func (x *SurvivalStatus) GetInSync() bool {
+	if x != nil {
+		return x.InSync
+	}
+	return false
+}
+
+// Request message for `SetSurvival`.
+type SetSurvivalRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the tenant. If empty, the principal's default tenant is used.
+	Tenant   string    `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Survival *Survival `protobuf:"bytes,2,opt,name=survival,proto3" json:"survival,omitempty"`
+	// Moves the tenant's home to this region. If empty, the home stays. The first home is then the first preferred
+	// region, or else the home of most of the tenant's streams, or else the region that receives the request.
+	Home          string `protobuf:"bytes,3,opt,name=home,proto3" json:"home,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetSurvivalRequest) Reset() {
+	*x = SetSurvivalRequest{}
+	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetSurvivalRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetSurvivalRequest) ProtoMessage() {}
+
+func (x *SetSurvivalRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetSurvivalRequest.ProtoReflect.Descriptor instead.
+func (*SetSurvivalRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *SetSurvivalRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *SetSurvivalRequest) GetSurvival() *Survival {
+	if x != nil {
+		return x.Survival
+	}
+	return nil
+}
+
+func (x *SetSurvivalRequest) GetHome() string {
+	if x != nil {
+		return x.Home
+	}
+	return ""
+}
+
+// Response message for `SetSurvival`.
+type SetSurvivalResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the tenant already had this setting and home.
+	Changed bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	// Unset if the goal was removed.
+	Status        *SurvivalStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetSurvivalResponse) Reset() {
+	*x = SetSurvivalResponse{}
+	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetSurvivalResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetSurvivalResponse) ProtoMessage() {}
+
+func (x *SetSurvivalResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetSurvivalResponse.ProtoReflect.Descriptor instead.
+func (*SetSurvivalResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *SetSurvivalResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+func (x *SetSurvivalResponse) GetStatus() *SurvivalStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
 // Defaults for the topics and consumer groups that Kafka clients create.
 type KafkaDefaults struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -390,7 +703,7 @@ type KafkaDefaults struct {
 
 func (x *KafkaDefaults) Reset() {
 	*x = KafkaDefaults{}
-	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	mi := &file_meridian_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -402,7 +715,7 @@ func (x *KafkaDefaults) String() string {
 func (*KafkaDefaults) ProtoMessage() {}
 
 func (x *KafkaDefaults) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	mi := &file_meridian_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -415,7 +728,7 @@ func (x *KafkaDefaults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaDefaults.ProtoReflect.Descriptor instead.
 func (*KafkaDefaults) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KafkaDefaults) GetHomeTopics() bool {
@@ -458,7 +771,7 @@ type SetKafkaDefaultsRequest struct {
 
 func (x *SetKafkaDefaultsRequest) Reset() {
 	*x = SetKafkaDefaultsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	mi := &file_meridian_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -470,7 +783,7 @@ func (x *SetKafkaDefaultsRequest) String() string {
 func (*SetKafkaDefaultsRequest) ProtoMessage() {}
 
 func (x *SetKafkaDefaultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	mi := &file_meridian_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -483,7 +796,7 @@ func (x *SetKafkaDefaultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKafkaDefaultsRequest.ProtoReflect.Descriptor instead.
 func (*SetKafkaDefaultsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SetKafkaDefaultsRequest) GetTenant() string {
@@ -511,7 +824,7 @@ type SetKafkaDefaultsResponse struct {
 
 func (x *SetKafkaDefaultsResponse) Reset() {
 	*x = SetKafkaDefaultsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	mi := &file_meridian_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -523,7 +836,7 @@ func (x *SetKafkaDefaultsResponse) String() string {
 func (*SetKafkaDefaultsResponse) ProtoMessage() {}
 
 func (x *SetKafkaDefaultsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	mi := &file_meridian_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -536,7 +849,7 @@ func (x *SetKafkaDefaultsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKafkaDefaultsResponse.ProtoReflect.Descriptor instead.
 func (*SetKafkaDefaultsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SetKafkaDefaultsResponse) GetChanged() bool {
@@ -559,7 +872,7 @@ type SetTenantRegionsRequest struct {
 
 func (x *SetTenantRegionsRequest) Reset() {
 	*x = SetTenantRegionsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	mi := &file_meridian_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -571,7 +884,7 @@ func (x *SetTenantRegionsRequest) String() string {
 func (*SetTenantRegionsRequest) ProtoMessage() {}
 
 func (x *SetTenantRegionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	mi := &file_meridian_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -584,7 +897,7 @@ func (x *SetTenantRegionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTenantRegionsRequest.ProtoReflect.Descriptor instead.
 func (*SetTenantRegionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SetTenantRegionsRequest) GetName() string {
@@ -610,7 +923,7 @@ type SetTenantRegionsResponse struct {
 
 func (x *SetTenantRegionsResponse) Reset() {
 	*x = SetTenantRegionsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[9]
+	mi := &file_meridian_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -622,7 +935,7 @@ func (x *SetTenantRegionsResponse) String() string {
 func (*SetTenantRegionsResponse) ProtoMessage() {}
 
 func (x *SetTenantRegionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[9]
+	mi := &file_meridian_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -635,7 +948,7 @@ func (x *SetTenantRegionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTenantRegionsResponse.ProtoReflect.Descriptor instead.
 func (*SetTenantRegionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 // Request message for `CreateTenant`.
@@ -648,7 +961,7 @@ type CreateTenantRequest struct {
 
 func (x *CreateTenantRequest) Reset() {
 	*x = CreateTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[10]
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -660,7 +973,7 @@ func (x *CreateTenantRequest) String() string {
 func (*CreateTenantRequest) ProtoMessage() {}
 
 func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[10]
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -673,7 +986,7 @@ func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantRequest.ProtoReflect.Descriptor instead.
 func (*CreateTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CreateTenantRequest) GetName() string {
@@ -694,7 +1007,7 @@ type CreateTenantResponse struct {
 
 func (x *CreateTenantResponse) Reset() {
 	*x = CreateTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[11]
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -706,7 +1019,7 @@ func (x *CreateTenantResponse) String() string {
 func (*CreateTenantResponse) ProtoMessage() {}
 
 func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[11]
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -719,7 +1032,7 @@ func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantResponse.ProtoReflect.Descriptor instead.
 func (*CreateTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CreateTenantResponse) GetCreated() bool {
@@ -742,7 +1055,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[12]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -754,7 +1067,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[12]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -767,7 +1080,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListTenantsRequest) GetPageSize() uint32 {
@@ -796,7 +1109,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[13]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -808,7 +1121,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[13]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -821,7 +1134,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -848,7 +1161,7 @@ type DeleteTenantRequest struct {
 
 func (x *DeleteTenantRequest) Reset() {
 	*x = DeleteTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -860,7 +1173,7 @@ func (x *DeleteTenantRequest) String() string {
 func (*DeleteTenantRequest) ProtoMessage() {}
 
 func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -873,7 +1186,7 @@ func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteTenantRequest) GetName() string {
@@ -894,7 +1207,7 @@ type DeleteTenantResponse struct {
 
 func (x *DeleteTenantResponse) Reset() {
 	*x = DeleteTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -906,7 +1219,7 @@ func (x *DeleteTenantResponse) String() string {
 func (*DeleteTenantResponse) ProtoMessage() {}
 
 func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -919,7 +1232,7 @@ func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteTenantResponse) GetDeleted() bool {
@@ -943,7 +1256,7 @@ type ServiceAccount struct {
 
 func (x *ServiceAccount) Reset() {
 	*x = ServiceAccount{}
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -955,7 +1268,7 @@ func (x *ServiceAccount) String() string {
 func (*ServiceAccount) ProtoMessage() {}
 
 func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -968,7 +1281,7 @@ func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServiceAccount.ProtoReflect.Descriptor instead.
 func (*ServiceAccount) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ServiceAccount) GetName() string {
@@ -1008,7 +1321,7 @@ type CreateServiceAccountRequest struct {
 
 func (x *CreateServiceAccountRequest) Reset() {
 	*x = CreateServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1020,7 +1333,7 @@ func (x *CreateServiceAccountRequest) String() string {
 func (*CreateServiceAccountRequest) ProtoMessage() {}
 
 func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1033,7 +1346,7 @@ func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CreateServiceAccountRequest) GetName() string {
@@ -1068,7 +1381,7 @@ type CreateServiceAccountResponse struct {
 
 func (x *CreateServiceAccountResponse) Reset() {
 	*x = CreateServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1080,7 +1393,7 @@ func (x *CreateServiceAccountResponse) String() string {
 func (*CreateServiceAccountResponse) ProtoMessage() {}
 
 func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1093,7 +1406,7 @@ func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CreateServiceAccountResponse) GetChanged() bool {
@@ -1116,7 +1429,7 @@ type ListServiceAccountsRequest struct {
 
 func (x *ListServiceAccountsRequest) Reset() {
 	*x = ListServiceAccountsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1128,7 +1441,7 @@ func (x *ListServiceAccountsRequest) String() string {
 func (*ListServiceAccountsRequest) ProtoMessage() {}
 
 func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1141,7 +1454,7 @@ func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsRequest.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListServiceAccountsRequest) GetPageSize() uint32 {
@@ -1170,7 +1483,7 @@ type ListServiceAccountsResponse struct {
 
 func (x *ListServiceAccountsResponse) Reset() {
 	*x = ListServiceAccountsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1495,7 @@ func (x *ListServiceAccountsResponse) String() string {
 func (*ListServiceAccountsResponse) ProtoMessage() {}
 
 func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1508,7 @@ func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsResponse.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListServiceAccountsResponse) GetServiceAccounts() []*ServiceAccount {
@@ -1223,7 +1536,7 @@ type DeleteServiceAccountRequest struct {
 
 func (x *DeleteServiceAccountRequest) Reset() {
 	*x = DeleteServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1235,7 +1548,7 @@ func (x *DeleteServiceAccountRequest) String() string {
 func (*DeleteServiceAccountRequest) ProtoMessage() {}
 
 func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1248,7 +1561,7 @@ func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteServiceAccountRequest) GetName() string {
@@ -1269,7 +1582,7 @@ type DeleteServiceAccountResponse struct {
 
 func (x *DeleteServiceAccountResponse) Reset() {
 	*x = DeleteServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1281,7 +1594,7 @@ func (x *DeleteServiceAccountResponse) String() string {
 func (*DeleteServiceAccountResponse) ProtoMessage() {}
 
 func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1294,7 +1607,7 @@ func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteServiceAccountResponse) GetDeleted() bool {
@@ -1319,7 +1632,7 @@ type HomeTenant struct {
 
 func (x *HomeTenant) Reset() {
 	*x = HomeTenant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1331,7 +1644,7 @@ func (x *HomeTenant) String() string {
 func (*HomeTenant) ProtoMessage() {}
 
 func (x *HomeTenant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1344,7 +1657,7 @@ func (x *HomeTenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeTenant.ProtoReflect.Descriptor instead.
 func (*HomeTenant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *HomeTenant) GetPrincipal() string {
@@ -1379,7 +1692,7 @@ type SetHomeTenantRequest struct {
 
 func (x *SetHomeTenantRequest) Reset() {
 	*x = SetHomeTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1391,7 +1704,7 @@ func (x *SetHomeTenantRequest) String() string {
 func (*SetHomeTenantRequest) ProtoMessage() {}
 
 func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1404,7 +1717,7 @@ func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantRequest.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SetHomeTenantRequest) GetHomeTenant() *HomeTenant {
@@ -1425,7 +1738,7 @@ type SetHomeTenantResponse struct {
 
 func (x *SetHomeTenantResponse) Reset() {
 	*x = SetHomeTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1750,7 @@ func (x *SetHomeTenantResponse) String() string {
 func (*SetHomeTenantResponse) ProtoMessage() {}
 
 func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1763,7 @@ func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantResponse.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SetHomeTenantResponse) GetChanged() bool {
@@ -1473,7 +1786,7 @@ type ListHomeTenantsRequest struct {
 
 func (x *ListHomeTenantsRequest) Reset() {
 	*x = ListHomeTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1485,7 +1798,7 @@ func (x *ListHomeTenantsRequest) String() string {
 func (*ListHomeTenantsRequest) ProtoMessage() {}
 
 func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1498,7 +1811,7 @@ func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListHomeTenantsRequest) GetPageSize() uint32 {
@@ -1527,7 +1840,7 @@ type ListHomeTenantsResponse struct {
 
 func (x *ListHomeTenantsResponse) Reset() {
 	*x = ListHomeTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1539,7 +1852,7 @@ func (x *ListHomeTenantsResponse) String() string {
 func (*ListHomeTenantsResponse) ProtoMessage() {}
 
 func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1552,7 +1865,7 @@ func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListHomeTenantsResponse) GetHomeTenants() []*HomeTenant {
@@ -1588,7 +1901,7 @@ type ApiKey struct {
 
 func (x *ApiKey) Reset() {
 	*x = ApiKey{}
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1913,7 @@ func (x *ApiKey) String() string {
 func (*ApiKey) ProtoMessage() {}
 
 func (x *ApiKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1926,7 @@ func (x *ApiKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiKey.ProtoReflect.Descriptor instead.
 func (*ApiKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ApiKey) GetId() string {
@@ -1664,7 +1977,7 @@ type CreateApiKeyRequest struct {
 
 func (x *CreateApiKeyRequest) Reset() {
 	*x = CreateApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1676,7 +1989,7 @@ func (x *CreateApiKeyRequest) String() string {
 func (*CreateApiKeyRequest) ProtoMessage() {}
 
 func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1689,7 +2002,7 @@ func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateApiKeyRequest) GetPrincipal() string {
@@ -1718,7 +2031,7 @@ type CreateApiKeyResponse struct {
 
 func (x *CreateApiKeyResponse) Reset() {
 	*x = CreateApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1730,7 +2043,7 @@ func (x *CreateApiKeyResponse) String() string {
 func (*CreateApiKeyResponse) ProtoMessage() {}
 
 func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1743,7 +2056,7 @@ func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateApiKeyResponse) GetKey() *ApiKey {
@@ -1773,7 +2086,7 @@ type ListApiKeysRequest struct {
 
 func (x *ListApiKeysRequest) Reset() {
 	*x = ListApiKeysRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1785,7 +2098,7 @@ func (x *ListApiKeysRequest) String() string {
 func (*ListApiKeysRequest) ProtoMessage() {}
 
 func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1798,7 +2111,7 @@ func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListApiKeysRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListApiKeysRequest) GetPageSize() uint32 {
@@ -1827,7 +2140,7 @@ type ListApiKeysResponse struct {
 
 func (x *ListApiKeysResponse) Reset() {
 	*x = ListApiKeysResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1839,7 +2152,7 @@ func (x *ListApiKeysResponse) String() string {
 func (*ListApiKeysResponse) ProtoMessage() {}
 
 func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1852,7 +2165,7 @@ func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListApiKeysResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListApiKeysResponse) GetKeys() []*ApiKey {
@@ -1880,7 +2193,7 @@ type RevokeApiKeyRequest struct {
 
 func (x *RevokeApiKeyRequest) Reset() {
 	*x = RevokeApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1892,7 +2205,7 @@ func (x *RevokeApiKeyRequest) String() string {
 func (*RevokeApiKeyRequest) ProtoMessage() {}
 
 func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1905,7 +2218,7 @@ func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RevokeApiKeyRequest) GetId() string {
@@ -1926,7 +2239,7 @@ type RevokeApiKeyResponse struct {
 
 func (x *RevokeApiKeyResponse) Reset() {
 	*x = RevokeApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1938,7 +2251,7 @@ func (x *RevokeApiKeyResponse) String() string {
 func (*RevokeApiKeyResponse) ProtoMessage() {}
 
 func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1951,7 +2264,7 @@ func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RevokeApiKeyResponse) GetRevoked() bool {
@@ -1973,7 +2286,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1985,7 +2298,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1998,7 +2311,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Grant) GetPrincipal() string {
@@ -2032,7 +2345,7 @@ type CreateGrantRequest struct {
 
 func (x *CreateGrantRequest) Reset() {
 	*x = CreateGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2044,7 +2357,7 @@ func (x *CreateGrantRequest) String() string {
 func (*CreateGrantRequest) ProtoMessage() {}
 
 func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2057,7 +2370,7 @@ func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantRequest.ProtoReflect.Descriptor instead.
 func (*CreateGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CreateGrantRequest) GetGrant() *Grant {
@@ -2078,7 +2391,7 @@ type CreateGrantResponse struct {
 
 func (x *CreateGrantResponse) Reset() {
 	*x = CreateGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[37]
+	mi := &file_meridian_v1_access_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2090,7 +2403,7 @@ func (x *CreateGrantResponse) String() string {
 func (*CreateGrantResponse) ProtoMessage() {}
 
 func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[37]
+	mi := &file_meridian_v1_access_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2103,7 +2416,7 @@ func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantResponse.ProtoReflect.Descriptor instead.
 func (*CreateGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *CreateGrantResponse) GetCreated() bool {
@@ -2126,7 +2439,7 @@ type ListGrantsRequest struct {
 
 func (x *ListGrantsRequest) Reset() {
 	*x = ListGrantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[38]
+	mi := &file_meridian_v1_access_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2138,7 +2451,7 @@ func (x *ListGrantsRequest) String() string {
 func (*ListGrantsRequest) ProtoMessage() {}
 
 func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[38]
+	mi := &file_meridian_v1_access_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2151,7 +2464,7 @@ func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsRequest.ProtoReflect.Descriptor instead.
 func (*ListGrantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListGrantsRequest) GetPageSize() uint32 {
@@ -2180,7 +2493,7 @@ type ListGrantsResponse struct {
 
 func (x *ListGrantsResponse) Reset() {
 	*x = ListGrantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[39]
+	mi := &file_meridian_v1_access_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2505,7 @@ func (x *ListGrantsResponse) String() string {
 func (*ListGrantsResponse) ProtoMessage() {}
 
 func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[39]
+	mi := &file_meridian_v1_access_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2518,7 @@ func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsResponse.ProtoReflect.Descriptor instead.
 func (*ListGrantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListGrantsResponse) GetGrants() []*Grant {
@@ -2232,7 +2545,7 @@ type DeleteGrantRequest struct {
 
 func (x *DeleteGrantRequest) Reset() {
 	*x = DeleteGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[40]
+	mi := &file_meridian_v1_access_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2557,7 @@ func (x *DeleteGrantRequest) String() string {
 func (*DeleteGrantRequest) ProtoMessage() {}
 
 func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[40]
+	mi := &file_meridian_v1_access_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2570,7 @@ func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DeleteGrantRequest) GetGrant() *Grant {
@@ -2278,7 +2591,7 @@ type DeleteGrantResponse struct {
 
 func (x *DeleteGrantResponse) Reset() {
 	*x = DeleteGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[41]
+	mi := &file_meridian_v1_access_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2290,7 +2603,7 @@ func (x *DeleteGrantResponse) String() string {
 func (*DeleteGrantResponse) ProtoMessage() {}
 
 func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[41]
+	mi := &file_meridian_v1_access_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2303,7 +2616,7 @@ func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DeleteGrantResponse) GetDeleted() bool {
@@ -2339,11 +2652,31 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x13CheckAccessResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\x12#\n" +
-	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\x94\x01\n" +
+	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\x8d\x02\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\aregions\x182 \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12A\n" +
-	"\x0ekafka_defaults\x187 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\rkafkaDefaults\"\xab\x01\n" +
+	"\x0ekafka_defaults\x187 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\rkafkaDefaults\x121\n" +
+	"\bsurvival\x188 \x01(\v2\x15.meridian.v1.SurvivalR\bsurvival\x12D\n" +
+	"\x0fsurvival_status\x189 \x01(\v2\x1b.meridian.v1.SurvivalStatusR\x0esurvivalStatus\"\xc1\x01\n" +
+	"\bSurvival\x12.\n" +
+	"\x04goal\x18\x01 \x01(\x0e2\x1a.meridian.v1.Survival.GoalR\x04goal\x12+\n" +
+	"\x11preferred_regions\x18\x02 \x03(\tR\x10preferredRegions\x12)\n" +
+	"\x10excluded_streams\x18\x03 \x03(\tR\x0fexcludedStreams\"-\n" +
+	"\x04Goal\x12\x14\n" +
+	"\x10GOAL_UNSPECIFIED\x10\x00\x12\x0f\n" +
+	"\vGOAL_REGION\x10\x01\"Z\n" +
+	"\x0eSurvivalStatus\x12\x12\n" +
+	"\x04home\x18\x01 \x01(\tR\x04home\x12\x1b\n" +
+	"\tmoving_to\x18\x02 \x01(\tR\bmovingTo\x12\x17\n" +
+	"\ain_sync\x18\x03 \x01(\bR\x06inSync\"s\n" +
+	"\x12SetSurvivalRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x121\n" +
+	"\bsurvival\x18\x02 \x01(\v2\x15.meridian.v1.SurvivalR\bsurvival\x12\x12\n" +
+	"\x04home\x18\x03 \x01(\tR\x04home\"d\n" +
+	"\x13SetSurvivalResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\x123\n" +
+	"\x06status\x18\x02 \x01(\v2\x1b.meridian.v1.SurvivalStatusR\x06status\"\xab\x01\n" +
 	"\rKafkaDefaults\x12\x1f\n" +
 	"\vhome_topics\x18\x01 \x01(\bR\n" +
 	"homeTopics\x12-\n" +
@@ -2454,7 +2787,7 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x12DeleteGrantRequest\x12(\n" +
 	"\x05grant\x18\x01 \x01(\v2\x12.meridian.v1.GrantR\x05grant\"/\n" +
 	"\x13DeleteGrantResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted2\xf2\x13\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted2\x8c\x15\n" +
 	"\rAccessService\x12I\n" +
 	"\x06WhoAmI\x12\x1a.meridian.v1.WhoAmIRequest\x1a\x1b.meridian.v1.WhoAmIResponse\"\x06ڑ$\x02\b\x01\x12X\n" +
 	"\vCheckAccess\x12\x1f.meridian.v1.CheckAccessRequest\x1a .meridian.v1.CheckAccessResponse\"\x06ڑ$\x02\b\x01\x12\x8d\x01\n" +
@@ -2464,7 +2797,10 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\rtenant {name}\x12\aregions\x12\xa0\x01\n" +
 	"\x10SetKafkaDefaults\x12$.meridian.v1.SetKafkaDefaultsRequest\x1a%.meridian.v1.SetKafkaDefaultsResponse\"?ڑ$\x18\x12\x0emanage-streams\x1a\x06tenant\xe2\x91$\x1f\n" +
 	"\b{tenant}\x12\n" +
-	"defaults.**\achanged\x12b\n" +
+	"defaults.**\achanged\x12\x97\x01\n" +
+	"\vSetSurvival\x12\x1f.meridian.v1.SetSurvivalRequest\x1a .meridian.v1.SetSurvivalResponse\"Eڑ$\x18\x12\x0emanage-streams\x1a\x06tenant\xe2\x91$%\n" +
+	"\b{tenant}\x12\n" +
+	"survival.*\x12\x04home*\achanged\x12b\n" +
 	"\vListTenants\x12\x1f.meridian.v1.ListTenantsRequest\x1a .meridian.v1.ListTenantsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\x8d\x01\n" +
 	"\fDeleteTenant\x12 .meridian.v1.DeleteTenantRequest\x1a!.meridian.v1.DeleteTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
 	"\rtenant {name}*\adeleted\x12\xab\x01\n" +
@@ -2503,107 +2839,120 @@ func file_meridian_v1_access_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_access_proto_rawDescData
 }
 
-var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_meridian_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_meridian_v1_access_proto_goTypes = []any{
-	(*WhoAmIRequest)(nil),                // 0: meridian.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),               // 1: meridian.v1.WhoAmIResponse
-	(*CheckAccessRequest)(nil),           // 2: meridian.v1.CheckAccessRequest
-	(*CheckAccessResponse)(nil),          // 3: meridian.v1.CheckAccessResponse
-	(*Tenant)(nil),                       // 4: meridian.v1.Tenant
-	(*KafkaDefaults)(nil),                // 5: meridian.v1.KafkaDefaults
-	(*SetKafkaDefaultsRequest)(nil),      // 6: meridian.v1.SetKafkaDefaultsRequest
-	(*SetKafkaDefaultsResponse)(nil),     // 7: meridian.v1.SetKafkaDefaultsResponse
-	(*SetTenantRegionsRequest)(nil),      // 8: meridian.v1.SetTenantRegionsRequest
-	(*SetTenantRegionsResponse)(nil),     // 9: meridian.v1.SetTenantRegionsResponse
-	(*CreateTenantRequest)(nil),          // 10: meridian.v1.CreateTenantRequest
-	(*CreateTenantResponse)(nil),         // 11: meridian.v1.CreateTenantResponse
-	(*ListTenantsRequest)(nil),           // 12: meridian.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),          // 13: meridian.v1.ListTenantsResponse
-	(*DeleteTenantRequest)(nil),          // 14: meridian.v1.DeleteTenantRequest
-	(*DeleteTenantResponse)(nil),         // 15: meridian.v1.DeleteTenantResponse
-	(*ServiceAccount)(nil),               // 16: meridian.v1.ServiceAccount
-	(*CreateServiceAccountRequest)(nil),  // 17: meridian.v1.CreateServiceAccountRequest
-	(*CreateServiceAccountResponse)(nil), // 18: meridian.v1.CreateServiceAccountResponse
-	(*ListServiceAccountsRequest)(nil),   // 19: meridian.v1.ListServiceAccountsRequest
-	(*ListServiceAccountsResponse)(nil),  // 20: meridian.v1.ListServiceAccountsResponse
-	(*DeleteServiceAccountRequest)(nil),  // 21: meridian.v1.DeleteServiceAccountRequest
-	(*DeleteServiceAccountResponse)(nil), // 22: meridian.v1.DeleteServiceAccountResponse
-	(*HomeTenant)(nil),                   // 23: meridian.v1.HomeTenant
-	(*SetHomeTenantRequest)(nil),         // 24: meridian.v1.SetHomeTenantRequest
-	(*SetHomeTenantResponse)(nil),        // 25: meridian.v1.SetHomeTenantResponse
-	(*ListHomeTenantsRequest)(nil),       // 26: meridian.v1.ListHomeTenantsRequest
-	(*ListHomeTenantsResponse)(nil),      // 27: meridian.v1.ListHomeTenantsResponse
-	(*ApiKey)(nil),                       // 28: meridian.v1.ApiKey
-	(*CreateApiKeyRequest)(nil),          // 29: meridian.v1.CreateApiKeyRequest
-	(*CreateApiKeyResponse)(nil),         // 30: meridian.v1.CreateApiKeyResponse
-	(*ListApiKeysRequest)(nil),           // 31: meridian.v1.ListApiKeysRequest
-	(*ListApiKeysResponse)(nil),          // 32: meridian.v1.ListApiKeysResponse
-	(*RevokeApiKeyRequest)(nil),          // 33: meridian.v1.RevokeApiKeyRequest
-	(*RevokeApiKeyResponse)(nil),         // 34: meridian.v1.RevokeApiKeyResponse
-	(*Grant)(nil),                        // 35: meridian.v1.Grant
-	(*CreateGrantRequest)(nil),           // 36: meridian.v1.CreateGrantRequest
-	(*CreateGrantResponse)(nil),          // 37: meridian.v1.CreateGrantResponse
-	(*ListGrantsRequest)(nil),            // 38: meridian.v1.ListGrantsRequest
-	(*ListGrantsResponse)(nil),           // 39: meridian.v1.ListGrantsResponse
-	(*DeleteGrantRequest)(nil),           // 40: meridian.v1.DeleteGrantRequest
-	(*DeleteGrantResponse)(nil),          // 41: meridian.v1.DeleteGrantResponse
-	(*StreamRegion)(nil),                 // 42: meridian.v1.StreamRegion
+	(Survival_Goal)(0),                   // 0: meridian.v1.Survival.Goal
+	(*WhoAmIRequest)(nil),                // 1: meridian.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),               // 2: meridian.v1.WhoAmIResponse
+	(*CheckAccessRequest)(nil),           // 3: meridian.v1.CheckAccessRequest
+	(*CheckAccessResponse)(nil),          // 4: meridian.v1.CheckAccessResponse
+	(*Tenant)(nil),                       // 5: meridian.v1.Tenant
+	(*Survival)(nil),                     // 6: meridian.v1.Survival
+	(*SurvivalStatus)(nil),               // 7: meridian.v1.SurvivalStatus
+	(*SetSurvivalRequest)(nil),           // 8: meridian.v1.SetSurvivalRequest
+	(*SetSurvivalResponse)(nil),          // 9: meridian.v1.SetSurvivalResponse
+	(*KafkaDefaults)(nil),                // 10: meridian.v1.KafkaDefaults
+	(*SetKafkaDefaultsRequest)(nil),      // 11: meridian.v1.SetKafkaDefaultsRequest
+	(*SetKafkaDefaultsResponse)(nil),     // 12: meridian.v1.SetKafkaDefaultsResponse
+	(*SetTenantRegionsRequest)(nil),      // 13: meridian.v1.SetTenantRegionsRequest
+	(*SetTenantRegionsResponse)(nil),     // 14: meridian.v1.SetTenantRegionsResponse
+	(*CreateTenantRequest)(nil),          // 15: meridian.v1.CreateTenantRequest
+	(*CreateTenantResponse)(nil),         // 16: meridian.v1.CreateTenantResponse
+	(*ListTenantsRequest)(nil),           // 17: meridian.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),          // 18: meridian.v1.ListTenantsResponse
+	(*DeleteTenantRequest)(nil),          // 19: meridian.v1.DeleteTenantRequest
+	(*DeleteTenantResponse)(nil),         // 20: meridian.v1.DeleteTenantResponse
+	(*ServiceAccount)(nil),               // 21: meridian.v1.ServiceAccount
+	(*CreateServiceAccountRequest)(nil),  // 22: meridian.v1.CreateServiceAccountRequest
+	(*CreateServiceAccountResponse)(nil), // 23: meridian.v1.CreateServiceAccountResponse
+	(*ListServiceAccountsRequest)(nil),   // 24: meridian.v1.ListServiceAccountsRequest
+	(*ListServiceAccountsResponse)(nil),  // 25: meridian.v1.ListServiceAccountsResponse
+	(*DeleteServiceAccountRequest)(nil),  // 26: meridian.v1.DeleteServiceAccountRequest
+	(*DeleteServiceAccountResponse)(nil), // 27: meridian.v1.DeleteServiceAccountResponse
+	(*HomeTenant)(nil),                   // 28: meridian.v1.HomeTenant
+	(*SetHomeTenantRequest)(nil),         // 29: meridian.v1.SetHomeTenantRequest
+	(*SetHomeTenantResponse)(nil),        // 30: meridian.v1.SetHomeTenantResponse
+	(*ListHomeTenantsRequest)(nil),       // 31: meridian.v1.ListHomeTenantsRequest
+	(*ListHomeTenantsResponse)(nil),      // 32: meridian.v1.ListHomeTenantsResponse
+	(*ApiKey)(nil),                       // 33: meridian.v1.ApiKey
+	(*CreateApiKeyRequest)(nil),          // 34: meridian.v1.CreateApiKeyRequest
+	(*CreateApiKeyResponse)(nil),         // 35: meridian.v1.CreateApiKeyResponse
+	(*ListApiKeysRequest)(nil),           // 36: meridian.v1.ListApiKeysRequest
+	(*ListApiKeysResponse)(nil),          // 37: meridian.v1.ListApiKeysResponse
+	(*RevokeApiKeyRequest)(nil),          // 38: meridian.v1.RevokeApiKeyRequest
+	(*RevokeApiKeyResponse)(nil),         // 39: meridian.v1.RevokeApiKeyResponse
+	(*Grant)(nil),                        // 40: meridian.v1.Grant
+	(*CreateGrantRequest)(nil),           // 41: meridian.v1.CreateGrantRequest
+	(*CreateGrantResponse)(nil),          // 42: meridian.v1.CreateGrantResponse
+	(*ListGrantsRequest)(nil),            // 43: meridian.v1.ListGrantsRequest
+	(*ListGrantsResponse)(nil),           // 44: meridian.v1.ListGrantsResponse
+	(*DeleteGrantRequest)(nil),           // 45: meridian.v1.DeleteGrantRequest
+	(*DeleteGrantResponse)(nil),          // 46: meridian.v1.DeleteGrantResponse
+	(*StreamRegion)(nil),                 // 47: meridian.v1.StreamRegion
 }
 var file_meridian_v1_access_proto_depIdxs = []int32{
-	35, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
-	42, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
-	5,  // 2: meridian.v1.Tenant.kafka_defaults:type_name -> meridian.v1.KafkaDefaults
-	5,  // 3: meridian.v1.SetKafkaDefaultsRequest.defaults:type_name -> meridian.v1.KafkaDefaults
-	4,  // 4: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
-	16, // 5: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
-	23, // 6: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
-	23, // 7: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
-	28, // 8: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
-	28, // 9: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
-	35, // 10: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
-	35, // 11: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
-	35, // 12: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
-	0,  // 13: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
-	2,  // 14: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
-	10, // 15: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
-	8,  // 16: meridian.v1.AccessService.SetTenantRegions:input_type -> meridian.v1.SetTenantRegionsRequest
-	6,  // 17: meridian.v1.AccessService.SetKafkaDefaults:input_type -> meridian.v1.SetKafkaDefaultsRequest
-	12, // 18: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
-	14, // 19: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
-	17, // 20: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
-	19, // 21: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
-	21, // 22: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
-	24, // 23: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
-	26, // 24: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
-	29, // 25: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
-	31, // 26: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
-	33, // 27: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
-	36, // 28: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
-	38, // 29: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
-	40, // 30: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
-	1,  // 31: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
-	3,  // 32: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
-	11, // 33: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
-	9,  // 34: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
-	7,  // 35: meridian.v1.AccessService.SetKafkaDefaults:output_type -> meridian.v1.SetKafkaDefaultsResponse
-	13, // 36: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
-	15, // 37: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
-	18, // 38: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
-	20, // 39: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
-	22, // 40: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
-	25, // 41: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
-	27, // 42: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
-	30, // 43: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
-	32, // 44: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
-	34, // 45: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
-	37, // 46: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
-	39, // 47: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
-	41, // 48: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
-	31, // [31:49] is the sub-list for method output_type
-	13, // [13:31] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	40, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
+	47, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
+	10, // 2: meridian.v1.Tenant.kafka_defaults:type_name -> meridian.v1.KafkaDefaults
+	6,  // 3: meridian.v1.Tenant.survival:type_name -> meridian.v1.Survival
+	7,  // 4: meridian.v1.Tenant.survival_status:type_name -> meridian.v1.SurvivalStatus
+	0,  // 5: meridian.v1.Survival.goal:type_name -> meridian.v1.Survival.Goal
+	6,  // 6: meridian.v1.SetSurvivalRequest.survival:type_name -> meridian.v1.Survival
+	7,  // 7: meridian.v1.SetSurvivalResponse.status:type_name -> meridian.v1.SurvivalStatus
+	10, // 8: meridian.v1.SetKafkaDefaultsRequest.defaults:type_name -> meridian.v1.KafkaDefaults
+	5,  // 9: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
+	21, // 10: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
+	28, // 11: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
+	28, // 12: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
+	33, // 13: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
+	33, // 14: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
+	40, // 15: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
+	40, // 16: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
+	40, // 17: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
+	1,  // 18: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
+	3,  // 19: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
+	15, // 20: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
+	13, // 21: meridian.v1.AccessService.SetTenantRegions:input_type -> meridian.v1.SetTenantRegionsRequest
+	11, // 22: meridian.v1.AccessService.SetKafkaDefaults:input_type -> meridian.v1.SetKafkaDefaultsRequest
+	8,  // 23: meridian.v1.AccessService.SetSurvival:input_type -> meridian.v1.SetSurvivalRequest
+	17, // 24: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
+	19, // 25: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
+	22, // 26: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
+	24, // 27: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
+	26, // 28: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
+	29, // 29: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
+	31, // 30: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
+	34, // 31: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
+	36, // 32: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
+	38, // 33: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
+	41, // 34: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
+	43, // 35: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
+	45, // 36: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
+	2,  // 37: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
+	4,  // 38: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
+	16, // 39: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
+	14, // 40: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
+	12, // 41: meridian.v1.AccessService.SetKafkaDefaults:output_type -> meridian.v1.SetKafkaDefaultsResponse
+	9,  // 42: meridian.v1.AccessService.SetSurvival:output_type -> meridian.v1.SetSurvivalResponse
+	18, // 43: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
+	20, // 44: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
+	23, // 45: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
+	25, // 46: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
+	27, // 47: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
+	30, // 48: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
+	32, // 49: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
+	35, // 50: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
+	37, // 51: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
+	39, // 52: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
+	42, // 53: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
+	44, // 54: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
+	46, // 55: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
+	37, // [37:56] is the sub-list for method output_type
+	18, // [18:37] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_access_proto_init() }
@@ -2618,13 +2967,14 @@ func file_meridian_v1_access_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_access_proto_rawDesc), len(file_meridian_v1_access_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   42,
+			NumEnums:      1,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_meridian_v1_access_proto_goTypes,
 		DependencyIndexes: file_meridian_v1_access_proto_depIdxs,
+		EnumInfos:         file_meridian_v1_access_proto_enumTypes,
 		MessageInfos:      file_meridian_v1_access_proto_msgTypes,
 	}.Build()
 	File_meridian_v1_access_proto = out.File

@@ -27,6 +27,7 @@ const (
 	AccessService_CreateTenant_FullMethodName         = "/meridian.v1.AccessService/CreateTenant"
 	AccessService_SetTenantRegions_FullMethodName     = "/meridian.v1.AccessService/SetTenantRegions"
 	AccessService_SetKafkaDefaults_FullMethodName     = "/meridian.v1.AccessService/SetKafkaDefaults"
+	AccessService_SetSurvival_FullMethodName          = "/meridian.v1.AccessService/SetSurvival"
 	AccessService_ListTenants_FullMethodName          = "/meridian.v1.AccessService/ListTenants"
 	AccessService_DeleteTenant_FullMethodName         = "/meridian.v1.AccessService/DeleteTenant"
 	AccessService_CreateServiceAccount_FullMethodName = "/meridian.v1.AccessService/CreateServiceAccount"
@@ -78,6 +79,12 @@ type AccessServiceClient interface {
 	//
 	// Fails with CATALOG_REFUSED if automatic failover is requested with fewer than three regions and witnesses.
 	SetKafkaDefaults(ctx context.Context, in *SetKafkaDefaultsRequest, opts ...grpc.CallOption) (*SetKafkaDefaultsResponse, error)
+	// Sets which failure a tenant's acknowledged writes survive, and waits until the setting is in force. Requires feature
+	// level 14.
+	//
+	// Fails with CATALOG_REFUSED if the cluster or the tenant has too few regions, or if a stream that is not excluded
+	// cannot be covered.
+	SetSurvival(ctx context.Context, in *SetSurvivalRequest, opts ...grpc.CallOption) (*SetSurvivalResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
 	// Deletes a tenant and the grants within it. Fails with CATALOG_REFUSED if the tenant has streams.
@@ -159,6 +166,16 @@ func (c *accessServiceClient) SetKafkaDefaults(ctx context.Context, in *SetKafka
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetKafkaDefaultsResponse)
 	err := c.cc.Invoke(ctx, AccessService_SetKafkaDefaults_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) SetSurvival(ctx context.Context, in *SetSurvivalRequest, opts ...grpc.CallOption) (*SetSurvivalResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetSurvivalResponse)
+	err := c.cc.Invoke(ctx, AccessService_SetSurvival_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -331,6 +348,12 @@ type AccessServiceServer interface {
 	//
 	// Fails with CATALOG_REFUSED if automatic failover is requested with fewer than three regions and witnesses.
 	SetKafkaDefaults(context.Context, *SetKafkaDefaultsRequest) (*SetKafkaDefaultsResponse, error)
+	// Sets which failure a tenant's acknowledged writes survive, and waits until the setting is in force. Requires feature
+	// level 14.
+	//
+	// Fails with CATALOG_REFUSED if the cluster or the tenant has too few regions, or if a stream that is not excluded
+	// cannot be covered.
+	SetSurvival(context.Context, *SetSurvivalRequest) (*SetSurvivalResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
 	// Deletes a tenant and the grants within it. Fails with CATALOG_REFUSED if the tenant has streams.
@@ -382,6 +405,9 @@ func (UnimplementedAccessServiceServer) SetTenantRegions(context.Context, *SetTe
 }
 func (UnimplementedAccessServiceServer) SetKafkaDefaults(context.Context, *SetKafkaDefaultsRequest) (*SetKafkaDefaultsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetKafkaDefaults not implemented")
+}
+func (UnimplementedAccessServiceServer) SetSurvival(context.Context, *SetSurvivalRequest) (*SetSurvivalResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetSurvival not implemented")
 }
 func (UnimplementedAccessServiceServer) ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTenants not implemented")
@@ -529,6 +555,24 @@ func _AccessService_SetKafkaDefaults_Handler(srv interface{}, ctx context.Contex
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServiceServer).SetKafkaDefaults(ctx, req.(*SetKafkaDefaultsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_SetSurvival_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetSurvivalRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).SetSurvival(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AccessService_SetSurvival_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).SetSurvival(ctx, req.(*SetSurvivalRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -793,6 +837,10 @@ var AccessService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetKafkaDefaults",
 			Handler:    _AccessService_SetKafkaDefaults_Handler,
+		},
+		{
+			MethodName: "SetSurvival",
+			Handler:    _AccessService_SetSurvival_Handler,
 		},
 		{
 			MethodName: "ListTenants",

@@ -464,9 +464,12 @@ type HomeStatus struct {
 	// Up to 10 of the latest segments, oldest first. Empty for an ordered stream.
 	Segments []*HomeSegment `protobuf:"bytes,3,rep,name=segments,proto3" json:"segments,omitempty"`
 	// The regions of which a majority decides an ordered stream's order. Empty for a home stream.
-	Voters        []string `protobuf:"bytes,4,rep,name=voters,proto3" json:"voters,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Voters []string `protobuf:"bytes,4,rep,name=voters,proto3" json:"voters,omitempty"`
+	// Whether the tenant's `Survival` covers the stream. Its groups and queues are then global. A home stream also has the
+	// tenant's home, and stores a retried batch once, whichever region receives it.
+	FailsOverWithTenant bool `protobuf:"varint,170,opt,name=fails_over_with_tenant,json=failsOverWithTenant,proto3" json:"fails_over_with_tenant,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *HomeStatus) Reset() {
@@ -525,6 +528,13 @@ func (x *HomeStatus) GetVoters() []string {
 		return x.Voters
 	}
 	return nil
+}
+
+func (x *HomeStatus) GetFailsOverWithTenant() bool {
+	if x != nil {
+		return x.FailsOverWithTenant
+	}
+	return false
 }
 
 // A finished part of a home stream: the events that one region wrote between two moves.
@@ -2114,13 +2124,14 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\fHomeSettings\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12-\n" +
 	"\x12automatic_failover\x18\x02 \x01(\bR\x11automaticFailover\x12!\n" +
-	"\fglobal_order\x18\x03 \x01(\bR\vglobalOrder\"\x8b\x01\n" +
+	"\fglobal_order\x18\x03 \x01(\bR\vglobalOrder\"\xc1\x01\n" +
 	"\n" +
 	"HomeStatus\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\rR\x04term\x12\x1b\n" +
 	"\tmoving_to\x18\x02 \x01(\tR\bmovingTo\x124\n" +
 	"\bsegments\x18\x03 \x03(\v2\x18.meridian.v1.HomeSegmentR\bsegments\x12\x16\n" +
-	"\x06voters\x18\x04 \x03(\tR\x06voters\"\xe0\x01\n" +
+	"\x06voters\x18\x04 \x03(\tR\x06voters\x124\n" +
+	"\x16fails_over_with_tenant\x18\xaa\x01 \x01(\bR\x13failsOverWithTenant\"\xe0\x01\n" +
 	"\vHomeSegment\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.meridian.v1.HomeSegment.KindR\x04kind\x12\x16\n" +

@@ -55,6 +55,8 @@ class Outbox:
         self.has_new_work = False
         self.progress_at = 0.0
         self.retryable_errors = 0
+        # Time of the first rejection for unavailability since the last acknowledgement or attempt to fail over.
+        self.unavailable_since: float | None = None
         self.last_error: MeridianError | None = None
         self.excluded_by: MeridianError | None = None
         # The most recent failed batches, and the number of unreported events in older ones.
@@ -154,7 +156,7 @@ class Outbox:
             elif (published.first.lane.partition, published.events) != (number, batch.count):
                 raise protocol_error(f"a batch of {batch.count} events was acknowledged as {published}")
             else:
-                first = published.first
+                first, self.unavailable_since = published.first, None
                 self.progress_at, self.retryable_errors, self.last_error, self._not_found_since = now, 0, None, None
                 self._settle(batch, Ack(lane_of(first.lane), first.offset, tuple(first.regions), first.missing_regions))
                 partition.on_acknowledged()
@@ -184,6 +186,8 @@ class Outbox:
                 each.pause(now + max(error.retry_after, 0.05))
         elif error.is_retryable:
             partition.sequence_errors, retry = 0, True
+            if error.reason != Reason.QUOTA_EXCEEDED:
+                self.unavailable_since = self.unavailable_since or now
             self.retryable_errors += 1
         elif error.reason in (Reason.OUT_OF_SEQUENCE, Reason.PRODUCER_EXPIRED):
             batch.tries -= 1

@@ -119,7 +119,8 @@ class Sender(Resource):
                     lost_since = None
                 lost_since = lost_since or running_time()
                 is_lost = error.is_retryable and running_time() - lost_since >= FAILOVER_TIMEOUT
-                if (is_lost or excludes_region(error)) and await self._fail_over(error):
+                is_lost = is_lost or excludes_region(error)
+                if (is_lost or self._is_cut_off_from_home()) and await self._fail_over(error, is_lost):
                     tries, lost_since = 0, None
                     continue
                 with self.lock:
@@ -181,7 +182,8 @@ class Sender(Resource):
         with self.lock:
             if error := self._check_progress() or outbox.take_exclusion():
                 raise error
-            if outbox.retryable_errors >= _MAX_RETRYABLE_ERRORS and not outbox.attempts and outbox.last_error:
+            keeps_rejecting = outbox.retryable_errors >= _MAX_RETRYABLE_ERRORS and not outbox.attempts
+            if outbox.last_error and (keeps_rejecting or self._is_cut_off_from_home()):
                 raise MeridianError(outbox.last_error.reason, outbox.last_error.message, code=UNAVAILABLE)
             idle_before = elapsed_time() - _SESSION_IDLE_TIMEOUT
             for partition in outbox.partitions:
@@ -211,8 +213,26 @@ class Sender(Resource):
             if is_idle:
                 outbox.progress_at = running_time()
 
-    async def _fail_over(self, cause: MeridianError) -> bool:
-        """Switches to the first other region that is reachable and accepts the stream's events."""
+    def _may_have_home(self) -> bool:
+        return self._stream.HasField("home") or self._stream.id != self.outbox.stream_id
+
+    def _is_cut_off_from_home(self) -> bool:
+        since = self.outbox.unavailable_since
+        return since is not None and running_time() - since >= FAILOVER_TIMEOUT and self._may_have_home()
+
+    async def _deduplicates_across_regions(self, node: Node) -> bool:
+        """Whether the stream has its tenant's home, which recognises a retried batch from any region."""
+        if not self._may_have_home():
+            return False
+        stream = (await self._cluster.attempt(node, proto.GetStreamRequest(stream=self._stream.name))).stream
+        return stream.home.fails_over_with_tenant and not stream.settings.home.global_order
+
+    async def _fail_over(self, cause: MeridianError, is_lost: bool) -> bool:
+        """Switches to the first other region that is reachable and accepts the stream's events.
+
+        Unless the current region is lost, it switches only if no event can fail or be duplicated.
+        """
+        self.outbox.unavailable_since = None
         for node in list(self._cluster.nodes.all):
             if self._region is None or node.region == self._region:
                 continue
@@ -221,12 +241,17 @@ class Sender(Resource):
                 draining = [region.name for region in topology.regions if region.state == proto.REGION_STATE_DRAINING]
                 if topology.region not in (self._region, *draining):
                     await self._check_region(node)
+                    keeps_sessions = await self._deduplicates_across_regions(node)
+                    if not (keeps_sessions or is_lost):
+                        return False
                     log.warning("the publisher of stream %s fails over to %s: %s", self._name, node.region, cause)
                     self._region = node.region
                     with self.lock:
                         outbox = self.outbox
-                        count = outbox.switch.partitions if outbox.switch else len(outbox.partitions)
-                        outbox.start_switch(Switch(count, cause, self._config.repeat_elsewhere))
+                        outbox.excluded_by = None
+                        if not keeps_sessions:
+                            count = outbox.switch.partitions if outbox.switch else len(outbox.partitions)
+                            outbox.start_switch(Switch(count, cause, self._config.repeat_elsewhere))
                     self.settled.notify()
                     return True
         return False

@@ -166,7 +166,8 @@ class HomeStatus(Message):
     moving_to: str
     segments: RepeatedCompositeFieldContainer[HomeSegment]
     voters: RepeatedScalarFieldContainer[str]
-    def __init__(self, *, term: int | None = ..., moving_to: str | None = ..., segments: Iterable[HomeSegment] | None = ..., voters: Iterable[str] | None = ...) -> None: ...
+    fails_over_with_tenant: bool
+    def __init__(self, *, term: int | None = ..., moving_to: str | None = ..., segments: Iterable[HomeSegment] | None = ..., voters: Iterable[str] | None = ..., fails_over_with_tenant: bool | None = ...) -> None: ...
 
 class HomeSegment(Message):
     KIND_UNSPECIFIED: int
@@ -337,6 +338,56 @@ class WhoAmIResponse(Message):
     token_issuer: str
     token_expires_at_ms: int
     def __init__(self, *, principal: str | None = ..., api_key_id: str | None = ..., api_key_expires_at_ms: int | None = ..., grants: Iterable[Grant] | None = ..., tenant: str | None = ..., certificate_expires_at_ms: int | None = ..., groups: Iterable[str] | None = ..., token_issuer: str | None = ..., token_expires_at_ms: int | None = ...) -> None: ...
+
+class Tenant(Message):
+    name: str
+    regions: RepeatedCompositeFieldContainer[StreamRegion]
+    kafka_defaults: KafkaDefaults
+    survival: Survival
+    survival_status: SurvivalStatus
+    def __init__(self, *, name: str | None = ..., regions: Iterable[StreamRegion] | None = ..., kafka_defaults: KafkaDefaults | None = ..., survival: Survival | None = ..., survival_status: SurvivalStatus | None = ...) -> None: ...
+
+class Survival(Message):
+    GOAL_UNSPECIFIED: int
+    GOAL_REGION: int
+    goal: int
+    preferred_regions: RepeatedScalarFieldContainer[str]
+    excluded_streams: RepeatedScalarFieldContainer[str]
+    def __init__(self, *, goal: int | None = ..., preferred_regions: Iterable[str] | None = ..., excluded_streams: Iterable[str] | None = ...) -> None: ...
+
+class SurvivalStatus(Message):
+    home: str
+    moving_to: str
+    in_sync: bool
+    def __init__(self, *, home: str | None = ..., moving_to: str | None = ..., in_sync: bool | None = ...) -> None: ...
+
+class SetSurvivalRequest(_Request[SetSurvivalResponse]):
+    tenant: str
+    survival: Survival
+    home: str
+    def __init__(self, *, tenant: str | None = ..., survival: Survival | None = ..., home: str | None = ...) -> None: ...
+
+class SetSurvivalResponse(Message):
+    changed: bool
+    status: SurvivalStatus
+    def __init__(self, *, changed: bool | None = ..., status: SurvivalStatus | None = ...) -> None: ...
+
+class KafkaDefaults(Message):
+    home_topics: bool
+    automatic_failover: bool
+    global_groups: bool
+    ordered_topics: bool
+    def __init__(self, *, home_topics: bool | None = ..., automatic_failover: bool | None = ..., global_groups: bool | None = ..., ordered_topics: bool | None = ...) -> None: ...
+
+class ListTenantsRequest(_Request[ListTenantsResponse]):
+    page_size: int
+    page_token: str
+    def __init__(self, *, page_size: int | None = ..., page_token: str | None = ...) -> None: ...
+
+class ListTenantsResponse(Message):
+    tenants: RepeatedCompositeFieldContainer[Tenant]
+    next_page_token: str
+    def __init__(self, *, tenants: Iterable[Tenant] | None = ..., next_page_token: str | None = ...) -> None: ...
 
 class Grant(Message):
     principal: str

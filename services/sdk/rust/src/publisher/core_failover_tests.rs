@@ -47,6 +47,20 @@ fn failover_fails_in_doubt_events_and_resends_rest() {
 }
 
 #[test]
+fn failover_that_keeps_sessions_resends_batches_unchanged() {
+    let mut fixture = Harness::new_connected();
+    (0..3).for_each(|_| _ = fixture.push_event());
+    let sent_requests = fixture.send();
+    fixture.ack(&sent_requests[0], 0);
+    fixture.core.switch_region_keeping_sessions(fixture.now);
+    fixture.core.on_connected(fixture.now, NODE);
+    let resent_requests = fixture.send();
+    assert_eq!(decode_requests(&resent_requests), decode_requests(&sent_requests[1..]));
+    resent_requests.iter().zip(1..).for_each(|(request, offset)| fixture.ack(request, offset));
+    assert_eq!(fixture.take_acked_events(), [0, 1, 2]);
+}
+
+#[test]
 fn leaves_closed_region_without_errors_once_every_batch_is_answered() {
     let mut fixture = Harness::new_connected();
     (0..3).for_each(|_| _ = fixture.push_event());

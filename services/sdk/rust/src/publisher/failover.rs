@@ -62,7 +62,8 @@ impl Client {
     /// stays in the new region until that region fails too.
     ///
     /// Unsent events are published in the new region, in order. Sent but unacknowledged events fail, because they may
-    /// already be stored. To republish them instead, use [`Failover::repeat_elsewhere`].
+    /// already be stored. To republish them instead, use [`Failover::repeat_elsewhere`]. In a home stream whose tenant
+    /// survives the loss of a region, they are always resent, and are stored once.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -116,6 +117,8 @@ pub(super) struct ReachableRegion {
     pub(super) stream_id: StreamId,
     pub(super) partition_count: u32,
     pub(super) max_event_bytes: usize,
+    /// Whether this region recognises the retry of a batch that was sent to another region.
+    pub(super) deduplicates_across_regions: bool,
 }
 
 impl ReachableRegion {
@@ -124,7 +127,18 @@ impl ReachableRegion {
         let partition_count = stream_metadata.settings.as_ref().map_or(0, |settings| settings.partitions);
         let max_event_bytes =
             stream_metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        Self { region_index, stream_id: StreamId(stream_metadata.id), partition_count, max_event_bytes }
+        // Only an ordered stream has voters. Its regions each store their own publishers' batches.
+        let deduplicates_across_regions = stream_metadata
+            .home
+            .as_ref()
+            .is_some_and(|home| home.fails_over_with_tenant && home.voters.is_empty());
+        Self {
+            region_index,
+            stream_id: StreamId(stream_metadata.id),
+            partition_count,
+            max_event_bytes,
+            deduplicates_across_regions,
+        }
     }
 }
 

@@ -394,7 +394,11 @@ impl SharedPublisherState {
         {
             let mut core = self.core.lock();
             never_connected_nodes.into_iter().for_each(|node| core.mark_requests_never_sent(node));
-            core.switch_region(now, regions.should_republish());
+            if target.deduplicates_across_regions {
+                core.switch_region_keeping_sessions(now);
+            } else {
+                core.switch_region(now, regions.should_republish());
+            }
             core.on_stream_metadata(now, target.stream_id, target.partition_count);
         }
         self.deliver_outcomes(now);

@@ -107,6 +107,7 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
     this.#sender = new Sender(cluster, this.#outbox, {
       request: { stream: cluster.ref(stream), ...(regions > 0 && { durability, deadlineMs: BigInt(withinMs) }) },
       mayBeRestricted: row.shards !== undefined,
+      mayHaveHome: () => row.home !== undefined || row.id !== this.#outbox.streamId,
       failoverAfterMs: inRange('failoverAfterMs', options.failoverAfterMs ?? 10_000, 1, DAY_MS),
       repeatElsewhere,
     });

@@ -21,6 +21,8 @@ export interface SenderOptions {
   request: Pick<RequestOf<typeof publishBatches>, 'stream' | 'durability' | 'deadlineMs'>;
   /** Whether the stream has its own shards. Only such a stream can be restricted to regions. */
   mayBeRestricted: boolean;
+  /** Whether the stream had a home when the publisher was created, or has been recreated since. */
+  mayHaveHome: () => boolean;
   failoverAfterMs: number;
   repeatElsewhere: boolean;
 }
@@ -36,6 +38,8 @@ export class Sender {
   /** Runs from the first failure after a response. */
   #outage: Timer | undefined;
   #tries = 0;
+  /** Time of the first rejection for unavailability since the last acknowledgement or attempt to fail over. */
+  #unavailableSince: number | undefined;
 
   constructor(
     private readonly cluster: Cluster,
@@ -100,7 +104,8 @@ export class Sender {
     } else {
       this.#outage ??= new Timer(this.options.failoverAfterMs);
     }
-    if ((excludesRegion(error) || this.#outage?.expired) && (await this.#failOver(error, signal))) return;
+    const isLost = excludesRegion(error) || this.#outage?.expired === true;
+    if ((isLost || this.#isCutOffFromHome()) && (await this.#failOver(error, isLost, signal))) return;
     if (signal.aborted) return;
     if (!error.retryable) return this.outbox.failAll(error);
     this.cluster.recordFailure(node, error);
@@ -147,7 +152,12 @@ export class Sender {
         this.#endOutage();
         this.cluster.recordSuccess(node);
         const error = outbox.onResponse(response, now());
-        if (error && excludesRegion(error)) exclusion = error;
+        if (!error) this.#unavailableSince = undefined;
+        else if (excludesRegion(error)) exclusion = error;
+        else if (error.retryable && error.reason !== 'QUOTA_EXCEEDED') {
+          this.#unavailableSince ??= now();
+          if (this.#isCutOffFromHome()) throw error;
+        }
       }
     } finally {
       this.#pump = undefined;
@@ -164,14 +174,33 @@ export class Sender {
     }
   }
 
-  /** Switches to the first other region that is reachable and accepts the stream's events. */
-  async #failOver(cause: MeridianError, signal: AbortSignal): Promise<boolean> {
+  #isCutOffFromHome(): boolean {
+    return now() - (this.#unavailableSince ?? Infinity) >= this.options.failoverAfterMs && this.options.mayHaveHome();
+  }
+
+  /** Whether the stream has its tenant's home, which recognises a retried batch from any region. */
+  async #deduplicatesAcrossRegions(node: Node, signal: AbortSignal): Promise<boolean> {
+    if (!this.options.mayHaveHome()) return false;
+    const request = { stream: this.options.request.stream };
+    const { stream } = await this.cluster.attempt(node, StreamService.method.getStream, request, signal);
+    return stream?.home?.failsOverWithTenant === true && !stream.settings?.home?.globalOrder;
+  }
+
+  /**
+   * Switches to the first other region that is reachable and accepts the stream's events. Unless the current region is
+   * lost, it switches only if no event can fail or be duplicated.
+   */
+  async #failOver(cause: MeridianError, isLost: boolean, signal: AbortSignal): Promise<boolean> {
+    this.#unavailableSince = undefined;
     for (const node of this.cluster.nodes.filter(({ region }) => region !== this.#region)) {
+      let keepsSessions: boolean;
       try {
         const { region, regions } = await this.cluster.topology(node, signal);
         const isDraining = regions.some(({ name, state }) => name === region && state === RegionState.DRAINING);
         if (region === this.#region || isDraining) continue;
         await this.#checkPlacement(node, [State.ACTIVE], signal);
+        keepsSessions = await this.#deduplicatesAcrossRegions(node, signal);
+        if (!keepsSessions && !isLost) return false;
         this.cluster.logger.warn(
           `publisher fails over from region ${this.#region ?? ''} to ${region}: ${cause.message}`,
         );
@@ -180,7 +209,7 @@ export class Sender {
         continue;
       }
       this.#endOutage();
-      this.outbox.switchRegion(cause, this.options.repeatElsewhere);
+      if (!keepsSessions) this.outbox.switchRegion(cause, this.options.repeatElsewhere);
       return true;
     }
     return false;

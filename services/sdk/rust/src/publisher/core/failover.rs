@@ -1,8 +1,8 @@
 //! Moves a publisher to another region when its current region fails.
 //!
-//! The new region cannot deduplicate against the old one. Events that are certainly not stored are sent to the new
-//! region in order. Events that may be stored are resent only if the caller accepts duplicates, and otherwise fail with
-//! an unknown outcome.
+//! Unless the stream has its tenant's home, the new region cannot deduplicate against the old one. Events that are
+//! certainly not stored are sent to the new region in order. Events that may be stored are resent only if the caller
+//! accepts duplicates, and otherwise fail with an unknown outcome.
 
 use std::time::Instant;
 
@@ -91,15 +91,26 @@ impl<W: BatchWaiters> PublisherCore<W> {
         self.region_health = RegionHealth::healthy_at(now);
     }
 
-    /// Drops all connections and prepares to publish to another region. With `allow_duplicates`, batches that the old
-    /// region may have stored are resent too.
-    pub(crate) fn switch_region(&mut self, now: Instant, allow_duplicates: bool) {
+    fn drop_connections(&mut self, now: Instant) {
         self.connections.clear();
         self.in_flight_requests.clear();
         self.partitions.iter_mut().for_each(PartitionSendQueue::on_disconnected);
         // If the stream was recreated, finish switching to the new stream now. The switch waits for outstanding
         // responses, which will never arrive from the region that the publisher is leaving.
         self.requeue_events_if_drained(now);
+    }
+
+    /// Drops all connections, and prepares to resend the unacknowledged batches unchanged through another region.
+    pub(crate) fn switch_region_keeping_sessions(&mut self, now: Instant) {
+        self.drop_connections(now);
+        self.node_errors.clear();
+        self.reset_failover_timer(now);
+    }
+
+    /// Drops all connections and prepares to publish to another region. With `allow_duplicates`, batches that the old
+    /// region may have stored are resent too.
+    pub(crate) fn switch_region(&mut self, now: Instant, allow_duplicates: bool) {
+        self.drop_connections(now);
         if self.fatal_error.is_some() {
             return;
         }

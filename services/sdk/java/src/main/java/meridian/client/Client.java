@@ -13,6 +13,8 @@ import java.util.concurrent.ConcurrentHashMap;
 import meridian.v1.AwaitDurableRequest;
 import meridian.v1.AwaitDurableResponse;
 import meridian.v1.Position;
+import meridian.v1.subset.SetSurvivalRequest;
+import meridian.v1.subset.SetSurvivalResponse;
 
 /**
  * A connection to a Meridian cluster, which fails over between nodes and regions. It is thread-safe, and one is enough for an application.
@@ -69,6 +71,13 @@ public final class Client implements AutoCloseable {
 
   public Streams streams() {
     return new Streams(cluster);
+  }
+
+  /** Sets which failure the tenant's acknowledged writes survive, and waits until that is in force. Returns false if nothing changed. */
+  public boolean setSurvival(Survival survival) {
+    MethodDescriptor<SetSurvivalRequest, SetSurvivalResponse> method =
+        Rpc.method("AccessService/SetSurvival", SetSurvivalRequest.getDefaultInstance(), SetSurvivalResponse.getDefaultInstance());
+    return cluster.call(method, survival.toRequest(cluster.tenant)).getChanged();
   }
 
   /** Returns a serializer and deserializer for the values of a stream, which uses the registry's subject {@code STREAM-value}. */

@@ -57,6 +57,8 @@ final class PublishState {
   private long progressMs;
   private long lastTickMs;
   private int rejections;
+  /** Time of the first rejection for unavailability since the last acknowledgement or attempt to fail over, or null. */
+  private Long unavailableSinceMs;
   private Switch pendingSwitch;
   private MeridianException lastError;
   private MeridianException exclusion;
@@ -110,6 +112,18 @@ final class PublishState {
 
   synchronized long pending() {
     return pending;
+  }
+
+  synchronized long streamId() {
+    return streamId;
+  }
+
+  synchronized long unavailableMs() {
+    return unavailableSinceMs == null ? 0 : clock.getAsLong() - unavailableSinceMs;
+  }
+
+  synchronized void resetUnavailability() {
+    unavailableSinceMs = null;
   }
 
   synchronized List<Delivery<Ack>> pendingDeliveries() {
@@ -222,6 +236,7 @@ final class PublishState {
   private void onStored(PartitionQueue partition, Batch batch, Position first) {
     progressMs = clock.getAsLong();
     lastError = null;
+    unavailableSinceMs = null;
     rejections = 0;
     notFound.reset();
     partition.onStored(batch);
@@ -238,6 +253,9 @@ final class PublishState {
     lastError = error;
     if (error.isRetryable() && !excludesRegion(error)) {
       rejections += error.is("QUOTA_EXCEEDED") ? 0 : 1;
+      if (unavailableSinceMs == null && !error.is("QUOTA_EXCEEDED")) {
+        unavailableSinceMs = nowMs;
+      }
       partition.sequenceErrors.reset();
       retryLater(partition, error);
       return;

@@ -46,7 +46,7 @@ public final class Publisher implements AutoCloseable {
     acknowledger = new Acknowledger(memory);
     state = new PublishState(row.getId(), row.getSettings().getPartitions(), builder.batchBytes, acknowledger, Time::nowMs);
     sender = new Sender(client.cluster, state,
-        new Sender.Options(builder.template.build(), builder.compression, builder.timeoutMs, builder.repeatElsewhere, row.hasShards()));
+        new Sender.Options(builder.template.build(), builder.compression, builder.timeoutMs, builder.repeatElsewhere, row));
     senderThread = Time.daemon("sender").newThread(() -> {
       sender.run();
       stopped.complete(null);

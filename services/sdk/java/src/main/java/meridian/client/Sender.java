@@ -12,6 +12,7 @@ import meridian.v1.InitProducerRequest;
 import meridian.v1.InitProducerResponse;
 import meridian.v1.PublishBatchesRequest;
 import meridian.v1.PublishBatchesResponse;
+import meridian.v1.Stream;
 import meridian.v1.StreamRegion;
 import meridian.v1.subset.Topology;
 
@@ -26,7 +27,7 @@ final class Sender implements Runnable {
   private static final long TICK_MS = 1000;
 
   /** The settings of a publisher. {@code template} has the fields that are the same in every request. */
-  record Options(PublishBatchesRequest template, Compression compression, long timeoutMs, boolean repeatElsewhere, boolean mayBeRestricted) {}
+  record Options(PublishBatchesRequest template, Compression compression, long timeoutMs, boolean repeatElsewhere, Stream initialStream) {}
 
   final Signal wakeup = new Signal();
   private final Cluster cluster;
@@ -82,6 +83,9 @@ final class Sender implements Runnable {
         }
         MeridianException reason = state.checkProgress(options.timeoutMs()) ? Errors.unreachable(node.endpoint + " made no progress")
             : state.reasonToReconnect();
+        if (reason == null && isCutOffFromHome()) {
+          reason = Errors.unreachable(node.endpoint + " keeps rejecting batches" + state.lastErrorNote());
+        }
         if (reason != null) {
           cluster.nodes.onFailure(node, reason);
           throw reason;
@@ -114,10 +118,12 @@ final class Sender implements Runnable {
     long resumeAtMs = Time.nowMs() + retry.onFailure(error, Time.nowMs());
     // Waiting for a token is not an outage of the region.
     boolean isLost = PublishState.excludesRegion(error) || error.isRetryable() && !error.is("UNAUTHENTICATED") && retry.failingMs() >= FAILOVER_MS;
-    if (isLost && region != null && cluster.nodes.all().stream().anyMatch(this::switchTo)) {
-      state.failOver(error, options.repeatElsewhere());
-      retry.reset();
-      return;
+    if (region != null && (isLost || isCutOffFromHome())) {
+      state.resetUnavailability();
+      if (cluster.nodes.all().stream().anyMatch(node -> switchTo(node, error, isLost))) {
+        retry.reset();
+        return;
+      }
     }
     if (!error.isRetryable()) {
       state.failPending(error);
@@ -127,8 +133,23 @@ final class Sender implements Runnable {
     }
   }
 
-  /** Makes the node's region the publisher's, if it is another one that is reachable and accepts the stream's events. */
-  private boolean switchTo(Node node) {
+  private boolean mayHaveHome() {
+    return options.initialStream().hasHome() || options.initialStream().getId() != state.streamId();
+  }
+
+  private boolean isCutOffFromHome() {
+    return state.unavailableMs() >= FAILOVER_MS && mayHaveHome();
+  }
+
+  private Stream fetchStream(Node node) {
+    return cluster.attempt(node, Streams.GET, GetStreamRequest.newBuilder().setStream(options.template().getStream()).build()).getStream();
+  }
+
+  /**
+   * Makes the node's region the publisher's, if it is another one that is reachable and accepts the stream's events. Unless the current
+   * region is lost, it switches only if no event can fail or be duplicated.
+   */
+  private boolean switchTo(Node node, MeridianException cause, boolean isLost) {
     try {
       Topology topology = region.equals(node.region) ? null : cluster.topology(node);
       if (topology == null || region.equals(node.region) || topology.getRegionsList().stream()
@@ -136,6 +157,15 @@ final class Sender implements Runnable {
         return false;
       }
       checkRegion(node, List.of(StreamRegion.State.STATE_ACTIVE));
+      Stream stream = mayHaveHome() ? fetchStream(node) : options.initialStream();
+      // The tenant's home recognises a retried batch, whichever region forwards it.
+      boolean keepsSessions = stream.getHome().getFailsOverWithTenant() && !stream.getSettings().getHome().getGlobalOrder();
+      if (!keepsSessions) {
+        if (!isLost) {
+          return false;
+        }
+        state.failOver(cause, options.repeatElsewhere());
+      }
       region = node.region;
       return true;
     } catch (MeridianException e) {
@@ -145,14 +175,13 @@ final class Sender implements Runnable {
 
   /** Keeps the events of a restricted stream from being sent to a region that must not see them. */
   private void checkRegion(Node node, List<StreamRegion.State> states) {
-    if (!options.mayBeRestricted()) {
+    if (!options.initialStream().hasShards()) {
       return;
     }
-    GetStreamRequest request = GetStreamRequest.newBuilder().setStream(options.template().getStream()).build();
-    List<StreamRegion> rows = cluster.attempt(node, Streams.GET, request).getStream().getRegionsList();
+    List<StreamRegion> rows = fetchStream(node).getRegionsList();
     String allowed = String.join(",", rows.stream().filter(row -> row.getState() == states.get(0)).map(StreamRegion::getName).toList());
     if (!allowed.isEmpty() && rows.stream().noneMatch(row -> row.getName().equals(node.region) && states.contains(row.getState()))) {
-      throw new MeridianException(Code.FAILED_PRECONDITION, "PLACEMENT_REFUSED", "stream " + request.getStream().getStream()
+      throw new MeridianException(Code.FAILED_PRECONDITION, "PLACEMENT_REFUSED", "stream " + options.template().getStream().getStream()
           + " is not stored in region " + node.region + "; add an endpoint in one of its regions: " + allowed,
           Map.of("allowed_regions", allowed), Duration.ZERO, null);
     }

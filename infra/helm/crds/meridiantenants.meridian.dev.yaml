@@ -51,6 +51,11 @@ spec:
                 - null
                 nullable: true
                 type: string
+              excludedStreams:
+                description: Existing streams to leave out when `survive` becomes `region`.
+                items:
+                  type: string
+                type: array
               name:
                 description: Name of the tenant. Defaults to `metadata.name`.
                 maxLength: 512
@@ -58,6 +63,11 @@ spec:
                 type: string
               namespaces:
                 description: Kubernetes namespaces whose resources belong to this tenant.
+                items:
+                  type: string
+                type: array
+              preferredRegions:
+                description: Regions that become the tenant's home first, in order.
                 items:
                   type: string
                 type: array
@@ -129,6 +139,14 @@ spec:
                 items:
                   type: string
                 type: array
+              survive:
+                description: The failure that acknowledged writes survive. Unchanged if omitted.
+                enum:
+                - region
+                - none
+                - null
+                nullable: true
+                type: string
             required:
             - regionRef
             type: object

@@ -66,9 +66,13 @@ pub async fn run(args: Args) -> CommandOutcome {
         |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
         let (name, kafka) = (tenant.name.as_str(), tenant.kafka_defaults.unwrap_or_default());
+        let survival = tenant.survival.clone().unwrap_or_default();
         let block = ResourceBlock::new()
             .with_attribute("name", HclValue::text(name))
-            .with_optional("regions", regions_attribute_value(active_regions(&tenant.regions)))
+            .with_optional("regions", hcl_list_or_unset(active_regions(&tenant.regions)))
+            .with_optional("survive", tenant.survival.is_some().then(|| HclValue::text("region")))
+            .with_optional("preferred_regions", hcl_list_or_unset(survival.preferred_regions))
+            .with_optional("excluded_streams", hcl_list_or_unset(survival.excluded_streams))
             .with_optional("kafka_home_topics", hcl_true_or_unset(kafka.home_topics))
             .with_optional("kafka_ordered_topics", hcl_true_or_unset(kafka.ordered_topics))
             .with_optional("kafka_automatic_failover", hcl_true_or_unset(kafka.automatic_failover))
@@ -78,6 +82,11 @@ pub async fn run(args: Args) -> CommandOutcome {
     if tenants.iter().any(|tenant| !is_user_created(&tenant.name) && tenant.kafka_defaults.is_some()) {
         eprintln!(
             "meridian: skipped the Kafka defaults of the built-in tenant default; set them with `meridian tenant update`"
+        );
+    }
+    if tenants.iter().any(|tenant| !is_user_created(&tenant.name) && tenant.survival.is_some()) {
+        eprintln!(
+            "meridian: skipped `survive` of the built-in tenant default; to manage it, import the tenant as a meridian_tenant"
         );
     }
     let is_single_region = admin.topology().await?.regions.len() == 1;
@@ -176,8 +185,8 @@ fn hcl_true_or_unset(value: bool) -> Option<HclValue> {
     value.then_some(HclValue::Bool(true))
 }
 
-/// Returns the value of a `regions` attribute, which must not be empty.
-fn regions_attribute_value(names: Vec<String>) -> Option<HclValue> {
+/// Returns the value of a list attribute, which is omitted if it is empty.
+fn hcl_list_or_unset(names: Vec<String>) -> Option<HclValue> {
     (!names.is_empty()).then(|| HclValue::List(names.into_iter().map(HclValue::Text).collect()))
 }
 
@@ -231,8 +240,9 @@ async fn add_stream_resources(
             StreamPriority::Normal | StreamPriority::Unspecified => None,
         };
         let global_order = settings.home.as_ref().is_some_and(|home| home.global_order);
-        // `terraform import` sets no other home attribute for an ordered stream.
-        let home = settings.home.filter(|_| !global_order);
+        // `terraform import` sets no other home attribute for an ordered stream, or if the home is the tenant's.
+        let fails_over_with_tenant = stream.home.is_some_and(|home| home.fails_over_with_tenant);
+        let home = settings.home.filter(|_| !global_order && !fails_over_with_tenant);
         let automatic_failover = home.as_ref().is_some_and(|home| home.automatic_failover);
         let mut labels = settings.labels;
         // `terraform import` sets `labels` if the stream has any label. Write the attribute in that case, even if no
@@ -265,10 +275,7 @@ async fn add_stream_resources(
                 "min_regions",
                 (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),
             )
-            .with_optional(
-                "regions",
-                settings.regions.and_then(|regions| regions_attribute_value(regions.names)),
-            )
+            .with_optional("regions", settings.regions.and_then(|regions| hcl_list_or_unset(regions.names)))
             .with_optional("order", global_order.then(|| HclValue::text("global")))
             .with_optional("home_region", home.map(|home| HclValue::Text(home.region)))
             .with_optional("automatic_failover", hcl_true_or_unset(automatic_failover))

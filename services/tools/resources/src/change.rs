@@ -61,7 +61,7 @@ impl Change {
         match (&mut desired_spec, current.as_ref().map(|current| (&current.spec, current.stream_metadata))) {
             (Spec::Stream(new), Some((Spec::Stream(old), revision))) => {
                 new.dead_letters_of.clone_from(&old.dead_letters_of);
-                new.keep_current_home(old);
+                new.keep_current_home(old, revision);
                 if *new == *old {
                     return Ok(None);
                 }
@@ -71,11 +71,15 @@ impl Change {
                         || new.shortens_retention(old).then_some("the shorter retention may delete events"),
                     );
             }
-            (Spec::Group(new), Some((Spec::Group(old), _))) => {
+            (Spec::Group(new), Some((Spec::Group(old), stream))) => {
+                if stream.fails_over_with_tenant {
+                    new.scope = old.scope;
+                }
                 new.start = None;
                 new.check_update(old)?;
             }
             (Spec::Tenant(new), Some((Spec::Tenant(old), _))) => {
+                new.keep_current_survival(old);
                 // A tenant's first region restriction loses no data, because it is allowed only if the tenant has no
                 // streams.
                 let loses_region = !old.regions.is_empty() && removes_region(&old.regions, &new.regions);

@@ -16,7 +16,7 @@ fn resource(kind: Kind, spec: Value) -> Result<Resource, Error> {
 
 fn plan(kind: Kind, old: Value, new: Value) -> Result<Option<Change>, Error> {
     let has_own_shards = old.get("regions").is_some();
-    let stream_metadata = StreamMetadata { version: 1, has_own_shards };
+    let stream_metadata = StreamMetadata { version: 1, has_own_shards, fails_over_with_tenant: false };
     let current = ExistingObject { spec: resource(kind, old).unwrap().spec, stream_metadata };
     Change::plan(&resource(kind, new).unwrap(), Some(current))
 }
@@ -66,6 +66,32 @@ fn failover_is_not_undone() {
         summary(Kind::Stream, moved, json!({"home": {"region": "us"}})),
         "update stream shop/orders: home.automaticFailover true -> (default)"
     );
+}
+
+#[test]
+fn survival_is_switched_off_only_explicitly() {
+    let on =
+        json!({"survive": "region", "preferredRegions": ["us", "eu"], "excludedStreams": ["a", "a.q.dead"]});
+    let same = json!({"survive": "region", "preferredRegions": ["us", "eu"], "excludedStreams": ["a"]});
+    for declared in [json!({}), same] {
+        assert_eq!(plan(Kind::Tenant, on.clone(), declared), Ok(None));
+    }
+    assert!(summary(Kind::Tenant, on, json!({"survive": "none"})).ends_with("survive region -> none"));
+    assert_eq!(plan(Kind::Tenant, json!({}), json!({"survive": "none"})), Ok(None));
+}
+
+#[test]
+fn settings_inherited_from_the_tenant_are_not_changes() {
+    let inherited = json!({"home": {"region": "eu", "automaticFailover": true}});
+    for (kind, old, new) in [
+        (Kind::Stream, inherited.clone(), json!({})),
+        (Kind::Stream, inherited, json!({"home": {"region": "us"}})),
+        (Kind::Group, json!({"stream": "a", "scope": "global"}), json!({"stream": "a"})),
+    ] {
+        let stream_metadata = StreamMetadata { fails_over_with_tenant: true, ..StreamMetadata::default() };
+        let current = ExistingObject { spec: resource(kind, old).unwrap().spec, stream_metadata };
+        assert_eq!(Change::plan(&resource(kind, new).unwrap(), Some(current)), Ok(None));
+    }
 }
 
 #[test]
@@ -126,6 +152,8 @@ fn invalid_specs_name_the_field() {
         (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "bank/*"}), "stream"),
         (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "b", "group": "c"}), "role"),
         (Kind::Tenant, json!({"quota": {"storedBytes": "much"}}), "quota.storedBytes"),
+        (Kind::Tenant, json!({"preferredRegions": ["us"]}), "survive"),
+        (Kind::Tenant, json!({"survive": "region", "preferredRegions": ["us", "us"]}), "preferredRegions"),
     ] {
         let message = resource(kind, spec).unwrap_err().to_string();
         assert!(message.starts_with(&format!("spec.{field}: ")), "{message}");

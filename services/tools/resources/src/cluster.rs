@@ -106,6 +106,14 @@ impl ClusterReconciler {
                 current =
                     Box::pin(desired.compare_with_registry(&admin, latest)).await?.map(ExistingObject::new);
             }
+            if let (Spec::Group(desired), Some(existing)) = (&resource.spec, &mut current)
+                && matches!(&existing.spec, Spec::Group(group) if group.scope.is_some() && desired.scope.is_none())
+            {
+                // The group may be global because its stream fails over with the tenant.
+                let stream_id = ObjectId::new(Kind::Stream, &resource.id.tenant, &desired.stream);
+                let stream = observer.read(&admin, &stream_id).await?;
+                existing.stream_metadata = stream.map(|stream| stream.stream_metadata).unwrap_or_default();
+            }
             if let (Spec::Grant(grant), None) = (&resource.spec, &current)
                 && let Some(accounts) = observer.visible_accounts(&admin).await?
             {

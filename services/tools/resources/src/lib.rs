@@ -30,5 +30,5 @@ pub use object::{API_VERSION, DeletionPolicy, Kind, ObjectId};
 pub use resource::{Resource, Spec};
 pub use schema::{Compatibility, CompatibilityPolicy, SchemaFormat, SchemaReference, SchemaSpec};
 pub use stream::{Contract, Enforcement, HomeSpec, Priority, RegionRetention, StreamSpec};
-pub use tenant::{Quota, RegionRef, TenantSpec};
+pub use tenant::{Quota, RegionRef, SurvivalGoal, TenantSpec};
 pub use units::{ByteSizeText, DurationText};

@@ -3,7 +3,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Admin, Reason, SdkError, v1};
 use meridian_types::TenantName;
 use tokio::sync::OnceCell;
@@ -137,11 +136,7 @@ impl ObjectReader {
                 };
                 let quotas = get_or_fetch_listing(&self.quotas, || list_quotas(admin)).await?;
                 let quota = quotas.iter().find(|quota| quota.tenant == id.name);
-                Some(ExistingObject::new(TenantSpec::from_wire(
-                    &id.name,
-                    active_regions(&tenant.regions),
-                    quota,
-                )))
+                Some(ExistingObject::new(TenantSpec::from_wire(tenant, quota)))
             }
             Kind::Schema => Box::pin(SchemaSpec::read(admin, &id.name)).await?.map(ExistingObject::new),
             Kind::Stream => Box::pin(self.read_stream(admin, id)).await?,
@@ -181,6 +176,7 @@ impl ObjectReader {
             stream_metadata: StreamMetadata {
                 version: stream.version,
                 has_own_shards: stream.shards.is_some(),
+                fails_over_with_tenant: stream.home.is_some_and(|home| home.fails_over_with_tenant),
             },
             spec: StreamSpec::from_wire(&id.name, stream.settings.unwrap_or_default(), contract).into(),
         }))

@@ -162,6 +162,8 @@ pub(crate) struct StreamMetadata {
     pub version: u64,
     /// Only a stream with its own shards can change its regions and priority.
     pub has_own_shards: bool,
+    /// Whether the tenant's `survive` overrides the stream's automatic failover and the scope of its groups.
+    pub fails_over_with_tenant: bool,
 }
 
 impl Contract {
@@ -269,7 +271,7 @@ impl StreamSpec {
             regions: sorted_unique(settings.regions.filter(|_| has_own_placement).unwrap_or_default().names),
             priority: priority.filter(|_| has_own_placement),
             dead_letters_of,
-            home: settings.home.map(|home| HomeSpec {
+            home: settings.home.filter(|_| has_own_placement).map(|home| HomeSpec {
                 region: home.region,
                 automatic_failover: home.automatic_failover && !home.global_order,
                 global_order: home.global_order,
@@ -352,10 +354,11 @@ impl StreamSpec {
     }
 
     /// Adopts the current home region of an existing stream, because only a move or a failover may change it.
-    pub(crate) fn keep_current_home(&mut self, current: &Self) {
+    pub(crate) fn keep_current_home(&mut self, current: &Self, metadata: StreamMetadata) {
         if let Some(current) = &current.home {
             let home = self.home.get_or_insert_with(|| current.clone());
             home.region.clone_from(&current.region);
+            home.automatic_failover |= metadata.fails_over_with_tenant;
             home.automatic_failover &= !home.global_order;
         }
     }

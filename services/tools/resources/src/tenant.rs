@@ -1,5 +1,6 @@
 //! The spec of a tenant, with its quota.
 
+use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Admin, v1};
 use meridian_types::TenantName;
 use schemars::JsonSchema;
@@ -29,12 +30,28 @@ pub struct TenantSpec {
     /// its copy, and cannot be added again.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
+    /// The failure that acknowledged writes survive. Unchanged if omitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub survive: Option<SurvivalGoal>,
+    /// Regions that become the tenant's home first, in order.
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
+    pub preferred_regions: Vec<String>,
+    /// Existing streams to leave out when `survive` becomes `region`.
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
+    pub excluded_streams: Vec<String>,
     /// Limits of the tenant. An omitted limit is unlimited, and 0 allows nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
     /// Whether deleting this resource deletes the tenant, which must have no streams. Defaults to `Retain`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deletion_policy: Option<DeletionPolicy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SurvivalGoal {
+    Region,
+    None,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
@@ -118,20 +135,81 @@ impl Quota {
 impl TenantSpec {
     pub(crate) fn into_canonical(self, name: &TenantName) -> Result<Self, Error> {
         let quota = self.quota.unwrap_or_default().to_wire(name.as_str())?;
-        Ok(Self::from_wire(name.as_str(), validate_and_sort_regions(&self.regions)?, Some(&quota)))
+        if self.survive.is_none() && !(self.preferred_regions.is_empty() && self.excluded_streams.is_empty())
+        {
+            return Err(Error::invalid_field("survive", "required with preferredRegions or excludedStreams"));
+        }
+        if sorted_unique(self.preferred_regions.clone()).len() < self.preferred_regions.len() {
+            return Err(Error::invalid_field("preferredRegions", "expected each region at most once"));
+        }
+        let survives = self.survive == Some(SurvivalGoal::Region);
+        Ok(Self {
+            name: Some(name.to_string()),
+            regions: validate_and_sort_regions(&self.regions)?,
+            survive: self.survive,
+            preferred_regions: if survives { self.preferred_regions } else { Vec::new() },
+            excluded_streams: if survives { sorted_unique(self.excluded_streams) } else { Vec::new() },
+            quota: none_if_default(Quota::from_wire(&quota)),
+            ..Self::default()
+        })
     }
 
-    pub(crate) fn from_wire(name: &str, regions: Vec<String>, quota: Option<&v1::Quota>) -> Self {
+    pub(crate) fn from_wire(tenant: &v1::Tenant, quota: Option<&v1::Quota>) -> Self {
+        let survival = tenant.survival.clone().unwrap_or_default();
         Self {
-            name: Some(name.to_owned()),
-            regions: sorted_unique(regions),
+            name: Some(tenant.name.clone()),
+            regions: sorted_unique(active_regions(&tenant.regions)),
+            survive: (survival.goal() == v1::survival::Goal::Region).then_some(SurvivalGoal::Region),
+            preferred_regions: survival.preferred_regions,
+            excluded_streams: sorted_unique(survival.excluded_streams),
             quota: quota.map(Quota::from_wire).and_then(none_if_default),
             ..Self::default()
         }
     }
 
+    fn survives(&self) -> bool {
+        self.survive == Some(SurvivalGoal::Region)
+    }
+
+    /// Adopts the survival settings that this spec does not change. Omitting `survive` never switches it off, and the
+    /// cluster maintains the excluded streams while it is on.
+    pub(crate) fn keep_current_survival(&mut self, current: &Self) {
+        if self.survive.is_none() || !(self.survives() || current.survives()) {
+            self.survive = current.survive;
+            self.preferred_regions.clone_from(&current.preferred_regions);
+        }
+        if self.survives() && current.survives() {
+            self.excluded_streams.clone_from(&current.excluded_streams);
+        }
+    }
+
+    async fn apply_survival(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
+        let is_unchanged = current.map_or(!self.survives(), |current| {
+            current.survives() == self.survives() && current.preferred_regions == self.preferred_regions
+        });
+        if is_unchanged {
+            return Ok(());
+        }
+        let goal = if self.survives() { v1::survival::Goal::Region } else { v1::survival::Goal::Unspecified };
+        let survival = v1::Survival {
+            goal: goal.into(),
+            preferred_regions: self.preferred_regions.clone(),
+            // A new tenant has no streams to exclude.
+            excluded_streams: if current.is_some() { self.excluded_streams.clone() } else { Vec::new() },
+        };
+        let tenant = self.name.clone().unwrap_or_default();
+        admin
+            .set_survival(v1::SetSurvivalRequest { tenant, survival: Some(survival), ..Default::default() })
+            .await?;
+        Ok(())
+    }
+
     pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
         let name = self.name.as_deref().unwrap_or_default();
+        // Survival needs several regions, so it is switched off before they change, and switched on afterwards.
+        if !self.survives() {
+            self.apply_survival(admin, current).await?;
+        }
         match current {
             None if self.regions.is_empty() => admin.create_tenant(name).await.map(drop)?,
             None => admin.create_restricted_tenant(name, &self.regions).await.map(drop)?,
@@ -146,6 +224,9 @@ impl TenantSpec {
                 Some(quota) => admin.put_quota(quota.to_wire(name)?).await?,
                 None => admin.delete_quota(removal).await?,
             };
+        }
+        if self.survives() {
+            self.apply_survival(admin, current).await?;
         }
         Ok(())
     }

@@ -349,7 +349,7 @@ func TestResourceCasesCoverEveryAttribute(t *testing.T) {
 		var metadata framework.MetadataResponse
 		newResource().Metadata(t.Context(), framework.MetadataRequest{ProviderTypeName: "meridian"}, &metadata)
 		for name, attribute := range schemaOf(newResource()).Attributes {
-			isCovered := slices.ContainsFunc(slices.Concat(resourceCases, topologyCases), func(testCase resourceCase) bool {
+			isCovered := slices.ContainsFunc(slices.Concat(resourceCases, topologyCases, survivalCases), func(testCase resourceCase) bool {
 				return "meridian_"+testCase.kind == metadata.TypeName && slices.ContainsFunc(testCase.attributes, func(row attributeCase) bool { return row.name == name })
 			})
 			if !isCovered && (attribute.IsOptional() || attribute.IsRequired()) {

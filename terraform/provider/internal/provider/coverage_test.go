@@ -87,7 +87,7 @@ var exclusions = map[string]string{
 }
 
 // attributeNames maps the fields whose attribute has another name.
-var attributeNames = map[string]string{"StreamSettings.home": "home_region", "HomeSettings.region": "home_region",
+var attributeNames = map[string]string{"StreamSettings.home": "home_region", "HomeSettings.region": "home_region", "Survival.goal": "survive",
 	"KafkaDefaults.home_topics": "kafka_home_topics", "KafkaDefaults.automatic_failover": "kafka_automatic_failover",
 	"KafkaDefaults.global_groups": "kafka_global_groups", "KafkaDefaults.ordered_topics": "kafka_ordered_topics", "HomeSettings.global_order": "order"}
 
@@ -118,7 +118,7 @@ func TestProviderCoversTheAPI(t *testing.T) {
 	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{},
 		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &rateCardResource{},
 		&v1.SchemaSettings{}: &schemaConfigResource{}, &v1.StreamContract{}: &contractResource{},
-		&v1.HomeSettings{}: &streamResource{}, &v1.KafkaDefaults{}: &tenantResource{}} {
+		&v1.HomeSettings{}: &streamResource{}, &v1.KafkaDefaults{}: &tenantResource{}, &v1.Survival{}: &tenantResource{}} {
 		message, attributes := settings.ProtoReflect().Descriptor(), schemaOf(of).Attributes
 		for i := range message.Fields().Len() {
 			name := string(message.Fields().Get(i).Name())

@@ -27,7 +27,8 @@ func (c *clusterClient) planGroup(ctx context.Context, req resource.ModifyPlanRe
 		return
 	}
 	isDeleted := req.Plan.Raw.IsNull() || plan.identity() != state.identity()
-	if !isDeleted && !plan.Scope.Equal(state.Scope) && !state.Scope.IsNull() {
+	changesScope := !isDeleted && !plan.Scope.Equal(state.Scope) && !state.Scope.IsNull()
+	if changesScope && (plan.Scope.ValueString() == "global" || !c.failsOverWithTenant(ctx, state.ref(), &resp.Diagnostics)) {
 		inPlace, err := c.supports(ctx, scopeChangeLevel)
 		if err != nil {
 			report(&resp.Diagnostics, "The cluster's version could not be read", err, nil)

@@ -100,7 +100,7 @@ func (r *groupResource) Read(ctx context.Context, req resource.ReadRequest, resp
 		resp.Diagnostics.AddError(state.title()+" is a work queue", "Use a `meridian_queue` resource instead.")
 		return
 	}
-	state.setScopeFrom(group)
+	r.refreshScope(ctx, &state.GroupFields, group, &resp.Diagnostics)
 	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
 	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
@@ -113,7 +113,7 @@ func (r *groupResource) Update(ctx context.Context, req resource.UpdateRequest, 
 		!r.checkCluster(ctx, req.Private, &resp.Diagnostics) || !r.checkRegion(ctx, &state.GroupFields, &resp.Diagnostics) {
 		return
 	}
-	if !plan.Scope.Equal(state.Scope) && !r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics) {
+	if plan.Scope.ValueString() == "global" && !plan.Scope.Equal(state.Scope) && !r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics) {
 		return
 	}
 	if !r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupFields, resp.Private, &resp.Diagnostics) {

@@ -40,12 +40,25 @@ type GroupFields struct {
 	EffectiveProtection types.Bool   `tfsdk:"effective_deletion_protection"`
 }
 
-// setScopeFrom copies the scope and the region from the cluster's response.
+// setScopeFrom copies the scope and the region from the cluster's response. A group that is global only because of its tenant's `survive`
+// keeps the scope `region`, without a region. That state outlasts the setting, so switching it off replaces no group.
 func (p *GroupFields) setScopeFrom(group *v1.Group) {
-	p.Scope, p.Region = types.StringValue("region"), types.StringValue(group.GetActiveRegion())
-	if group.GetScope() == v1.GroupScope_GROUP_SCOPE_GLOBAL {
-		p.Scope, p.Region = types.StringValue("global"), types.StringNull()
+	if group.GetScope() != v1.GroupScope_GROUP_SCOPE_GLOBAL {
+		p.Scope, p.Region = types.StringValue("region"), types.StringValue(group.GetActiveRegion())
+		return
 	}
+	if p.Scope.IsNull() || p.Region.ValueString() != "" {
+		p.Scope = types.StringValue("global")
+	}
+	p.Region = types.StringNull()
+}
+
+// refreshScope is setScopeFrom for an existing group, which its tenant may have made global.
+func (c *clusterClient) refreshScope(ctx context.Context, fields *GroupFields, group *v1.Group, diags *diag.Diagnostics) {
+	if group.GetScope() == v1.GroupScope_GROUP_SCOPE_GLOBAL && !fields.Region.IsNull() && c.failsOverWithTenant(ctx, fields.ref(), diags) {
+		fields.Region = types.StringNull()
+	}
+	fields.setScopeFrom(group)
 }
 
 type groupIdentity struct {
@@ -82,7 +95,8 @@ func groupAttributes(kind string, attributes map[string]schema.Attribute) map[st
 	attributes["scope"] = schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("region"),
 		Validators: []validator.String{stringvalidator.OneOf("region", "global")},
 		MarkdownDescription: "With `region` (the default), each region consumes the stream independently. With `global`, all regions share the work. " +
-			"Changing to `global` keeps the committed positions; changing back replaces the " + kind + "."}
+			"Changing to `global` keeps the committed positions; changing back replaces the " + kind + ". " +
+			"While the tenant's `survive` covers the stream, both values mean `global`."}
 	attributes["region"] = schema.StringAttribute{Computed: true, PlanModifiers: []planmodifier.String{useState},
 		MarkdownDescription: "Region that the group or queue belongs to, which is the region that the provider connects to. Null if the scope is `global`."}
 	attributes["deletion_protection"] = schema.BoolAttribute{Optional: true,
@@ -140,7 +154,7 @@ func (c *clusterClient) checkRegion(ctx context.Context, fields *GroupFields, di
 		report(diags, "Cannot determine which region the provider is connected to", err, nil)
 		return false
 	}
-	if attributes := fields.Region.ValueString(); topology.GetRegion() != attributes {
+	if attributes := fields.Region.ValueString(); topology.GetRegion() != attributes && !c.failsOverWithTenant(ctx, fields.ref(), diags) {
 		diags.AddError(fmt.Sprintf("%s is in region %s, but the provider is connected to %s", fields.title(), attributes, topology.GetRegion()),
 			fmt.Sprintf("Each region has its own groups and queues. In the provider block, list only nodes of region %s in `endpoints`, or set `region`. "+
 				"To manage several regions, use one provider block with an `alias` for each.\n\n"+

@@ -96,6 +96,7 @@ func (l *tenantList) List(ctx context.Context, req list.ListRequest, stream *lis
 	streamResults(ctx, req, stream, l.tenants, func(row *v1.Tenant) (listItem, diag.Diagnostics) {
 		model := tenantModel{Name: types.StringValue(row.GetName()), Regions: tenantRegions(row)}
 		model.setKafkaDefaultsFrom(row.GetKafkaDefaults(), true)
+		model.setSurvivalFrom(row.GetSurvival(), true)
 		return listItem{identity: tenantIdentity{model.Name}, model: &model}, nil
 	})
 }

@@ -198,6 +198,7 @@ func (p *meridianProvider) DataSources(context.Context) []func() datasource.Data
 		func() datasource.DataSource { return &clusterData{} },
 		func() datasource.DataSource { return &regionsData{} },
 		func() datasource.DataSource { return &streamsData{} },
+		func() datasource.DataSource { return &tenantData{} },
 		func() datasource.DataSource { return &readinessData{} },
 		func() datasource.DataSource { return &schemaData{} },
 	}

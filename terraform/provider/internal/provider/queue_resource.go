@@ -158,7 +158,7 @@ func (r *queueResource) Create(ctx context.Context, req resource.CreateRequest, 
 	}
 	isGlobal := plan.Scope.ValueString() == "global"
 	plan.setScopeFrom(created)
-	if isGlobal {
+	if isGlobal && created.GetScope() != v1.GroupScope_GROUP_SCOPE_GLOBAL {
 		// If this fails, the state records a tainted regional queue.
 		r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics)
 	}
@@ -183,7 +183,7 @@ func (r *queueResource) Read(ctx context.Context, req resource.ReadRequest, resp
 		}
 		return
 	}
-	state.setScopeFrom(group)
+	r.refreshScope(ctx, &state.GroupFields, group, &resp.Diagnostics)
 	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
 	isImported := state.LeaseMs.IsNull()
 	state.setFrom(group.GetQueue())

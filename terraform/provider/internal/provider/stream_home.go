@@ -1,6 +1,7 @@
 // The order, home_region, current_home_region and automatic_failover attributes of meridian_stream.
 //
 // home_region is the preferred home. A refresh never changes it, so a failover is not drift and an apply does not undo it.
+// A stream that has its tenant's home ignores home_region and automatic_failover.
 
 package provider
 
@@ -37,13 +38,14 @@ func homeRegion() schema.StringAttribute {
 		MarkdownDescription: "Preferred home. Without `order`, it makes the stream a home stream, which one region writes and which has the same Kafka offsets " +
 			"in every region; you cannot then add it to an existing stream, or remove it. For an ordered stream, it is optional. " +
 			"Changing it moves the home without losing events. " +
-			"Terraform does not undo a failover, or a move that was made outside Terraform."}
+			"Terraform does not undo a failover, or a move that was made outside Terraform. A home stream ignores it while its tenant's `survive` covers the stream."}
 }
 
 func automaticFailover() schema.BoolAttribute {
 	return schema.BoolAttribute{Optional: true,
 		MarkdownDescription: "Whether the cluster moves the home by force when the home region is unreachable. Defaults to `false`. " +
-			"Requires `home_region`, and at least three regions or witnesses. An ordered stream always fails over automatically."}
+			"Requires `home_region`, and at least three regions or witnesses. An ordered stream always fails over automatically, " +
+			"as does a stream that its tenant's `survive` covers."}
 }
 
 func orderOf(settings *v1.StreamSettings) types.String {
@@ -63,10 +65,15 @@ func currentHome(settings *v1.StreamSettings) types.String {
 	return types.StringValue(settings.GetHome().GetRegion())
 }
 
+func hasTenantHome(stream *v1.Stream) bool {
+	return stream.GetHome().GetFailsOverWithTenant() && !stream.GetSettings().GetHome().GetGlobalOrder()
+}
+
 // setHomeFrom copies the kind and the current home from the cluster. Only the import of a home stream makes it the preferred home.
-func (m *streamModel) setHomeFrom(settings *v1.StreamSettings, imported bool) {
+func (m *streamModel) setHomeFrom(stream *v1.Stream, imported bool) {
+	settings := stream.GetSettings()
 	m.Order, m.CurrentHomeRegion = orderOf(settings), currentHome(settings)
-	if m.isOrdered() {
+	if m.isOrdered() || hasTenantHome(stream) {
 		return
 	}
 	if imported {
@@ -83,7 +90,7 @@ func refreshFlag(attribute *types.Bool, actual, imported bool) {
 }
 
 // planHome plans current_home_region, and rejects a change of the stream's kind. isCreated is also true for a replacement.
-func (m *streamModel) planHome(state *streamModel, isCreated bool, diags *diag.Diagnostics) {
+func (m *streamModel) planHome(state *streamModel, isCreated bool, isCovered func() bool, diags *diag.Diagnostics) {
 	if m.isOrdered() && m.AutomaticFailover.Equal(types.BoolValue(false)) {
 		diags.AddAttributeError(path.Root("automatic_failover"), "An ordered stream always fails over automatically", "Remove automatic_failover.")
 	}
@@ -97,7 +104,7 @@ func (m *streamModel) planHome(state *streamModel, isCreated bool, diags *diag.D
 		// The cluster chooses the first home.
 		m.CurrentHomeRegion = types.StringUnknown()
 	case isCreated || m.HomeRegion.IsUnknown():
-	case m.HomeRegion.Equal(state.HomeRegion), m.isOrdered() && m.HomeRegion.IsNull():
+	case m.HomeRegion.Equal(state.HomeRegion), m.HomeRegion.IsNull() && (m.isOrdered() || isCovered()):
 		m.CurrentHomeRegion = state.CurrentHomeRegion
 	case m.HomeRegion.IsNull():
 		diags.AddAttributeError(path.Root("home_region"), "Cannot remove the home of the stream "+state.title(),
@@ -156,6 +163,14 @@ func (r *streamResource) updateHome(ctx context.Context, state, plan *streamMode
 		return nil, nil
 	}
 	var diags diag.Diagnostics
+	// MoveHome would move the whole tenant.
+	if !plan.isOrdered() && r.failsOverWithTenant(ctx, plan.ref(), &diags) {
+		diags.AddWarning("The stream "+plan.title()+" fails over with its tenant",
+			"Its `home_region` and `automatic_failover` have no effect. To move the home, set `home_region` of the meridian_tenant.")
+	}
+	if len(diags) > 0 {
+		return nil, diags
+	}
 	response, err := r.regions.MoveHome(ctx, request)
 	if err != nil {
 		if strings.Contains(err.Error(), "--force") {

@@ -56,8 +56,7 @@ func streamPriority() schema.StringAttribute {
 
 // regionNames returns the names in a set, sorted.
 func regionNames(regions types.Set) []string {
-	names := mapSlice(regions.Elements(), func(name attr.Value) string { return name.(types.String).ValueString() })
-	return slices.Sorted(slices.Values(names))
+	return slices.Sorted(slices.Values(stringsOf(regions.Elements())))
 }
 
 // regionSet converts names to a set, which is null if there are none.
@@ -65,7 +64,7 @@ func regionSet(names []string) types.Set {
 	if len(names) == 0 {
 		return types.SetNull(types.StringType)
 	}
-	return types.SetValueMust(types.StringType, mapSlice(names, func(name string) attr.Value { return types.StringValue(name) }))
+	return types.SetValueMust(types.StringType, stringValues(names))
 }
 
 func priorityName(settings *v1.StreamSettings) string {

@@ -178,7 +178,8 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 				fmt.Sprintf("Partitions cannot be removed, so the stream still has %d after you remove this attribute.", state.EffectivePartitions.ValueInt64()))
 		}
 	}
-	plan.planHome(&state, isNew || len(resp.RequiresReplace) > 0, &resp.Diagnostics)
+	isCovered := func() bool { return r.failsOverWithTenant(ctx, state.ref(), &resp.Diagnostics) }
+	plan.planHome(&state, isNew || len(resp.RequiresReplace) > 0, isCovered, &resp.Diagnostics)
 	plan.EffectiveProtection = r.plannedProtection(ctx, req.Config, &state, &plan, &resp.Diagnostics)
 	plan.EffectivePartitions = plan.Partitions
 	if plan.Partitions.IsNull() {
@@ -270,7 +271,7 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 	m.EffectiveProtection = types.BoolValue(settings.GetDeletionProtection())
 	m.setMinRegionsFrom(settings, imported)
 	m.setPlacementFrom(settings, imported)
-	m.setHomeFrom(settings, imported)
+	m.setHomeFrom(stream, imported)
 	diags.Append(m.setRetentionFrom(ctx, settings, imported)...)
 	return diags
 }
@@ -350,8 +351,12 @@ func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest,
 	}
 	warnOfUnconfirmed(&resp.Diagnostics, plan.title(), response.GetUnheard())
 	r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), response.GetStream())
-	desired := plan.MinRegions
+	desired, plannedHome := plan.MinRegions, plan.CurrentHomeRegion
 	resp.Diagnostics.Append(plan.setFrom(ctx, response.GetStream())...)
+	if !plannedHome.IsUnknown() {
+		// Terraform would replace a stream that differs from the plan. The next refresh reads a home that was inherited from the tenant.
+		plan.CurrentHomeRegion = plannedHome
+	}
 	if !plan.MinRegions.Equal(desired) {
 		// An error would make Terraform replace the stream, so only warn. The next plan shows the difference.
 		unknown := plan.minRegionsUnsupported()
@@ -388,7 +393,9 @@ func (r *streamResource) Read(ctx context.Context, req resource.ReadRequest, res
 		return
 	}
 	resp.Diagnostics.Append(state.setFrom(ctx, stream)...)
-	state.warnIfAwayFromHome(&resp.Diagnostics)
+	if !hasTenantHome(stream) {
+		state.warnIfAwayFromHome(&resp.Diagnostics)
+	}
 	if actual := state.EffectivePartitions.ValueInt64(); !state.Partitions.IsNull() && state.Partitions.ValueInt64() < actual {
 		resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" has more partitions than are configured",
 			fmt.Sprintf("The number of partitions was increased to %d outside Terraform, and cannot be reduced. Set partitions = %d.", actual, actual))

@@ -34,6 +34,7 @@ type tenantModel struct {
 	Regions            types.Set    `tfsdk:"regions"`
 	DestroyDeadLetters types.Bool   `tfsdk:"destroy_dead_letters"`
 	kafkaDefaultsModel
+	survivalModel
 }
 
 type tenantIdentity struct {
@@ -69,6 +70,7 @@ func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 					"They are deleted only if the tenant has no other streams and none of them is protected. Set this to `true` and apply before you delete the tenant."},
 		},
 	}
+	maps.Copy(resp.Schema.Attributes, survivalAttributes())
 }
 
 func (r *tenantResource) IdentitySchema(_ context.Context, _ resource.IdentitySchemaRequest, resp *resource.IdentitySchemaResponse) {
@@ -99,6 +101,7 @@ func (r *tenantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	name := state.Name.ValueString()
 	if plan.Name.Equal(state.Name) {
 		warnOfRegionChange("The tenant "+name, state.Regions, plan.Regions, &resp.Diagnostics)
+		plan.warnOfSurvivalChange(name, state.survivalModel, &resp.Diagnostics)
 	}
 	if r.clusterClient == nil || plan.Name.Equal(state.Name) || !state.DestroyDeadLetters.ValueBool() || name == defaultTenant {
 		return
@@ -151,6 +154,9 @@ func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest,
 		if err = r.setKafkaDefaults(ctx, &plan, kafkaDefaultsModel{}, nil); err == nil && !plan.Regions.IsNull() {
 			err = r.setRegions(ctx, &plan)
 		}
+		if err == nil {
+			err = r.setSurvival(ctx, &plan, survivalModel{}, nil)
+		}
 		if err != nil {
 			// Do not leave a partly configured tenant behind. If this fails too, the first error is the useful one.
 			_, _ = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
@@ -194,7 +200,9 @@ func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, res
 	if tenant == nil {
 		resp.State.RemoveResource(ctx)
 	} else {
-		state.setKafkaDefaultsFrom(tenant.GetKafkaDefaults(), state.Regions.Equal(allRegions))
+		imported := state.Regions.Equal(allRegions)
+		state.setKafkaDefaultsFrom(tenant.GetKafkaDefaults(), imported)
+		state.setSurvivalFrom(tenant.GetSurvival(), imported)
 		if !state.Regions.IsNull() {
 			state.Regions = tenantRegions(tenant)
 		}
@@ -209,7 +217,7 @@ func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest,
 		return
 	}
 	changesDefaults, changesRegions := plan.kafkaDefaultsModel != state.kafkaDefaultsModel, !plan.Regions.Equal(state.Regions)
-	if (changesDefaults || changesRegions) && !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
+	if (changesDefaults || changesRegions || plan.changesSurvival(state.survivalModel)) && !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
 	if changesDefaults {
@@ -222,11 +230,20 @@ func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest,
 			return
 		}
 	}
+	// The home must leave a region before that region is removed, and can enter a region only after it is added.
+	isAdded := func(region string) bool { return !slices.Contains(regionNames(state.Regions), region) }
+	needsRegionsFirst := plan.survives() && (plan.Regions.IsNull() || slices.ContainsFunc(regionNames(plan.Regions), isAdded))
+	if !needsRegionsFirst && !r.updateSurvival(ctx, &plan, state.survivalModel, &resp.Diagnostics) {
+		return
+	}
 	if changesRegions {
 		if err := r.setRegions(ctx, &plan); err != nil {
 			report(&resp.Diagnostics, "The regions of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
 			return
 		}
+	}
+	if needsRegionsFirst && !r.updateSurvival(ctx, &plan, state.survivalModel, &resp.Diagnostics) {
+		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)

@@ -17,11 +17,14 @@ import { SYSTEM_TENANT, useAccessManagement } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
 import { FormDialog } from '../ui/form-dialog';
+import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { describeKafkaDefaults, toForm } from './kafka-defaults';
 import { KafkaDefaultsDialog } from './kafka-defaults-dialog';
 import { ManagedList } from './managed-list';
 import type { ListSearch } from './search';
+import { describeSurvivalStatus } from './survival';
+import { SurvivalDialog } from './survival-dialog';
 
 const route = getRouteApi('/access/tenants');
 const makeRequest = (pageToken: string) => ({ pageToken });
@@ -54,7 +57,7 @@ export function TenantsPage() {
     AccessService.method.listTenants,
     makeRequest,
     ({ tenants: rows, nextPageToken }) => ({ rows, next: nextPageToken }),
-    { all: true },
+    { all: true, refetchIntervalMs: 5000 },
   );
   const change = useCallback(
     (to: ListSearch, replace = false) =>
@@ -87,6 +90,7 @@ export function TenantsPage() {
       {edited !== undefined && search.do === 'kafka' && (
         <KafkaDefaultsDialog tenant={edited} onClose={close} />
       )}
+      {edited !== undefined && search.do === 'survival' && <SurvivalDialog tenant={edited} onClose={close} />}
     </ManagedList>
   );
 }
@@ -104,11 +108,39 @@ const COLUMNS: Column<Tenant>[] = [
   },
   { id: 'regions', header: 'Stored in', cell: ({ regions }) => describeRegions(regions) },
   {
+    id: 'survival',
+    header: 'Survives region loss',
+    cell: (tenant) => tenant.name !== SYSTEM_TENANT && <SurvivalCell tenant={tenant} />,
+  },
+  {
     id: 'kafka',
     header: 'Kafka defaults',
     cell: (tenant) => tenant.name !== SYSTEM_TENANT && <KafkaDefaultsCell tenant={tenant} />,
   },
 ];
+
+/** Shows a tenant's home and whether it is in sync, with a link to the dialog if the user can change it. */
+function SurvivalCell({ tenant: { name, survivalStatus } }: { tenant: Tenant }) {
+  const canEdit = useHasPermission('manage-streams', `${name}/*`);
+  const text = survivalStatus === undefined ? 'no' : `yes, home ${survivalStatus.home}`;
+  const [tone, state] = survivalStatus === undefined ? [] : describeSurvivalStatus(survivalStatus);
+  return (
+    <>
+      {canEdit ? (
+        <Link
+          to="/access/tenants"
+          search={{ do: 'survival', row: name }}
+          title={`Change the disaster recovery of ${name}`}
+        >
+          {text}
+        </Link>
+      ) : (
+        text
+      )}{' '}
+      {tone !== undefined && <StatusBadge tone={tone}>{state}</StatusBadge>}
+    </>
+  );
+}
 
 /** Shows a tenant's Kafka defaults, as a link to their dialog if the user can change them. */
 function KafkaDefaultsCell({ tenant: { name, kafkaDefaults } }: { tenant: Tenant }) {

@@ -1,3 +1,4 @@
+import { Link } from '@tanstack/react-router';
 import type { HomeSegment, Stream } from '../gen/meridian/v1/streams_pb';
 import { formatCount } from '../text/format';
 import { DescriptionList } from '../ui/description-list';
@@ -7,7 +8,7 @@ import { Time } from '../ui/time';
 import { SEGMENT_KINDS } from './home';
 
 /** Shows a stream's home, a move in progress, and the latest segments or the voters. */
-export function HomePanel({ stream: { settings, home } }: { stream: Stream }) {
+export function HomePanel({ stream: { name, settings, home } }: { stream: Stream }) {
   if (home === undefined || settings?.home === undefined) return null;
   const { region, automaticFailover, globalOrder } = settings.home;
   const sameHomeChange = globalOrder ? 'Starting a new term' : 'Appending late events';
@@ -23,6 +24,14 @@ export function HomePanel({ stream: { settings, home } }: { stream: Stream }) {
                 {home.movingTo === region ? sameHomeChange : `Moving to ${home.movingTo}`} (
                 {globalOrder ? 'delivery of new events' : 'publishing'} is paused)
               </StatusBadge>
+            ),
+          ],
+          [
+            'Survives region loss',
+            home.failsOverWithTenant && (
+              <Link key="tenant" to="/access/tenants" search={{ q: name?.tenant }}>
+                with tenant {name?.tenant}
+              </Link>
             ),
           ],
           ['Voters', home.voters.join(', ')],

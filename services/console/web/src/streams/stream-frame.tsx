@@ -43,11 +43,16 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
   const isUserTenant = tenant !== SYSTEM_TENANT;
   const region = useTopology().data?.region;
   const isStoredHere = isStoredIn(stream?.regions ?? [], region ?? '');
+  const hasTenantHome =
+    kindOf(stream?.settings?.home) === 'home' && stream?.home?.failsOverWithTenant === true;
   const allowed: Record<StreamAction, boolean> = {
     publish: useHasPermission('publish', resource) && isUserTenant && isStoredHere,
     change: useHasPermission('manage-streams', resource) && isUserTenant,
-    move: useHasPermission('manage-streams', resource) && stream?.home !== undefined,
-    failover: useHasPermission('manage-streams', resource) && kindOf(stream?.settings?.home) === 'home',
+    move: useHasPermission('manage-streams', resource) && stream?.home !== undefined && !hasTenantHome,
+    failover:
+      useHasPermission('manage-streams', resource) &&
+      kindOf(stream?.settings?.home) === 'home' &&
+      !hasTenantHome,
     trim: useHasPermission('manage-streams', resource) && isUserTenant && isStoredHere,
     delete: useHasPermission('manage-streams', resource) && isUserTenant,
   };

@@ -446,6 +446,35 @@ impl v1::read_service_server::ReadService for ReadServer {
         Ok(Response::new(handle_peer_group_request(admin.groups(), request, is_same_region).await))
     }
 
+    async fn forward_kafka(
+        &self,
+        request: Request<v1::ForwardKafkaRequest>,
+    ) -> Result<Response<v1::ForwardKafkaResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let (catalog, tenant) = (admin.catalog().state(), TenantId(request.tenant));
+        if !catalog.node(node).is_some_and(|row| stores_tenant(&catalog, row.region, tenant)) {
+            return Err(region_may_not_store_error(node).into());
+        }
+        Ok(Response::new(v1::ForwardKafkaResponse { frames: admin.handle_kafka_request(request).await? }))
+    }
+
+    async fn read_kafka_addresses(
+        &self,
+        request: Request<v1::ReadKafkaAddressesRequest>,
+    ) -> Result<Response<v1::ReadKafkaAddressesResponse>, Status> {
+        let (admin, _) =
+            self.authenticate_any_region(request.get_ref().call.as_ref(), request.extensions())?;
+        admin.check_ready()?;
+        let default_address = admin.region().kafka_addresses().remove(&admin.local_node().node);
+        let listeners = admin.region().extra_listeners().iter().filter(|listener| !listener.kafka.is_empty());
+        let addresses = listeners
+            .map(|listener| (listener.name.clone(), listener.kafka.clone()))
+            .chain(default_address.map(|address| (String::new(), address)))
+            .collect();
+        Ok(Response::new(v1::ReadKafkaAddressesResponse { addresses }))
+    }
+
     async fn tell_demand(
         &self,
         request: Request<v1::TellDemandRequest>,

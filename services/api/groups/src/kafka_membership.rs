@@ -2,9 +2,13 @@
 
 use meridian_coordination::kafka::stored;
 use meridian_coordination::stored::GroupId;
-use meridian_wire::{ApiError, Reason, v1};
+use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
+use meridian_storage::StateRow;
+use meridian_types::{NodeId, ShardId};
+use meridian_wire::{ApiError, Message as _, Reason, v1};
 
-use crate::errors::commit_error_to_api;
+use crate::domain::{domain_of_group, earlier_logs, is_active_term};
+use crate::errors::{commit_error_to_api, home_unavailable_error};
 use crate::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
@@ -13,20 +17,34 @@ use crate::runtime::coordinator::Coordinator;
 /// returns an empty membership once the write is committed.
 ///
 /// # Errors
-/// VERSION_CONFLICT if another node has replaced the expected version.
+/// VERSION_CONFLICT if another node has replaced the expected version. NOT_LEADER if the request's term has ended.
 pub(crate) async fn read_or_replace_kafka_membership(
     manager: &GroupManager,
     coordinator: &Coordinator,
     id: &GroupId,
     request: &v1::KafkaMembershipRequest,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    let (writer, key) = (&coordinator.row_writer, stored::membership_row_key(id.tenant, &id.name));
-    let Some(replacement) = &request.replacement else {
-        return read_kafka_membership(manager, coordinator, key).await;
+    let writer = &coordinator.row_writer;
+    let key = match request.domain_term {
+        Some(_) => stored::domain_membership_row_key(id.tenant, &id.name),
+        None => stored::membership_row_key(id.tenant, &id.name),
     };
+    let Some(replacement) = &request.replacement else {
+        return match request.domain_term {
+            Some(term) => Box::pin(adopt_membership(manager, coordinator, id, key, term)).await,
+            None => read_kafka_membership(manager, coordinator, key).await,
+        };
+    };
+    let domain_term = request.domain_term.unwrap_or_default();
+    let replacement = &v1::StoredKafkaMembership { domain_term, ..replacement.clone() };
     let write_ticket = {
         let _lock = coordinator.kafka_membership_write_lock.lock().await;
-        let current_version = read_kafka_membership(manager, coordinator, key.clone()).await?.version;
+        let current = read_kafka_membership(manager, coordinator, key.clone()).await?;
+        if !is_active_term(manager, id, request.domain_term) {
+            return Err(home_unavailable_error());
+        }
+        // The writer has read the row in this term, so a row of another term was not adopted.
+        let current_version = if current.domain_term == domain_term { current.version } else { 0 };
         let membership_row =
             stored::compare_and_swap_membership(key, current_version, request.expected_version, replacement)
                 .ok_or_else(|| {
@@ -41,6 +59,60 @@ pub(crate) async fn read_or_replace_kafka_membership(
     };
     writer.wait_committed(write_ticket).await.map_err(commit_error_to_api)?;
     Ok(v1::StoredKafkaMembership::default())
+}
+
+/// Returns a group's members in a failover domain. The first read in each term copies the row with the highest term into
+/// this region's log. The caller must confirm that row.
+async fn adopt_membership(
+    manager: &GroupManager,
+    coordinator: &Coordinator,
+    id: &GroupId,
+    key: Vec<u8>,
+    term: u64,
+) -> Result<v1::StoredKafkaMembership, ApiError> {
+    let domain = domain_of_group(&manager.catalog().state(), id).cloned();
+    let domain = domain.filter(|domain| domain.term == term).ok_or_else(home_unavailable_error)?;
+    let mut newest = read_kafka_membership(manager, coordinator, key.clone()).await?;
+    if newest.domain_term == term {
+        return Ok(newest);
+    }
+    for (shard, node) in earlier_logs(manager, &domain, id).await? {
+        let mirrored = read_mirrored_membership(manager, shard, node, key.clone()).await?;
+        newest = std::cmp::max_by_key(newest, mirrored, |membership| membership.domain_term);
+    }
+    let _lock = coordinator.kafka_membership_write_lock.lock().await;
+    let current = read_kafka_membership(manager, coordinator, key.clone()).await?;
+    if newest.domain_term > term || !is_active_term(manager, id, Some(term)) {
+        return Err(home_unavailable_error());
+    }
+    if current.domain_term == term {
+        return Ok(current);
+    }
+    // Either there is no row, or its members left with an earlier domain of the tenant.
+    if newest.domain_term <= domain.created_revision {
+        return Ok(v1::StoredKafkaMembership::default());
+    }
+    newest.domain_term = term;
+    coordinator.row_writer.enqueue(vec![StateRow { key: key.into(), value: newest.encode_to_vec().into() }]);
+    Ok(newest)
+}
+
+/// Reads a membership row from one node's replica of another region's log.
+async fn read_mirrored_membership(
+    manager: &GroupManager,
+    shard: ShardId,
+    node: NodeId,
+    key: Vec<u8>,
+) -> Result<v1::StoredKafkaMembership, ApiError> {
+    let (reads, query) =
+        (manager.reads(), v1::ReadKeptRequest { prefix: key.into(), limit: 1, ..Default::default() });
+    let mut shards = if node == reads.local_node().node {
+        rows_to_wire(reads.read_local_rows(vec![shard], query_from_wire(&query)).await?)
+    } else {
+        reads.peers().read_state_rows(node, &[shard], query).await.unwrap_or_default().shards
+    };
+    let row = shards.pop().ok_or_else(|| reads.shard_unreachable_error(shard))?.rows.pop();
+    Ok(stored::decode_membership(row.map(|row| StateRow { key: row.key, value: row.value }).as_ref()))
 }
 
 /// Reads a Kafka group's stored membership, after waiting until all of the coordinator's earlier writes are applied.

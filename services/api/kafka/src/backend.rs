@@ -2,6 +2,7 @@
 //! in-memory fake.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -237,6 +238,54 @@ pub trait Caller: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<v1::StoredKafkaMembership, ApiError>> + Send {
         std::future::ready(Ok(v1::StoredKafkaMembership::default()))
     }
+
+    /// Returns the current term of the tenant's failover domain, if it has one. Every request calls this method.
+    fn domain_term(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the tenant's failover domain, if it has one.
+    fn failover_domain(&self) -> Option<DomainView> {
+        None
+    }
+
+    /// Returns a handle for the domain's groups instead of this region's. It finds coordinators only while this region is
+    /// the active home in `term`, and its calls fail once that term has ended.
+    fn bind_to_term(&self, _term: u64) -> Self {
+        self.clone()
+    }
+
+    /// Returns the term from [`Caller::bind_to_term`].
+    fn bound_term(&self) -> Option<u64> {
+        None
+    }
+
+    /// Adds the client's identity to a group request, and sends it to the domain's home, which may be this region.
+    /// Returns the response frame of each coordinator.
+    fn forward_to_home(
+        &self,
+        _request: v1::ForwardKafkaRequest,
+    ) -> impl Future<Output = Result<Vec<Bytes>, ApiError>> + Send {
+        std::future::ready(Ok(Vec::new()))
+    }
+
+    /// Resolves once this region cannot serve the tenant's failover domain, and the client should use another region.
+    fn wait_until_cut_off(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// Returns the other regions' brokers that the client should use. Empty unless this region is cut off.
+    fn redirect_brokers(&self) -> Vec<Broker> {
+        Vec::new()
+    }
+}
+
+/// A tenant's failover domain as the Kafka listener sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DomainView {
+    pub excluded_streams: BTreeSet<StreamId>,
+    /// Whether the client may see any of the excluded streams.
+    pub sees_excluded_streams: bool,
 }
 
 /// The direction in which a request moves events.

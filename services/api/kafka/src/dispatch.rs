@@ -43,11 +43,11 @@ impl Request {
             .map_err(|reason| self.encoding_error(reason))
     }
 
-    fn encoding_error(&self, reason: CodecError) -> DispatchError {
+    pub fn encoding_error(&self, reason: CodecError) -> DispatchError {
         DispatchError::Encode { api_key: self.api_key, version: self.version, reason }
     }
 
-    fn decoding_error(&self, reason: CodecError) -> DispatchError {
+    pub fn decoding_error(&self, reason: CodecError) -> DispatchError {
         DispatchError::Decode { api_key: self.api_key, version: self.version, reason }
     }
 }
@@ -61,6 +61,11 @@ pub(crate) enum DispatchError {
     /// A handler built a response that cannot be encoded.
     #[error("cannot encode {api_key:?} response version {version}: {reason}")]
     Encode { api_key: ApiKey, version: i16, reason: CodecError },
+    /// The client should use another region.
+    #[error(
+        "this region is cut off from the tenant's other regions or has no quorum, so the client must use another region"
+    )]
+    CutOff,
 }
 
 macro_rules! handlers {

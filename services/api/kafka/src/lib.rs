@@ -10,6 +10,7 @@ mod error_codes;
 mod fetch;
 mod fetch_response;
 mod fetch_sessions;
+mod forwarding;
 mod gap_notices;
 mod group_ids;
 mod groups;
@@ -28,9 +29,10 @@ mod versions;
 mod fake;
 
 pub use backend::{
-    Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
-    QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey, TopicRules, VisibleStreamNames,
-    WriterRegion,
+    Backend, Broker, Caller, ClusterInfo, Credentials, DomainView, LaneOffsets, Peer, PublishRequest,
+    PublishResult, QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey, TopicRules,
+    VisibleStreamNames, WriterRegion,
 };
+pub use forwarding::GroupCoordinator;
 pub use listener::{ListenerSettings, serve};
 pub use topics::topic_rules;

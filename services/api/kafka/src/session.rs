@@ -74,6 +74,11 @@ impl<C: Caller> Session<C> {
         Self { caller, ..self.for_request(None) }
     }
 
+    /// Creates a session for the same request whose caller is bound to a term of the tenant's failover domain.
+    pub fn bind_to_term(&self, term: u64) -> Self {
+        Self { caller: self.caller.bind_to_term(term), ..self.for_request(Some(self.client_id.clone())) }
+    }
+
     /// Returns the backend handle that acts on behalf of the client.
     pub fn caller(&self) -> &C {
         &self.caller

@@ -3,10 +3,12 @@
 //!
 //! Each service dereferences to the [`NodeContext`], and holds any other dependencies in its own fields.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use meridian_batch::{BatchStageTracer, OptionalBatchStageTracer};
 use meridian_metadata::{CatalogHandle, PeerChannels};
 use meridian_mirror::{DurableMarks, Links, NodeIdentity, RegionPeers as _};
@@ -14,7 +16,7 @@ use meridian_region::Region;
 use meridian_shard::ShardHost;
 use meridian_transport::metrics::{Metrics, NodeLabel};
 use meridian_types::{Clock, ShardId};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::watch;
 
 use crate::erased_arc::ErasedArc;
@@ -39,9 +41,15 @@ pub struct NodeComponents {
     pub node_info: Arc<dyn NodeInfo>,
 }
 
+/// Answers the Kafka group requests of failover domains with response frames.
+pub type KafkaRequestHandler =
+    dyn Fn(v1::ForwardKafkaRequest) -> BoxFuture<'static, Result<Vec<Bytes>, ApiError>> + Send + Sync;
+
 struct Inner {
     components: NodeComponents,
     receipts: Receipts,
+    /// Weak, because the handler refers to this context.
+    kafka_request_handler: OnceLock<Weak<KafkaRequestHandler>>,
     is_ready: AtomicBool,
     serves_reads: AtomicBool,
     draining: watch::Sender<bool>,
@@ -63,6 +71,7 @@ impl NodeContext {
         Self(ErasedArc::new(Inner {
             components,
             receipts: Receipts::default(),
+            kafka_request_handler: OnceLock::new(),
             is_ready: AtomicBool::new(false),
             serves_reads: AtomicBool::new(false),
             draining: watch::Sender::new(false),
@@ -133,6 +142,28 @@ impl NodeContext {
             "this node is starting; try again, or use another node"
         };
         ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
+    }
+
+    /// Sets the handler for [`NodeContext::handle_kafka_request`]. The caller must keep it alive.
+    pub fn set_kafka_request_handler(&self, handler: &Arc<KafkaRequestHandler>) {
+        let _ = self.0.kafka_request_handler.set(Arc::downgrade(handler));
+    }
+
+    /// Implements `ForwardKafka`.
+    ///
+    /// # Errors
+    /// NOT_READY if the node is starting or stopping, or the handler's error.
+    pub async fn handle_kafka_request(
+        &self,
+        request: v1::ForwardKafkaRequest,
+    ) -> Result<Vec<Bytes>, ApiError> {
+        self.check_ready()?;
+        let handler = self.0.kafka_request_handler.get().and_then(Weak::upgrade);
+        let Some(handler) = handler else { return Err(self.not_ready_error()) };
+        tokio::select! {
+            frames = handler(request) => frames,
+            () = self.wait_until_draining() => Err(self.not_ready_error()),
+        }
     }
 
     /// Whether all replicas of a shard are on other nodes of the region.

@@ -1,10 +1,11 @@
 //! Client for the `ReadService` of other nodes, in this region or another. Used to read shards that have no local
 //! replica.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use meridian_shard::{DigestTotals, LaneRange};
 use meridian_types::{Hlc, Lane, NodeId, Offset, Seq, ShardId, StreamId};
 use meridian_wire::v1::range_digest::Outcome;
@@ -476,6 +477,35 @@ impl PeerReadClient<'_> {
     ) -> Result<tonic::Streaming<v1::WatchReceiptsResponse>, PeerError> {
         let request = v1::WatchReceiptsRequest { call: self.call_header(node) };
         Ok(self.client(node)?.watch_receipts(request).await?.into_inner())
+    }
+
+    /// Forwards a Kafka group request. If `node` is in another region, the caller must detect its failure.
+    pub async fn forward_kafka(
+        self,
+        node: NodeId,
+        request: v1::ForwardKafkaRequest,
+    ) -> Result<Vec<Bytes>, ApiError> {
+        let request = v1::ForwardKafkaRequest { call: self.call_header(node), ..request };
+        let call = async {
+            let mut client = self.client(node)?;
+            let response = Box::pin(client.forward_kafka(request));
+            if self.0.is_node_in_other_region(node) {
+                return response.await.map_err(PeerError::from);
+            }
+            self.await_unless_unreachable(node, response).await
+        };
+        match call.await {
+            Ok(response) => Ok(response.into_inner().frames),
+            Err(PeerError::Rejected(error)) => Err(error),
+            Err(PeerError::Unreachable(reason)) => Err(ApiError::new(Reason::NodeUnreachable, reason)),
+        }
+    }
+
+    /// Returns a node's Kafka addresses by listener name. The default listener's name is empty.
+    pub async fn kafka_addresses(self, node: NodeId) -> Result<BTreeMap<String, String>, PeerError> {
+        let request = v1::ReadKafkaAddressesRequest { call: self.call_header(node) };
+        let mut client = self.client(node)?;
+        Ok(with_timeout(client.read_kafka_addresses(request)).await?.into_inner().addresses)
     }
 
     /// Starts watching `node` for new events of a stream. `notify` is signalled on each update.

@@ -16,6 +16,8 @@ use super::session::ProtocolSession;
 
 /// Timeout of a membership request, so that it does not hang if the group's shard has lost its majority.
 const MEMBERSHIP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// No failover domain covers this stream ID, so a request for it stays in this region.
+const UNCOVERED_STREAM: StreamId = StreamId(u64::MAX);
 
 impl ProtocolSession {
     /// Returns whether the cluster's feature level allows storing Kafka group members. Storing members at a lower level
@@ -44,7 +46,8 @@ impl ProtocolSession {
         let tenant = gateway.default_tenant()?;
         let tenant =
             gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
-        let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
+        let stream = if request.domain_term.is_some() { StreamId(0) } else { UNCOVERED_STREAM };
+        let id = GroupId { tenant, name: group.to_owned(), stream };
         let groups = self.0.group_manager.with_gateway(gateway.clone());
         let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));
         let response = timeout(MEMBERSHIP_REQUEST_TIMEOUT, response).await.map_err(|_| {

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use http::uri::PathAndQuery;
-use meridian_access::{PrincipalName, Resource, ScramProof, ScramServerSignature};
+use meridian_access::{
+    AuthorizationSubject as _, Identity, PrincipalName, Resource, ScramProof, ScramServerSignature,
+};
 use meridian_coordination::stored::GroupId;
 use meridian_groups::manager::GroupManager;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
@@ -24,7 +26,7 @@ use tower::Layer as _;
 
 use meridian_gateway::Gateway;
 use meridian_gateway::admission::credentials::AuthError;
-use meridian_gateway::gateway::caller::{Authentication, Caller};
+use meridian_gateway::gateway::caller::{AuthMethod, Authentication, Caller};
 use meridian_gateway::gateway::observed_clients::ClientSoftware;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_oidc::VerifiedToken;
@@ -100,6 +102,25 @@ impl ProtocolSessionFactory {
         let (login, signature) = self.group_manager.gateway().log_in_with_scram_proof(proof, peer_addr)?;
         let requires_auth = self.group_manager.gateway().config().auth_required;
         Ok((self.open_session(peer_addr, requires_auth.then_some(login))?, signature))
+    }
+
+    /// Opens a session for the client of another node, from that node's [`ProtocolSession::forwarded_client`].
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED if this node requires authentication and the other node does not.
+    pub fn open_forwarded_session(
+        &self,
+        peer_addr: SocketAddr,
+        principals: &[String],
+    ) -> Result<ProtocolSession, ApiError> {
+        let names: Option<Vec<PrincipalName>> = principals.iter().map(|name| name.parse().ok()).collect();
+        let mut names = names.unwrap_or_default().into_iter();
+        let requires_auth = self.group_manager.gateway().config().auth_required;
+        let Some(principal) = names.next().filter(|_| requires_auth) else {
+            return self.authenticate(peer_addr, None, None);
+        };
+        let identity = Identity::new(principal, names);
+        self.open_session(peer_addr, Some(Authentication { identity, method: AuthMethod::ForwardedByPeer }))
     }
 
     fn open_session(
@@ -266,6 +287,16 @@ impl ProtocolSession {
         let call = &self.0.describe_call;
         let time_left = self.0.token.as_ref().map(|token| token.time_left(call.gateway.clock().now()));
         time_left.transpose().map_err(|error| call.record_rejection(AuthError::from(error).into()))
+    }
+
+    /// Returns the client's address, and its principal followed by its user groups, so that another node can act for it.
+    pub fn forwarded_client(&self) -> (SocketAddr, Vec<String>) {
+        let principals = self
+            .0
+            .credential
+            .iter()
+            .flat_map(|login| std::iter::once(login.principal()).chain(login.identity.groups()));
+        (self.0.describe_call.peer_addr, principals.map(ToString::to_string).collect())
     }
 
     /// Returns a hash of the client's principal and groups, which together determine its permissions.

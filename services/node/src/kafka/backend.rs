@@ -1,19 +1,26 @@
 //! Implements the Kafka listener's backend traits for a node.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::FutureExt as _;
 use meridian_access::{ScramProof, ScramServerSignature};
 use meridian_kafka::{
-    Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
-    QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey, VisibleStreamNames,
+    Backend, Broker, Caller, ClusterInfo, Credentials, DomainView, GroupCoordinator, LaneOffsets, Peer,
+    PublishRequest, PublishResult, QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey,
+    VisibleStreamNames,
 };
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{FailoverDomain, StreamRow};
+use meridian_reads::context::KafkaRequestHandler;
+use meridian_reads::residency::stores_tenant;
 use meridian_sessions::{FetchedLane, LaneExtent, LaneFetch, ProtocolSession, TrafficDirection};
 use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
-use meridian_wire::{ApiError, Rpc, v1};
+use meridian_wire::{ApiError, Reason, Rpc, v1};
 
 use super::BackendComponents;
+use super::forwarding::{coordinators_for, no_coordinator_error, send_to_home};
 use super::view_cache::{StreamViewCache, writer_regions};
 use crate::config::HostPort;
 
@@ -31,7 +38,50 @@ impl NodeBackend {
             backend: self.clone(),
             session,
             extra_listener_name: peer.extra_listener_name.clone(),
+            bound_term: None,
         }
+    }
+
+    /// Returns the handler for the group requests of the failover domains whose home is this region.
+    pub fn request_handler(
+        self,
+        coordinator: GroupCoordinator<AuthenticatedNodeBackend>,
+    ) -> Arc<KafkaRequestHandler> {
+        Arc::new(move |request: v1::ForwardKafkaRequest| {
+            self.clone().answer_as_home(coordinator.clone(), request).boxed()
+        })
+    }
+
+    async fn answer_as_home(
+        self,
+        coordinator: GroupCoordinator<AuthenticatedNodeBackend>,
+        request: v1::ForwardKafkaRequest,
+    ) -> Result<Vec<Bytes>, ApiError> {
+        let (reads, mut frames) = (&self.0.0.reads, Vec::new());
+        for node in coordinators_for(reads, &request)? {
+            let request = v1::ForwardKafkaRequest { relayed: true, ..request.clone() };
+            if node == reads.local_node().node {
+                let (caller, address) = self.forwarded_caller(&request)?;
+                frames.push(coordinator.answer_forwarded(&caller, address.ip(), request).await?);
+            } else {
+                frames.extend(reads.peers().forward_kafka(node, request).await?);
+            }
+        }
+        Ok(frames)
+    }
+
+    fn forwarded_caller(
+        &self,
+        request: &v1::ForwardKafkaRequest,
+    ) -> Result<(AuthenticatedNodeBackend, SocketAddr), ApiError> {
+        let address = request.client_address.parse::<SocketAddr>();
+        let address = address.map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
+        let session = self.0.0.sessions.open_forwarded_session(address, &request.principals)?;
+        let peer = Peer { address, certificate_identity: None, extra_listener_name: None };
+        let caller = self.authenticated_backend(&peer, session);
+        // The two nodes can briefly disagree about the principal's grants, and so about its tenant.
+        let is_same_tenant = caller.domain().is_some_and(|domain| domain.tenant.0 == request.tenant);
+        if is_same_tenant { Ok((caller, address)) } else { Err(no_coordinator_error()) }
     }
 }
 
@@ -76,9 +126,27 @@ pub(crate) struct AuthenticatedNodeBackend {
     backend: NodeBackend,
     session: ProtocolSession,
     extra_listener_name: Option<Arc<str>>,
+    bound_term: Option<u64>,
 }
 
 impl AuthenticatedNodeBackend {
+    /// Returns the failover domain of the client's tenant, if this region stores the tenant.
+    fn domain(&self) -> Option<Arc<FailoverDomain>> {
+        let parts = &self.backend.0.0;
+        let catalog = parts.catalog.state();
+        if !catalog.homes().has_domains() {
+            return None;
+        }
+        let tenant = catalog.tenant_by_name(&self.session.tenant().ok()?)?.id;
+        let domain = catalog.homes().domain(tenant)?.clone();
+        stores_tenant(&catalog, parts.shard_host.local_origin().region, tenant).then_some(domain)
+    }
+
+    /// Such a client must stay in its region, because the same topic can have other events elsewhere.
+    fn sees_excluded_streams(&self, domain: &FailoverDomain) -> bool {
+        domain.excluded_streams.iter().any(|stream| self.session.visible_stream_by_id(*stream).is_some())
+    }
+
     fn stream_view(&self, row: &Arc<StreamRow>) -> Arc<StreamView> {
         let (parts, view_cache) = &*self.backend.0;
         view_cache.get(parts, row)
@@ -135,8 +203,11 @@ impl Caller for AuthenticatedNodeBackend {
         let BackendComponents { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } =
             &self.backend.0.0;
         ClusterInfo {
-            // Each region appears to Kafka clients as a separate cluster.
-            cluster_id: format!("{}.{}", local_node.cluster, local_node.region),
+            // Each region appears as a separate cluster, unless the client can move between regions.
+            cluster_id: match self.domain() {
+                Some(domain) if !self.sees_excluded_streams(&domain) => local_node.cluster.to_string(),
+                _ => format!("{}.{}", local_node.cluster, local_node.region),
+            },
             local_node: local_node.node,
             brokers: self.brokers(self.extra_listener_name.as_deref()),
             region: local_node.region.clone(),
@@ -147,6 +218,10 @@ impl Caller for AuthenticatedNodeBackend {
     }
 
     async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        // The call would follow the home, and act there for members that this node no longer coordinates.
+        if self.bound_term.is_some() && self.bound_term != self.domain_term() {
+            return Err(no_coordinator_error());
+        }
         self.session.call(request).await
     }
 
@@ -323,7 +398,61 @@ impl Caller for AuthenticatedNodeBackend {
         Box::pin(self.session.read_or_replace_membership(group, request)).await
     }
 
+    fn domain_term(&self) -> Option<u64> {
+        self.domain().map(|domain| domain.term)
+    }
+
+    fn failover_domain(&self) -> Option<DomainView> {
+        self.domain().map(|domain| DomainView {
+            excluded_streams: domain.excluded_streams.clone(),
+            sees_excluded_streams: self.sees_excluded_streams(&domain),
+        })
+    }
+
+    fn bind_to_term(&self, term: u64) -> Self {
+        Self { bound_term: Some(term), ..self.clone() }
+    }
+
+    fn bound_term(&self) -> Option<u64> {
+        self.bound_term
+    }
+
+    async fn forward_to_home(&self, request: v1::ForwardKafkaRequest) -> Result<Vec<Bytes>, ApiError> {
+        let tenant = self.domain().ok_or_else(no_coordinator_error)?.tenant.0;
+        let (parts, (address, principals)) = (&self.backend.0.0, self.session.forwarded_client());
+        let request =
+            v1::ForwardKafkaRequest { tenant, principals, client_address: address.to_string(), ..request };
+        Box::pin(send_to_home(&parts.reads, &parts.reachability, request)).await
+    }
+
+    async fn wait_until_cut_off(&self) {
+        let Some(domain) = self.domain() else { return std::future::pending().await };
+        let mut redirects = self.backend.0.0.reachability.redirects.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        let _ = redirects
+            .wait_for(|redirects| {
+                redirects.contains_key(&domain.tenant) && !self.sees_excluded_streams(&domain)
+            })
+            .await;
+    }
+
+    fn redirect_brokers(&self) -> Vec<Broker> {
+        let Some(domain) = self.domain().filter(|domain| !self.sees_excluded_streams(domain)) else {
+            return Vec::new();
+        };
+        let listener = self.extra_listener_name.as_deref().unwrap_or_default();
+        self.backend.0.0.reachability.redirect_brokers(domain.tenant, listener)
+    }
+
     fn coordinator(&self, group: &str) -> Option<NodeId> {
+        if let Some(term) = self.bound_term {
+            let (domain, origin) = (self.domain()?, self.backend.0.0.shard_host.local_origin());
+            // Requests are forwarded to the shard's leader, so it needs no Kafka listener.
+            return self
+                .session
+                .group_coordinator(group)
+                .filter(|_| domain.term == term && domain.is_active_in(origin));
+        }
         // Choose the coordinator regardless of the listener that the client uses, or one group could have two
         // coordinators.
         let (coordinator, brokers) = (self.session.group_coordinator(group)?, self.brokers(None));

@@ -3,17 +3,21 @@
 //! This module makes no authorization decisions and knows nothing of the Kafka wire protocol.
 
 mod backend;
+mod forwarding;
+mod reachability;
 mod view_cache;
 
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
+use meridian_reads::reads::ReadRouter;
 use meridian_region::Region;
 use meridian_sessions::ProtocolSessionFactory;
 use meridian_shard::ShardHost;
 
 pub(crate) use self::backend::NodeBackend;
+pub(crate) use self::reachability::Reachability;
 
 /// The node components that the Kafka backend uses.
 pub(crate) struct BackendComponents {
@@ -21,6 +25,8 @@ pub(crate) struct BackendComponents {
     pub catalog: CatalogHandle,
     pub region: Region,
     pub shard_host: Arc<ShardHost>,
+    pub reads: ReadRouter,
+    pub reachability: Arc<Reachability>,
     /// Authenticates clients and opens their sessions.
     pub sessions: ProtocolSessionFactory,
     /// Whether to create a topic when a client refers to one that does not exist.

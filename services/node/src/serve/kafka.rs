@@ -3,13 +3,16 @@
 //! Connections that arrive before the node is ready wait instead of being refused, because Kafka admin clients do not
 //! retry. The Kafka listener stops together with the client listener, after completing in-flight requests. If the Kafka
 //! listener fails, the node stops.
+//!
+//! A node without a Kafka listener still coordinates the Kafka groups of failover domains.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
-use meridian_kafka::{ListenerSettings, Peer};
+use meridian_kafka::{GroupCoordinator, ListenerSettings, Peer};
 use meridian_sessions::{AcceptedConnection, ProtocolSessionFactory, handshake_futures};
 use meridian_transport::connections::ConnectionSlots;
 use tokio::task::JoinHandle;
@@ -18,7 +21,7 @@ use tonic::service::Routes;
 
 use super::Node;
 use super::listeners::{ClientSocket, accept_connections};
-use crate::kafka::{BackendComponents, NodeBackend};
+use crate::kafka::{BackendComponents, NodeBackend, Reachability};
 
 /// Time after which an idle Kafka connection is closed. It equals the idle timeout of Kafka's own brokers, which
 /// clients rely on.
@@ -33,17 +36,14 @@ pub(super) fn serve(
     slots: &ConnectionSlots,
     [ready, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
-    if listeners.is_empty() {
-        return tokio::spawn(async move {
-            close.cancelled().await;
-            Ok(())
-        });
-    }
+    let (reads, reachability) = (groups.gateway().reads().clone(), Arc::new(Reachability::default()));
     let backend = NodeBackend::new(BackendComponents {
         local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
         region: node.region.clone(),
         shard_host: groups.shard_host().clone(),
+        reads: reads.clone(),
+        reachability: reachability.clone(),
         sessions: ProtocolSessionFactory::new(groups, routes),
         auto_create_topics: node.config.kafka.auto_create_topics,
         max_transaction_timeout_ms: u32::try_from(
@@ -51,6 +51,16 @@ pub(super) fn serve(
         )
         .unwrap_or(u32::MAX),
     });
+    let coordinator = GroupCoordinator::default();
+    let request_handler = backend.clone().request_handler(coordinator.clone());
+    reads.set_kafka_request_handler(&request_handler);
+    if listeners.is_empty() {
+        return tokio::spawn(async move {
+            close.cancelled().await;
+            drop(request_handler);
+            Ok(())
+        });
+    }
     let settings = ListenerSettings {
         max_pending_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0)
             .unwrap_or(usize::MAX),
@@ -69,8 +79,12 @@ pub(super) fn serve(
         });
     tokio::spawn(async move {
         if close.run_until_cancelled(ready.cancelled()).await.is_some() {
-            meridian_kafka::serve(incoming, backend, settings, close).await;
+            tokio::select! {
+                () = meridian_kafka::serve(incoming, backend, coordinator, settings, close) => {}
+                () = reachability.run(&reads) => {}
+            }
         }
+        drop(request_handler);
         Ok(())
     })
 }

@@ -22,7 +22,7 @@ use crate::access::{create_service_account, owner_admin, read_owner_key, stream_
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::support::*;
 
-fn app_group() -> GroupId {
+pub fn app_group() -> GroupId {
     GroupId(StrBytes::from_static_str("app"))
 }
 
@@ -90,7 +90,7 @@ pub async fn send_heartbeat(client: &mut KafkaClient, join_response: &JoinGroupR
     client.call(2, request).await.error_code
 }
 
-async fn visible_members(client: &mut KafkaClient) -> usize {
+pub async fn visible_members(client: &mut KafkaClient) -> usize {
     let response = client.call(4, DescribeGroupsRequest::default().with_groups(vec![app_group()])).await;
     response.groups[0].members.len()
 }
@@ -159,7 +159,7 @@ async fn audits_rejected_join() {
 }
 
 /// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.
-async fn retry_while_not_coordinator(mut request: impl AsyncFnMut() -> i16) -> i16 {
+pub async fn retry_while_not_coordinator(mut request: impl AsyncFnMut() -> i16) -> i16 {
     let mut error_code = 0;
     wait_until("the node coordinates the group", async || {
         error_code = request().await;
@@ -194,7 +194,12 @@ pub async fn sync_group(
     response.assignment.to_vec()
 }
 
-async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrBytes, generation: i32) -> i16 {
+pub async fn commit(
+    client: &mut KafkaClient,
+    stream: &'static str,
+    member: &StrBytes,
+    generation: i32,
+) -> i16 {
     let partitions = vec![OffsetCommitRequestPartition::default()];
     let offsets =
         OffsetCommitRequestTopic::default().with_name(to_topic_name(stream)).with_partitions(partitions);

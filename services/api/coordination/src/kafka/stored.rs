@@ -28,10 +28,16 @@ pub fn membership_row_key(tenant: TenantId, group: &str) -> Vec<u8> {
     [&[MEMBERSHIP_ROW_KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[0]].concat()
 }
 
+/// Returns the key of the row with a Kafka group's members in a failover domain. The row stays after the last member has
+/// left, because it overrides the rows of earlier homes.
+pub fn domain_membership_row_key(tenant: TenantId, group: &str) -> Vec<u8> {
+    [&[MEMBERSHIP_ROW_KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[1]].concat()
+}
+
 /// Builds the stored membership of one Kafka group ID, versioned by a hash of its content. Returns `None` if it exceeds
 /// [`MAX_MEMBERSHIP_ROW_BYTES`].
 pub fn build_stored_membership(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
-    let mut membership = v1::StoredKafkaMembership { version: 0, groups };
+    let mut membership = v1::StoredKafkaMembership { version: 0, groups, domain_term: 0 };
     if membership.encoded_len() > MAX_MEMBERSHIP_ROW_BYTES {
         return None;
     }
@@ -85,7 +91,8 @@ pub fn summarise_members_by_stream(
 }
 
 /// Returns the row to write, or `None` if `current_version` differs from `expected_version`. A retry, whose new version
-/// is already current, also succeeds. A membership without groups encodes to an empty value, which deletes the row.
+/// is already current, also succeeds. A membership without groups or term encodes to an empty value, which deletes
+/// the row.
 pub fn compare_and_swap_membership(
     key: Vec<u8>,
     current_version: u64,
@@ -110,6 +117,7 @@ mod tests {
     #[test]
     fn key_format_is_stable() {
         assert_eq!(membership_row_key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 0]);
+        assert_eq!(domain_membership_row_key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 1]);
     }
 
     #[test]

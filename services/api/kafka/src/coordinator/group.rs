@@ -443,7 +443,7 @@ impl<C: Caller> Group<C> {
     }
 
     /// Makes all members rejoin, so that they merge into an older group that has the same group ID.
-    pub(super) fn force_members_to_rejoin(self: &Arc<Self>) {
+    pub fn force_members_to_rejoin(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.remove_all_members();
         self.reconcile_proxy_members(&mut state);

@@ -56,11 +56,15 @@ impl<C: Caller> GroupsSharingId<C> {
         }
     }
 
+    fn read_request(&self) -> v1::KafkaMembershipRequest {
+        v1::KafkaMembershipRequest { domain_term: self.name.domain_term, ..Default::default() }
+    }
+
     /// Restores the stored groups, unless they are already loaded. Their members' session timeouts restart.
     pub(super) async fn load(self: &Arc<Self>, caller: &C) -> Result<(), ResponseError> {
         *self.last_caller.lock() = caller.clone();
         let load_membership = || async {
-            let request = v1::KafkaMembershipRequest::default();
+            let request = self.read_request();
             let stored_membership = caller.read_or_replace_membership(self.name.name.as_str(), request).await;
             let stored_membership =
                 stored_membership.map_err(|error| error_codes::to_kafka_group_error(&error))?;
@@ -105,7 +109,11 @@ impl<C: Caller> GroupsSharingId<C> {
         });
         let version = membership.version;
         if version != expected_version {
-            let request = v1::KafkaMembershipRequest { replacement: Some(membership), expected_version };
+            let request = v1::KafkaMembershipRequest {
+                replacement: Some(membership),
+                expected_version,
+                ..self.read_request()
+            };
             match caller.read_or_replace_membership(self.name.name.as_str(), request).await {
                 Ok(_) => {}
                 Err(error) if error.reason == Reason::VersionConflict => {

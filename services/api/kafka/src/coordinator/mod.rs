@@ -44,6 +44,9 @@ pub(crate) struct GroupName {
     pub tenant: TenantName,
     /// The native group name, which may be an escaped form of the client's group ID.
     pub name: StreamName,
+    /// The term of the failover domain, or `None` for a group of this region. It is part of the name, so that a home that
+    /// returns cannot find the members of its earlier term in memory.
+    pub domain_term: Option<u64>,
 }
 
 impl GroupName {
@@ -57,12 +60,15 @@ impl GroupName {
             return Err(ResponseError::NotCoordinator);
         }
         let tenant = caller.tenant().map_err(|error| error_codes::to_kafka_group_error(&error))?;
-        Ok(Self { tenant, name })
+        Ok(Self { tenant, name, domain_term: caller.bound_term() })
     }
 
     /// Whether another node coordinates the group now. False during an election.
     pub fn has_coordinator_moved<C: Caller>(&self, caller: &C) -> bool {
-        caller.coordinator(self.name.as_str()).is_some_and(|node| node != caller.cluster_info().local_node)
+        self.domain_term.is_some_and(|term| caller.domain_term() != Some(term))
+            || caller
+                .coordinator(self.name.as_str())
+                .is_some_and(|node| node != caller.cluster_info().local_node)
     }
 }
 
@@ -155,10 +161,12 @@ impl<C: Caller> GroupRegistry<C> {
             .cloned()
     }
 
-    /// Returns all of a tenant's groups on this node.
-    pub fn tenant_groups(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
+    /// Returns a tenant's groups on this node that have this [`GroupName::domain_term`].
+    pub fn tenant_groups(&self, tenant: &TenantName, domain_term: Option<u64>) -> Vec<Arc<Group<C>>> {
         let memberships_by_name = self.memberships_by_name.lock();
-        let tenant_memberships = memberships_by_name.iter().filter(|(name, _)| name.tenant == *tenant);
+        let tenant_memberships = memberships_by_name
+            .iter()
+            .filter(|(name, _)| name.tenant == *tenant && name.domain_term == domain_term);
         tenant_memberships.flat_map(|(_, membership)| membership.groups()).collect()
     }
 

@@ -74,6 +74,9 @@ fn find_coordinator_broker<C: Caller>(
     };
     let name =
         group_ids::parse_group_name(name).map_err(|error| (ResponseError::InvalidGroupId, error.message))?;
+    if let Some(broker) = caller.redirect_brokers().pop() {
+        return Ok(broker);
+    }
     let node = caller.coordinator(name.as_str());
     let broker = caller.cluster_info().brokers.into_iter().find(|broker| Some(broker.node) == node);
     let message = "the group has no coordinator at the moment: try again";

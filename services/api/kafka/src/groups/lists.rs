@@ -20,7 +20,8 @@ use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use meridian_wire::v1;
 
 use super::native_groups::{
-    get_consumer_group, group_stream_name, list_consumer_groups, list_groups_and_queues,
+    get_consumer_group, group_stream_name, is_on_excluded_stream, list_consumer_groups,
+    list_groups_and_queues,
 };
 use super::share::share_group_has_members;
 use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, permissions, str_bytes};
@@ -74,11 +75,18 @@ async fn collect_group_listings<C: Caller>(
     let to_group_error = |error| error_codes::to_kafka_group_error(&error);
     let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(to_group_error)?);
     // Wait for proxy members to leave, so that a group whose last Kafka member has just left is listed as empty.
-    for group in session.groups().tenant_groups(&tenant) {
+    for group in session.groups().tenant_groups(&tenant, caller.bound_term()) {
         group.wait_for_proxy_members_to_leave().await;
     }
     let mut listings: BTreeMap<String, GroupListing> = BTreeMap::new();
-    let (groups, queues) = list_groups_and_queues(caller, "").await.map_err(to_group_error)?;
+    let (mut groups, mut queues) = list_groups_and_queues(caller, "").await.map_err(to_group_error)?;
+    // The home of a failover domain lists the other groups.
+    if caller.bound_term().is_none()
+        && let Some(domain) = caller.failover_domain()
+    {
+        groups.retain(|group| is_on_excluded_stream(caller, &domain, group));
+        queues.retain(|queue| is_on_excluded_stream(caller, &domain, queue));
+    }
     for group in groups {
         if caller.coordinator(&group.group) != Some(local_node) {
             continue;
@@ -93,7 +101,7 @@ async fn collect_group_listings<C: Caller>(
             listing.state = "Stable";
         }
     }
-    for group in session.groups().tenant_groups(&tenant) {
+    for group in session.groups().tenant_groups(&tenant, caller.bound_term()) {
         let listing = group.with_members(|members| match members {
             _ if members.is_empty() => None,
             ProtocolMembership::Classic(classic_group) => {

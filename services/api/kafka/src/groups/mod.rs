@@ -15,6 +15,7 @@ mod membership;
 mod native_groups;
 mod notes;
 mod permissions;
+pub(crate) mod routing;
 mod share;
 mod transactional;
 

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, stream};
 use meridian_types::{Cursor, Lane, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::Caller;
+use crate::{Caller, DomainView};
 
 const MAX_CONCURRENT_BACKEND_CALLS: usize = 16;
 
@@ -54,13 +54,29 @@ pub(super) async fn list_groups_and_queues<C: Caller>(
             page_token,
             ..v1::ListGroupsRequest::default()
         };
-        let page = caller.call_rpc(request).await?;
+        let mut page = caller.call_rpc(request).await?;
+        // The home's own groups on excluded streams are not part of the failover domain.
+        if caller.bound_term().is_some()
+            && let Some(domain) = caller.failover_domain()
+        {
+            page.groups.retain(|group| !is_on_excluded_stream(caller, &domain, group));
+        }
         groups.extend(page.groups);
         page_token = page.next_page_token;
         if page_token.is_empty() {
             return Ok(groups.into_iter().partition(|group| !group.is_queue));
         }
     }
+}
+
+pub(super) fn is_on_excluded_stream<C: Caller>(
+    caller: &C,
+    domain: &DomainView,
+    group: &v1::GroupSummary,
+) -> bool {
+    caller
+        .cached_stream(group_stream_name(group))
+        .is_some_and(|stream| domain.excluded_streams.contains(&stream.id))
 }
 
 pub(super) fn group_stream_name(group: &v1::GroupSummary) -> &str {

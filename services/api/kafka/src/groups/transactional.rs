@@ -61,16 +61,27 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
                     streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
                 producer
                     .send_operation(session.caller(), Ask::Add(Add { positions, ..Add::default() }))
-                    .await
-                    .map(drop)
+                    .await?;
+                if name.domain_term.is_none() {
+                    return Ok(());
+                }
+                // The home may have moved or the group rebalanced in the meantime. If the member is still valid now, any
+                // later owner of its partitions finds the pending offsets.
+                match Box::pin(resolved_commit.validate(session, has_member)).await {
+                    Ok(_) | Err(ResponseError::RebalanceInProgress) => Ok(()),
+                    Err(error) => Err(error),
+                }
             };
             add_positions.await
         }
         Ok(_) => Ok(()),
-        // Producers expect ILLEGAL_GENERATION for a stale epoch.
-        Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration),
         Err(error) => Err(error),
     };
+    let add_result = add_result.map_err(|error| match error {
+        // Producers expect ILLEGAL_GENERATION for a stale epoch.
+        ResponseError::StaleMemberEpoch => ResponseError::IllegalGeneration,
+        error => error,
+    });
     let topics = resolved_commit.error_codes(|_| add_result.err()).map(|(name, partitions)| {
         let partition = |(index, code)| {
             TxnOffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
@@ -99,7 +110,8 @@ async fn check_group_is_active_here<C: Caller>(
         return Ok(());
     };
     let is_remote = !native_group.active_region.is_empty()
-        && native_group.active_region != caller.cluster_info().region.as_str();
+        && native_group.active_region != caller.cluster_info().region.as_str()
+        && caller.failover_domain().is_none_or(|domain| domain.excluded_streams.contains(&positions.stream));
     if is_remote || native_group.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
 }
 

@@ -29,13 +29,13 @@ pub(super) struct Listener<B: Backend> {
 }
 
 impl<B: Backend> Listener<B> {
-    pub fn new(backend: B, settings: ListenerSettings) -> Self {
+    pub fn new(backend: B, groups: Arc<GroupRegistry<B::Caller>>, settings: ListenerSettings) -> Self {
         let request_memory_budget =
             Arc::new(Semaphore::new(settings.max_pending_request_bytes.min(Semaphore::MAX_PERMITS)));
         Self {
             backend,
             settings,
-            groups: Arc::default(),
+            groups,
             gap_notices: GapNotices::default(),
             request_memory_budget,
             error_log: RateLimitedErrorLog::default(),

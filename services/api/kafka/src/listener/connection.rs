@@ -19,7 +19,8 @@ use super::outbox::{Response, ResponseQueue};
 use super::sasl::SaslHandshake;
 use super::step::{FrameAction, decide_frame_action};
 use crate::backend::{Backend, Caller, Peer};
-use crate::dispatch::{DispatchError, answer};
+use crate::dispatch::DispatchError;
+use crate::forwarding::answer;
 
 /// Maximum number of requests per connection that are being processed or whose responses are unsent.
 const MAX_IN_FLIGHT_REQUESTS: usize = 16;

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::auth::Listener;
 use crate::backend::{Backend, Peer};
+use crate::forwarding::GroupCoordinator;
 
 /// Configuration of the Kafka listener.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +46,7 @@ pub struct ListenerSettings {
 pub async fn serve<B, S, G>(
     incoming: impl Stream<Item = G> + Send,
     backend: B,
+    coordinator: GroupCoordinator<B::Caller>,
     settings: ListenerSettings,
     shutdown: CancellationToken,
 ) where
@@ -52,7 +54,7 @@ pub async fn serve<B, S, G>(
     S: AsyncRead + AsyncWrite + Send + 'static,
     G: Future<Output = Option<(S, Peer)>> + Send + 'static,
 {
-    let listener = Arc::new(Listener::new(backend, settings));
+    let listener = Arc::new(Listener::new(backend, coordinator.0, settings));
     let mut connections = JoinSet::new();
     {
         // Drop `incoming` before waiting for in-flight requests, so that new connections are refused immediately.

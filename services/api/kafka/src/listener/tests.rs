@@ -47,7 +47,8 @@ impl TestClient {
         };
         let incoming = futures::stream::iter([ready(Some((server_io, peer)))]);
         let shutdown = CancellationToken::new();
-        let listener = tokio::spawn(serve(incoming, backend.clone(), SETTINGS, shutdown.clone()));
+        let listener =
+            tokio::spawn(serve(incoming, backend.clone(), Default::default(), SETTINGS, shutdown.clone()));
         Self { io, listener, shutdown }
     }
 

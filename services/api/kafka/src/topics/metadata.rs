@@ -25,7 +25,7 @@ use super::permissions::AuthorizedOperations;
 use super::replicas::{broker_id, replica_nodes};
 use super::{admin, find, join_with_concurrency_limit, names};
 use crate::session::Session;
-use crate::{Caller, ClusterInfo, error_codes};
+use crate::{Broker, Caller, ClusterInfo, error_codes};
 
 /// Maximum number of partitions in one page of DescribeTopicPartitions.
 const MAX_PARTITIONS_PER_PAGE: i32 = 2000;
@@ -39,7 +39,29 @@ pub(crate) async fn handle_metadata<C: Caller>(
     version: i16,
     request: MetadataRequest,
 ) -> MetadataResponse {
-    build_metadata(session.caller(), version, request).await
+    let mut response = build_metadata(session.caller(), version, request).await;
+    redirect(&mut response, &session.caller().redirect_brokers());
+    response
+}
+
+/// Makes other regions' `brokers` the leaders and the controller, if there are any. This node stays listed, so that a
+/// client that cannot reach them can return.
+fn redirect(response: &mut MetadataResponse, brokers: &[Broker]) {
+    let Some(controller) = brokers.first() else { return };
+    let local_broker = std::mem::replace(&mut response.controller_id, broker_id(controller.node));
+    response.brokers.retain(|broker| broker.node_id == local_broker);
+    response.brokers.extend(brokers.iter().map(metadata_broker));
+    for topic in &mut response.topics {
+        // This node's catalog may lack new topics and terms. Clients ignore a leader with an outdated epoch.
+        if topic.error_code == ResponseError::UnknownTopicOrPartition.code() {
+            topic.error_code = ResponseError::LeaderNotAvailable.code();
+        }
+        for (partition, broker) in topic.partitions.iter_mut().zip(brokers.iter().cycle()) {
+            let leader = broker_id(broker.node);
+            (partition.leader_id, partition.leader_epoch) = (leader, -1);
+            (partition.replica_nodes, partition.isr_nodes) = (vec![leader], vec![leader]);
+        }
+    }
 }
 
 async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> MetadataResponse {
@@ -145,15 +167,16 @@ fn to_metadata_error(error: &ApiError) -> ResponseError {
     }
 }
 
+fn metadata_broker(broker: &Broker) -> MetadataResponseBroker {
+    MetadataResponseBroker::default()
+        .with_node_id(broker_id(broker.node))
+        .with_host(StrBytes::from_string(broker.host.clone()))
+        .with_port(broker.port.into())
+}
+
 fn metadata_brokers(cluster: &ClusterInfo) -> Vec<MetadataResponseBroker> {
-    let brokers = cluster.brokers.iter().map(|broker| {
-        MetadataResponseBroker::default()
-            .with_node_id(broker_id(broker.node))
-            .with_host(StrBytes::from_string(broker.host.clone()))
-            .with_port(broker.port.into())
-            .with_rack(Some(StrBytes::from_string(cluster.region.to_string())))
-    });
-    brokers.collect()
+    let rack = StrBytes::from_string(cluster.region.to_string());
+    cluster.brokers.iter().map(|broker| metadata_broker(broker).with_rack(Some(rack.clone()))).collect()
 }
 
 fn to_topic_name(name: &str) -> TopicName {

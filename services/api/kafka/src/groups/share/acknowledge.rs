@@ -70,7 +70,7 @@ pub(super) fn share_member_id<C: Caller>(
     let invalid_id_error =
         || ShareError::new(ResponseError::InvalidRequest, "the request has no valid member id");
     Ok(ShareMemberId {
-        group: GroupName { tenant: caller.tenant()?, name },
+        group: GroupName { tenant: caller.tenant()?, name, domain_term: None },
         member_id: copy_to_arc_str(member.ok_or_else(invalid_id_error)?),
     })
 }

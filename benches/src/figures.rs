@@ -1,5 +1,5 @@
 //! Collects the results of the standalone suites (retention, groups, queues, Kafka listener, billing, links,
-//! schemas and ordered streams) into a table.
+//! schemas, ordered streams and region survival) into a table.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -36,6 +36,7 @@ mod schemas;
 mod server;
 mod site;
 mod soak;
+mod survival;
 mod text;
 mod tools;
 mod trial;
@@ -139,9 +140,14 @@ struct Args {
     /// below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     ordered: Option<f64>,
+    /// Runs the suite for `--survive region` instead of the standard benchmarks: latency, throughput, failover,
+    /// failover-10000, kafka-throughput, kafka-latency and kafka-failover. A PART below 1 scales the workload down by
+    /// that factor, except for the number of streams.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    survival: Option<f64>,
     /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
     /// soak.svg.
-    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
+    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
     soak: Option<f64>,
     /// Lists the benchmarks and their cases.
     #[arg(long)]
@@ -304,6 +310,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         .or(args.links)
         .or(args.schemas)
         .or(args.ordered)
+        .or(args.survival)
         .or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
@@ -314,6 +321,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
             _ if args.links.is_some() => Box::pin(links::measure(scale, &args.only, dir)).await?,
             _ if args.schemas.is_some() => Box::pin(schemas::measure(scale, &args.only, dir)).await?,
             _ if args.ordered.is_some() => Box::pin(ordered::measure(scale, &args.only, dir)).await?,
+            _ if args.survival.is_some() => Box::pin(survival::measure(scale, &args.only, dir)).await?,
             _ if args.soak.is_some() => {
                 let chart_path = args.out.clone().unwrap_or_else(|| "soak".into()).with_extension("svg");
                 Box::pin(soak::measure(scale, dir, &chart_path)).await?
@@ -385,6 +393,8 @@ mod tests {
         assert!(Args::try_parse_from(["x", "--kafka", "--queues"]).is_err());
         assert_eq!(parse_args(&["--ordered", "--only", "idle"]).ordered, Some(1.0));
         assert!(Args::try_parse_from(["x", "--ordered", "--soak"]).is_err());
+        assert_eq!(parse_args(&["--survival", "0.34", "--only", "failover"]).survival, Some(0.34));
+        assert!(Args::try_parse_from(["x", "--survival", "--ordered"]).is_err());
     }
 
     #[test]

@@ -57,7 +57,16 @@ impl BrokerClient {
         replicas: usize,
         flush: KafkaFlushPolicy,
     ) -> Result<(), BenchError> {
-        let replication = TopicReplication::Fixed(replicas as i32);
+        self.create_topic_with_replication(topic, TopicReplication::Fixed(replicas as i32), flush).await
+    }
+
+    /// Like [`BrokerClient::create_topic`], but can assign the replicas to brokers.
+    pub async fn create_topic_with_replication(
+        &self,
+        topic: &str,
+        replication: TopicReplication<'_>,
+        flush: KafkaFlushPolicy,
+    ) -> Result<(), BenchError> {
         let mut new_topic = NewTopic::new(topic, PARTITIONS_PER_STREAM as i32, replication);
         if flush == KafkaFlushPolicy::EachMessage {
             new_topic = new_topic.set("flush.messages", "1");

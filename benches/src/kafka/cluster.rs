@@ -54,7 +54,7 @@ impl Cluster {
     }
 }
 
-async fn start_node(
+pub async fn start_node(
     name: String,
     site: &RegionSite,
     address: SocketAddr,

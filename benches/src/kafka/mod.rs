@@ -9,6 +9,7 @@ mod publisher;
 mod reader;
 mod server;
 mod settings;
+mod stretched;
 mod workers;
 
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ pub use self::broker::BrokerClient;
 pub use self::perf_tests::KafkaPerfTools;
 pub use self::publisher::{BatchingMode, Publisher};
 pub use self::reader::Reader;
+pub use self::stretched::StretchedCluster;
 pub use self::workers::ShareGroupWorkers;
 
 use self::cluster::Cluster;

@@ -10,6 +10,7 @@ use super::{BatchingMode, KafkaFlushPolicy, KafkaTuning};
 
 const BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
 const REPLICATED_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/replicated.properties");
+const STRETCHED_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/stretched.properties");
 const CONNECT_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
 const MIRROR_MAKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
 const MIRROR_MAKER_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
@@ -80,6 +81,42 @@ pub fn replicated_broker_properties(node_id: usize, controllers: &[SocketAddr]) 
         REPLICATED_BROKER_PROPERTIES_TEMPLATE,
         &[("NODE_ID", &*node_id.to_string()), ("VOTERS", &*voters.join(","))],
     )
+}
+
+/// A listener that the nodes of other regions reach through a proxy.
+#[derive(Clone, Copy)]
+pub struct ProxiedListener {
+    pub address: SocketAddr,
+    pub proxy: SocketAddr,
+}
+
+/// Returns the content of the properties file of a stretched cluster's node. `index` is its position in `controllers`.
+pub fn stretched_broker_properties(
+    index: usize,
+    broker: SocketAddr,
+    replication: ProxiedListener,
+    controllers: &[ProxiedListener],
+    data: &Path,
+) -> String {
+    let controller = controllers[index];
+    let mut voters: Vec<SocketAddr> = controllers.iter().map(|listener| listener.proxy).collect();
+    // A broker reaches the controller of its own region without a delay.
+    voters[index] = controller.address;
+    [
+        broker_properties(KafkaFlushPolicy::Default, broker, controller.address, data),
+        replicated_broker_properties(index + 1, &voters),
+        fill_template(
+            STRETCHED_BROKER_PROPERTIES_TEMPLATE,
+            &[
+                ("BROKER", &*broker.to_string()),
+                ("REPLICATION", &*replication.address.to_string()),
+                ("REPLICATION_PROXY", &*replication.proxy.to_string()),
+                ("CONTROLLER", &*controller.address.to_string()),
+                ("CONTROLLER_PROXY", &*controller.proxy.to_string()),
+            ],
+        ),
+    ]
+    .concat()
 }
 
 /// Returns the content of the Connect worker's properties file.
@@ -252,5 +289,26 @@ mod tests {
         let arguments = jvm_args(&BROKER_HEAP_ARGS, Path::new("/dir"), Path::new("/jars"), "kafka.Kafka");
         assert!(arguments.starts_with(&["-Xmx1g".to_owned(), "-Xms1g".to_owned()]));
         assert_eq!(arguments[arguments.len() - 3..], ["-cp", "/jars/*", "kafka.Kafka"]);
+    }
+
+    #[test]
+    fn stretched_cluster_uses_proxies_only_between_regions() {
+        let address = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+        let listener = |port: u16| ProxiedListener { address: address(port), proxy: address(port + 10) };
+        let text = stretched_broker_properties(
+            1,
+            address(5),
+            listener(4),
+            &[1, 2, 3].map(listener),
+            Path::new("data"),
+        );
+        let properties = parse_properties(&text);
+        assert_eq!(properties["node.id"], "2");
+        assert_eq!(properties["min.insync.replicas"], "2");
+        assert_eq!(properties["controller.quorum.voters"], "1@127.0.0.1:11,2@127.0.0.1:2,3@127.0.0.1:13");
+        assert_eq!(
+            properties["advertised.listeners"],
+            "PLAINTEXT://127.0.0.1:5,REPLICATION://127.0.0.1:14,CONTROLLER://127.0.0.1:12"
+        );
     }
 }

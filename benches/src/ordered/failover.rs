@@ -25,7 +25,7 @@ use crate::results::median;
 const FAILOVER_STREAM_KINDS: [StreamKind; 2] = [StreamKind::Home, StreamKind::Ordered];
 const TRIALS: u64 = 3;
 /// Wait before the home is killed or paused, so that the other regions have probed it while it was healthy.
-const WAIT_BEFORE_HOME_FAILURE: Duration = Duration::from_secs(1);
+pub const WAIT_BEFORE_HOME_FAILURE: Duration = Duration::from_secs(1);
 
 pub async fn measure(
     bench: &BenchRunner<'_>,
@@ -39,20 +39,27 @@ pub async fn measure(
         }
         for (index, kind) in FAILOVER_STREAM_KINDS.iter().enumerate() {
             let seconds: Vec<f64> = trials.iter().map(|times| times[index].as_secs_f64()).collect();
-            let slowest = seconds.iter().copied().fold(0.0, f64::max);
-            figures.push(BenchMeasurement {
-                label: format!("{} stream: slowest failover after {signal} of the home", kind.name()),
-                measured_text: format!(
-                    "{slowest:.2} s (median: {:.2} s)",
-                    median(seconds).unwrap_or(f64::NAN)
-                ),
-                baseline_text: "–".to_owned(),
-                value_checked_against_target: slowest,
-                target_bound: Some(TargetBound::AtMost(10.0)),
-            });
+            let label = format!("{} stream: slowest failover after {signal} of the home", kind.name());
+            figures.push(slowest_failover(label, seconds, Some(TargetBound::AtMost(10.0))));
         }
     }
     Ok(figures)
+}
+
+/// Reports the longest and the median of the trials' failover times.
+pub fn slowest_failover(
+    label: String,
+    seconds: Vec<f64>,
+    target_bound: Option<TargetBound>,
+) -> BenchMeasurement {
+    let slowest = seconds.iter().copied().fold(0.0, f64::max);
+    BenchMeasurement {
+        label,
+        measured_text: format!("{slowest:.2} s (median: {:.2} s)", median(seconds).unwrap_or(f64::NAN)),
+        baseline_text: "–".to_owned(),
+        value_checked_against_target: slowest,
+        target_bound,
+    }
 }
 
 /// Returns the failover time of each of [`FAILOVER_STREAM_KINDS`].
@@ -79,18 +86,24 @@ async fn run_trial(bench: &BenchRunner<'_>, signal: Signal) -> Result<Vec<Durati
     // Kill the nodes first, because a paused node would not react to the SIGTERM that `shutdown` sends.
     cluster.all_nodes().iter().try_for_each(|node| node.signal(Signal::SIGKILL))?;
     cluster.shutdown().await?;
-    Ok(times)
+    Ok(times.iter().map(|time| time.until_read).collect())
+}
+
+/// Times from the start of publishing.
+pub struct DeliveryTime {
+    pub until_acknowledged: Duration,
+    until_read: Duration,
 }
 
 /// A publisher and a reader of one stream in each region except the home.
-struct FailoverClients {
+pub struct FailoverClients {
     stream: &'static str,
     publishers: Vec<Publisher>,
     readers: Vec<Reader>,
 }
 
 impl FailoverClients {
-    async fn connect(cluster: &MeridianCluster, stream: &'static str) -> Result<Self, BenchError> {
+    pub async fn connect(cluster: &MeridianCluster, stream: &'static str) -> Result<Self, BenchError> {
         let (mut publishers, mut readers) = (Vec::new(), Vec::new());
         for region in &cluster.regions()[1..] {
             publishers.push(region.client.publisher(stream, PublisherOptions::default()).await?);
@@ -101,19 +114,20 @@ impl FailoverClients {
 
     /// Publishes one event per publisher, and returns the time until all are acknowledged and every reader has them
     /// all.
-    async fn measure_delivery_time(&mut self, phase: &str) -> Result<Duration, BenchError> {
+    pub async fn measure_delivery_time(&mut self, phase: &str) -> Result<DeliveryTime, BenchError> {
         let (stream, started) = (self.stream, Instant::now());
-        timeout(DEFAULT_STEP_TIMEOUT, Box::pin(self.publish_and_await_delivery(phase))).await.map_err(
-            |_| {
+        let acknowledged_at = timeout(DEFAULT_STEP_TIMEOUT, Box::pin(self.publish_and_await_delivery(phase)))
+            .await
+            .map_err(|_| {
                 BenchError::other(format!(
                     "the {stream} stream did not deliver its events {phase} the signal"
                 ))
-            },
-        )??;
-        Ok(started.elapsed())
+            })??;
+        Ok(DeliveryTime { until_acknowledged: acknowledged_at - started, until_read: started.elapsed() })
     }
 
-    async fn publish_and_await_delivery(&mut self, phase: &str) -> Result<(), BenchError> {
+    /// Returns the time of the last acknowledgement.
+    async fn publish_and_await_delivery(&mut self, phase: &str) -> Result<Instant, BenchError> {
         let (mut values, mut deliveries) = (BTreeSet::new(), Vec::new());
         for (number, publisher) in self.publishers.iter().enumerate() {
             let value = Bytes::from(format!("{phase}-{number}"));
@@ -121,6 +135,7 @@ impl FailoverClients {
             values.insert(value);
         }
         try_join_all(deliveries).await?;
+        let acknowledged_at = Instant::now();
         for reader in &mut self.readers {
             let mut missing = values.clone();
             while !missing.is_empty() {
@@ -130,6 +145,6 @@ impl FailoverClients {
                 }
             }
         }
-        Ok(())
+        Ok(acknowledged_at)
     }
 }

@@ -77,10 +77,10 @@ fn delivery_latency_comparison(
     })
 }
 
-fn require_latency_quantiles(latencies: &Latencies) -> Result<LatencyQuantiles, BenchError> {
+pub fn require_latency_quantiles(latencies: &Latencies) -> Result<LatencyQuantiles, BenchError> {
     latencies.quantiles().ok_or_else(|| BenchError::other("no event was published after the warm-up"))
 }
 
-fn format_latency(quantiles: &LatencyQuantiles) -> String {
+pub fn format_latency(quantiles: &LatencyQuantiles) -> String {
     format!("{} ms (p99: {} ms)", format_ms(quantiles.p50_micros), format_ms(quantiles.p99_micros))
 }

@@ -13,6 +13,9 @@ use std::path::PathBuf;
 
 use meridian_sdk::v1::{HomeSettings, StreamSettings};
 
+pub use self::failover::{FailoverClients, WAIT_BEFORE_HOME_FAILURE, slowest_failover};
+pub use self::latency::{format_latency, require_latency_quantiles};
+
 use crate::error::BenchError;
 use crate::figures::BenchSuite;
 use crate::measure::BenchRunner;
@@ -22,12 +25,12 @@ use crate::site::RegionSite;
 
 const BENCHMARK_NAMES: [&str; 4] = ["throughput", "latency", "idle", "failover"];
 /// The regions in the order of their IDs, which start at 1. The first one is the home of all streams.
-const REGIONS: [&str; 3] = ["us", "eu", "ap"];
+pub const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 /// The round-trip time between any two regions, and therefore from each region to its nearest majority.
-const ROUND_TRIP_MS: u64 = 80;
+pub const ROUND_TRIP_MS: u64 = 80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StreamKind {
+pub enum StreamKind {
     Ordinary,
     Home,
     Ordered,
@@ -35,7 +38,7 @@ enum StreamKind {
 
 impl StreamKind {
     /// Returns the kind's name, which also names the measured stream.
-    const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Ordinary => "ordinary",
             Self::Home => "home",
@@ -87,7 +90,7 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
     Ok(figures.finish())
 }
 
-fn node_specs() -> Result<Vec<NodeSpec>, BenchError> {
+pub fn node_specs() -> Result<Vec<NodeSpec>, BenchError> {
     let round_trips =
         ["us-eu", "us-ap", "eu-ap"].map(|pair| format!("{pair} = \"{ROUND_TRIP_MS}ms\"\n")).concat();
     let mut specs = Vec::new();
@@ -100,7 +103,7 @@ fn node_specs() -> Result<Vec<NodeSpec>, BenchError> {
 }
 
 /// Starts a cluster that has one stream of each of `kinds`.
-async fn start_cluster(
+pub async fn start_cluster(
     bench: &BenchRunner<'_>,
     specs: &[NodeSpec],
     kinds: &[StreamKind],

@@ -37,6 +37,7 @@ FAILOVER_FILES = [
     "services/api/sequencer/*",
     "services/api/groups/*",
 ]
+DRILL_FILES = ["services/api/reads/*", "services/node/src/kafka/*", "services/sdk/go/*"]
 KAFKA_FILES = ["services/api/kafka/*", "services/api/sessions/*", "services/api/coordination/*"]
 NODE_SIMULATION_FILES = ["chaos/hosts/*", "chaos/nodes/*", *SERVER]
 SIMULATED_FILES = [*DATA_PATH, "chaos/sim/*"]
@@ -198,6 +199,7 @@ ROTATION = [
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
     kafka_clients("failover", *FAILOVER_FILES),
+    replace(kafka_clients("drill", *FAILOVER_FILES, *DRILL_FILES), random_seed=True),
     end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*", TYPESCRIPT_LAUNCHER),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", SHELL_LAUNCHER, "proto/*"),
     all_clients("conformance:short", "services/sdk/conformance/test.sh", *CONFORMANCE_FILES),

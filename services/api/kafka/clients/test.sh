@@ -4,6 +4,7 @@
 # The one exception is python/join_workaround.py, which works around a defect in kafka-python.
 # `python` and `node` also test Confluent's serializers with the schema registry.
 # `failover` moves the homes of topics and kills a region, on its own three-region cluster. It also tests Kafka Streams and Flink jobs.
+# `drill` runs applications with `--survive region` through MERIDIAN_FAULTS (default: 9) region faults, on its own clusters.
 # `oauth` tests franz-go with access tokens that expire, on its own node.
 # The others run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
 # MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
@@ -65,18 +66,34 @@ prepare_flink() {
     available+=(flink)
 }
 streams_jars=$MERIDIAN_BUILD/streams-jars-$(cksum <java/pom.xml | cut -d ' ' -f 1)
-has_failover=''
-prepare_failover() {
-    { has_java && has_python; } || return 0
-    { command -v javac && command -v go; } >/dev/null || { skip failover 'this machine has no JDK or no Go'; return; }
-    { (cd go && go mod download) && copy_jars java "$streams_jars" && copy_jars flink "$flink_jars"; } ||
-        { skip failover 'its packages are out of reach'; return; }
-    local programs=$MERIDIAN_BUILD/failover-clients
-    export FRANZ_GO_CLIENT=$programs/franz-go FAILOVER_CLASS_PATH="$programs:$streams_jars/*" FLINK_CLASS_PATH="$programs:$flink_jars/*"
+programs=$MERIDIAN_BUILD/failover-clients
+# has_applications PART GO_MODULE downloads the packages that `failover` and `drill` need.
+has_applications() {
+    { has_java && has_python; } || return 1
+    { command -v javac && command -v go; } >/dev/null || { skip "$1" 'this machine has no JDK or no Go'; return 1; }
+    { (cd "$2" && go mod download) && copy_jars java "$streams_jars" && copy_jars flink "$flink_jars"; } ||
+        { skip "$1" 'its packages are out of reach'; return 1; }
+}
+compile_applications() {
+    export FAILOVER_CLASS_PATH="$programs:$streams_jars/*" FLINK_CLASS_PATH="$programs:$flink_jars/*"
     javac -proc:none -cp "$flink_jars/*" -d "$programs" flink/CountClicks.java
     javac -proc:none -cp "$streams_jars/*" -d "$programs" java/*.java
+}
+has_failover=''
+prepare_failover() {
+    has_applications failover go || return 0
+    compile_applications
+    export FRANZ_GO_CLIENT=$programs/franz-go
     (cd go && go build -buildvcs=false -o "$FRANZ_GO_CLIENT" ./client)
     has_failover=yes
+}
+has_drill=''
+prepare_drill() {
+    has_applications drill ../../../sdk/go || return 0
+    compile_applications
+    export DRILL_WORKER=$programs/drill-worker
+    (cd ../../../sdk/go && go build -buildvcs=false -o "$DRILL_WORKER" ./internal/drill)
+    has_drill=yes
 }
 has_oauth=''
 prepare_oauth() {
@@ -101,7 +118,7 @@ fi
 
 : "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover oauth)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover drill oauth)
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
@@ -177,6 +194,10 @@ if [[ -n "$has_failover" ]]; then
     echo 'Kafka clients: failover, on a three-region cluster'
     pytest --basetemp "$folder/clients" test_failover.py test_failover_applications.py test_failover_ordered.py
     end
+fi
+if [[ -n "$has_drill" ]]; then
+    echo 'Kafka clients: drill, on three regions that are 80 ms apart'
+    pytest --capture no --basetemp "$folder/drill" test_failover_drill.py
 fi
 if [[ -n "$has_oauth" ]]; then
     start oauth --regions us --secure

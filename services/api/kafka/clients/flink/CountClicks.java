@@ -2,7 +2,8 @@
 // bootstrap address, the job's name, the checkpoint directory and, optionally, the checkpoint to restore.
 //
 // Topics: NAME-clicks (the value is the user), and the output NAME-counts ("user:count").
-// Each line of standard input triggers a checkpoint, whose path is printed as `checkpoint PATH`.
+// Each line of standard input triggers a checkpoint, whose path is printed as `checkpoint PATH`. The line `savepoint`
+// triggers a savepoint instead, which pre-commits the sink's transaction but does not commit it.
 
 import java.time.Duration;
 import java.util.Map;
@@ -16,6 +17,7 @@ import org.apache.flink.connector.base.DeliveryGuarantee;
 import org.apache.flink.connector.kafka.sink.KafkaRecordSerializationSchema;
 import org.apache.flink.connector.kafka.sink.KafkaSink;
 import org.apache.flink.connector.kafka.source.KafkaSource;
+import org.apache.flink.core.execution.SavepointFormatType;
 import org.apache.flink.runtime.jobgraph.SavepointRestoreSettings;
 import org.apache.flink.runtime.minicluster.MiniCluster;
 import org.apache.flink.runtime.minicluster.MiniClusterConfiguration;
@@ -55,8 +57,11 @@ public class CountClicks {
         cluster.submitJob(job).get();
         cluster.requestJobResult(job.getJobID())
                 .whenComplete((result, error) -> exit(error != null ? error : result.getSerializedThrowable().get()));
-        for (var lines = new Scanner(System.in); lines.hasNextLine(); lines.nextLine()) {
-            System.out.println("checkpoint " + cluster.triggerCheckpoint(job.getJobID()).get());
+        for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
+            var path = lines.nextLine().equals("savepoint")
+                    ? cluster.triggerSavepoint(job.getJobID(), "file://" + arguments[2], false, SavepointFormatType.CANONICAL)
+                    : cluster.triggerCheckpoint(job.getJobID());
+            System.out.println("checkpoint " + path.get());
         }
     }
 

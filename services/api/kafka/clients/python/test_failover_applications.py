@@ -132,10 +132,10 @@ class CountClicks:
 
         self.java.wait_until(f"{count} results per user in {region} with {isolation}", has_output)
 
-    def checkpoint(self) -> None:
+    def checkpoint(self, kind: str = "checkpoint") -> None:
         previous = self.checkpoints()
         assert self.process.stdin
-        self.process.stdin.write(b"\n")
+        self.process.stdin.write(f"{kind}\n".encode())
         self.process.stdin.flush()
         self.java.wait_until("a checkpoint completes", lambda: self.checkpoints() != previous)
 

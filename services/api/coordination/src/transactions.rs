@@ -6,6 +6,8 @@
 //!
 //! A row's key is the concatenation of the kind byte 5, the tenant id as a `u32` and the transactional id.
 
+pub mod adoption;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -18,6 +20,7 @@ use v1::transaction_request::{Add, Ask, Init, Lingering};
 use v1::transaction_response::Refusal;
 use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
 
+use self::adoption::{CompletionStage, version_key};
 use crate::commit_journal::{CommitJournal, JOURNAL_KEY_PREFIX, PendingCommit, Verdict, written_parts};
 use crate::group::CurrentTime;
 use crate::stored::encode_row;
@@ -84,6 +87,9 @@ pub struct TransactionTable {
     /// Transactions to abort for producers that left batches open but have no transactional id.
     orphan_transactions_to_abort: Vec<StoredTransaction>,
     journals: BTreeMap<TenantId, CommitJournal>,
+    /// Set for the tenants that have, or once had, a failover domain.
+    versions: BTreeMap<TenantId, v1::TransactionTableVersion>,
+    stages: BTreeMap<TransactionKey, CompletionStage>,
     unwritten_rows: Vec<StateRow>,
     fenced_producers: Vec<FencedProducer>,
 }
@@ -99,6 +105,11 @@ impl TransactionTable {
         if let Some(tenant) = tenant.filter(|_| row.key.starts_with(&JOURNAL_KEY_PREFIX)) {
             return self.journal(TenantId(tenant)).restore_row(row);
         }
+        if let Some(tenant) = tenant.map(TenantId).filter(|tenant| row.key == version_key(*tenant)) {
+            self.versions
+                .insert(tenant, v1::TransactionTableVersion::decode(&row.value[..]).unwrap_or_default());
+            return;
+        }
         let stored =
             StoredTransaction::decode(&row.value[..]).ok().filter(|stored| stored.producer.is_some());
         if let (Some(tenant), Some(stored)) = (tenant, stored) {
@@ -106,9 +117,9 @@ impl TransactionTable {
         }
     }
 
-    /// Whether the coordinator has no transactional ids.
+    /// Whether the coordinator has no transactional ids and no versions.
     pub fn is_empty(&self) -> bool {
-        self.transactions_by_key.is_empty()
+        self.transactions_by_key.is_empty() && self.versions.is_empty()
     }
 
     /// Whether the transaction of this transactional ID has been committed or aborted, but is not yet completed in all
@@ -291,6 +302,15 @@ impl TransactionTable {
                     return Err(Refusal::Ending);
                 }
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
+                // A batch of the aborted transaction may still be on its way from another region, and would become part
+                // of the next one. Clients request a new epoch if they abort with an unacknowledged batch.
+                State::Aborted if !existing_transaction.aborted_lanes.is_empty() => {
+                    let mut stored = existing_transaction;
+                    stored.lanes = std::mem::take(&mut stored.aborted_lanes);
+                    begin_transaction(&mut stored, now);
+                    self.abort_with_next_epoch(key, stored, request.producer, now);
+                    return Err(Refusal::Ending);
+                }
                 State::Unspecified | State::Committed | State::Aborted => {}
             }
             // Keep the producer id and bump its epoch, unless the epochs are almost used up. One epoch must stay
@@ -312,7 +332,8 @@ impl TransactionTable {
             producer: Some(next_producer),
             before: request.producer,
             timeout_ms: init.timeout_ms,
-            number: existing_transaction.map_or(0, |existing_transaction| existing_transaction.number),
+            number: existing_transaction.as_ref().map_or(0, |existing| existing.number),
+            fenced_lanes: existing_transaction.map(|existing| existing.fenced_lanes).unwrap_or_default(),
             ..StoredTransaction::default()
         };
         self.update(key, stored_transaction, now);
@@ -390,6 +411,7 @@ impl TransactionTable {
         now: CurrentTime,
     ) -> Result<(), Refusal> {
         match (stored.state(), commit) {
+            (State::Open, true) if stored.must_abort => Err(Refusal::MustAbort),
             (State::Open, _) => {
                 stored.set_state(if commit { State::Committing } else { State::Aborting });
                 self.update(key, stored, now);
@@ -407,13 +429,24 @@ impl TransactionTable {
     fn fence(
         &mut self,
         key: TransactionKey,
-        mut stored: StoredTransaction,
+        stored: StoredTransaction,
         previous_producer: Option<TransactionProducer>,
         cause: FenceCause,
         now: CurrentTime,
     ) {
+        let producer = stored.producer.unwrap_or_default();
+        self.fenced_producers.push(FencedProducer { key: key.clone(), producer, cause });
+        self.abort_with_next_epoch(key, stored, previous_producer, now);
+    }
+
+    fn abort_with_next_epoch(
+        &mut self,
+        key: TransactionKey,
+        mut stored: StoredTransaction,
+        previous_producer: Option<TransactionProducer>,
+        now: CurrentTime,
+    ) {
         let current_producer = stored.producer.unwrap_or_default();
-        self.fenced_producers.push(FencedProducer { key: key.clone(), producer: current_producer, cause });
         let epoch = (current_producer.epoch + 1).min(i16::MAX.into());
         (stored.producer, stored.before, stored.fences) =
             (Some(TransactionProducer { epoch, ..current_producer }), previous_producer, true);
@@ -516,6 +549,8 @@ impl TransactionTable {
                 owner: String::new(),
                 home_terms: BTreeMap::new(),
                 journalled_streams: Vec::new(),
+                aborted_lanes: Vec::new(),
+                fenced_lanes: Vec::new(),
                 id: stored.id.clone(),
                 ..*stored
             }
@@ -528,12 +563,12 @@ impl TransactionTable {
         transactions.into_iter().map(summarise).take_while(fits_in_response).collect()
     }
 
-    /// Aborts timed-out transactions and deletes expired ids.
-    pub fn tick(&mut self, now: CurrentTime) {
+    /// Aborts timed-out transactions and deletes expired ids, in the tenants for which this coordinator is active.
+    pub fn tick(&mut self, is_active: impl Fn(&Self, TenantId) -> bool, now: CurrentTime) {
         let timed_out_keys = self
             .open_transactions
             .iter()
-            .filter(|(_, (deadline, _))| *deadline <= now.instant)
+            .filter(|(key, (deadline, _))| *deadline <= now.instant && is_active(self, key.0))
             .map(|(key, _)| key.clone());
         for key in timed_out_keys.collect::<Vec<TransactionKey>>() {
             if let Some(stored) = self.transactions_by_key.get(&key).cloned() {
@@ -541,7 +576,8 @@ impl TransactionTable {
                 self.fence(key, stored, previous_producer, FenceCause::TimedOut, now);
             }
         }
-        let expired_keys = self.idle_transactional_ids.iter().flat_map(|(tenant, ids)| {
+        let idle_ids = self.idle_transactional_ids.iter().filter(|(tenant, _)| is_active(self, **tenant));
+        let expired_keys = idle_ids.flat_map(|(tenant, ids)| {
             let expired_ids = ids.iter().take_while(|(last_used, _)| {
                 last_used.saturating_add(TRANSACTIONAL_ID_EXPIRY_MS) <= now.wall_time.0
             });
@@ -565,12 +601,15 @@ impl TransactionTable {
     }
 
     /// Records that all lanes and groups of a transaction have applied its decision.
-    pub fn on_completed(&mut self, key: TransactionKey, now: CurrentTime) {
+    pub fn on_completed(&mut self, key: TransactionKey, is_in_domain: bool, now: CurrentTime) {
         let Some(mut stored) = self.transactions_by_key.get(&key).filter(|_| self.is_ending(&key)).cloned()
         else {
             return;
         };
         stored.set_state(if stored.state() == State::Committing { State::Committed } else { State::Aborted });
+        if is_in_domain && stored.state() == State::Aborted && !stored.fences {
+            stored.aborted_lanes = std::mem::take(&mut stored.lanes);
+        }
         (stored.lanes, stored.positions, stored.home_terms, stored.journalled_streams) = Default::default();
         self.update(key, stored, now);
     }
@@ -641,6 +680,7 @@ impl TransactionTable {
             idle.remove(&(existing.changed_ms, existing.id));
         }
         self.ending_transactions.remove(key);
+        self.stages.remove(key);
         self.open_transactions.remove(key).map(|(deadline, _)| deadline)
     }
 }
@@ -655,6 +695,7 @@ fn may_use_transactional_id(request: &TransactionRequest, stored: &StoredTransac
 
 fn begin_transaction(stored: &mut StoredTransaction, now: CurrentTime) {
     stored.set_state(State::Open);
+    (stored.must_abort, stored.aborted_lanes) = (false, Vec::new());
     (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.wall_time.0);
 }
 

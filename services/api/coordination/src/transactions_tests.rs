@@ -87,7 +87,8 @@ impl TestCoordinator {
     fn complete_decided_transaction(&mut self) -> StoredTransaction {
         let [(key, stored)] = <[_; 1]>::try_from(self.transactions.take_decided_transactions()).unwrap();
         assert_eq!(self.transactions.take_decided_transactions(), [], "each once");
-        key.into_iter().for_each(|key| self.transactions.on_completed(key, self.now));
+        let is_in_domain = self.transactions.version(TENANT).revision > 0;
+        key.into_iter().for_each(|key| self.transactions.on_completed(key, is_in_domain, self.now));
         self.persist();
         stored
     }
@@ -97,7 +98,13 @@ impl TestCoordinator {
             instant: self.now.instant + Duration::from_millis(millis),
             wall_time: Timestamp(self.now.wall_time.0 + millis),
         };
-        self.transactions.tick(self.now);
+        self.transactions.tick(|_, _| true, self.now);
+        self.persist();
+    }
+
+    fn adopt(&mut self, rows: Vec<StoredTransaction>, revision: u64) {
+        let version = v1::TransactionTableVersion { revision, is_sealed: false };
+        self.transactions.replace(TENANT, rows, version, self.now);
         self.persist();
     }
 
@@ -323,4 +330,69 @@ fn releases_id_for_admin_or_invalid_owner() {
     coordinator.init_as("root", None).unwrap();
     coordinator.init_producer(None).unwrap();
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
+}
+
+#[test]
+fn producer_continues_in_each_home_that_adopts_the_table() {
+    let (mut us, mut eu) = (TestCoordinator::new(), TestCoordinator::new());
+    let producer = us.init_producer(None).unwrap();
+    us.request(producer, add_lane_request(0));
+    eu.adopt(us.transactions.rows(TENANT), 5);
+    assert_eq!(eu.request(producer, Ask::Commit(true)), Refusal::Unspecified);
+
+    us.now.instant += Duration::from_secs(3600);
+    us.transactions.tick(|_, _| false, us.now);
+    assert_eq!(us.transactions.take_decided_transactions(), [], "the old home times nothing out");
+    us.adopt(eu.transactions.rows(TENANT), 9);
+    us.fail_over();
+    assert_eq!(us.transactions.version(TENANT).revision, 9);
+    assert_eq!(us.complete_decided_transaction().state(), State::Committing);
+    assert_eq!(us.request(producer, Ask::Commit(true)), Refusal::Unspecified);
+
+    eu.adopt(Vec::new(), 9);
+    eu.fail_over();
+    assert_eq!(eu.request(producer, Ask::Commit(true)), Refusal::UnknownProducer);
+}
+
+#[test]
+fn merge_keeps_every_unfinished_transaction_once() {
+    let row = |(id, state, changed_ms): (i64, State, u64)| StoredTransaction {
+        id: "a".to_owned(),
+        producer: Some(TransactionProducer { id, epoch: 0 }),
+        state: state.into(),
+        changed_ms,
+        ..Default::default()
+    };
+    let rows = [
+        (1, State::Committed, 9),
+        (2, State::Open, 8),
+        (3, State::Open, 7),
+        (4, State::Committing, 6),
+        (2, State::Open, 8),
+    ];
+    let merged = adoption::merge_tables(rows.map(row).to_vec());
+    assert_eq!(
+        merged.iter().map(|row| (row.id.as_str(), row.state())).collect::<Vec<_>>(),
+        [("a", State::Open), ("a (producer 3)", State::Aborting), ("a (producer 4)", State::Committing)]
+    );
+}
+
+#[test]
+fn next_epoch_fences_the_lanes_of_a_transaction_that_had_to_abort() {
+    let mut coordinator = TestCoordinator::new();
+    let producer = coordinator.init_producer(None).unwrap();
+    coordinator.request(producer, add_lane_request(0));
+    let mut rows = coordinator.transactions.rows(TENANT);
+    rows[0].must_abort = true;
+    coordinator.adopt(rows, 5);
+    assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::MustAbort);
+    assert_eq!(coordinator.request(producer, Ask::Commit(false)), Refusal::Unspecified);
+    coordinator.complete_decided_transaction();
+
+    assert_eq!(coordinator.init_producer(Some(producer)), Err(Refusal::Ending));
+    let fence = coordinator.complete_decided_transaction();
+    assert_eq!((fence.fences, fence.lanes), (true, vec![lane(0)]));
+    let producer = coordinator.init_producer(Some(producer)).unwrap();
+    coordinator.request(producer, add_lane_request(0));
+    assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Unspecified);
 }

@@ -106,6 +106,10 @@ fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
             "the transactional id belongs to another principal, which used it first; choose another id"
         }
         Refusal::TimeoutTooLong => "transaction.timeout.ms is not between 1 ms and 15 minutes",
+        Refusal::MustAbort => {
+            "the transaction cannot commit: the tenant's home moved after it had added an ordered stream, or a \
+             forced move had cut off its events; abort it and repeat it"
+        }
         Refusal::TooMuch => {
             "the limit on partitions and committed offsets was exceeded, either by this transaction or \
              by all open transactions combined"

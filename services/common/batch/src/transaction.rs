@@ -26,7 +26,7 @@ pub struct TransactionMarker {
     /// True for a commit, false for an abort.
     pub is_committed: bool,
     /// The number of the transaction to end, which stops a duplicate marker from ending the producer's next
-    /// transaction. 0 ends whichever transaction is open.
+    /// transaction. 0 ends whichever transaction is open. A negative number names an offset instead.
     pub transaction_number: i32,
     /// Whether the marker starts a new producer epoch, so that the lane rejects batches of the previous epoch. Such a
     /// marker has sequence number 0, and other markers have no sequence number.

@@ -254,7 +254,7 @@ async fn list_excluded_commits(node: &TestNode, stream: &str) -> Option<Vec<i32>
     }
 }
 
-async fn subscribe(node: &TestNode, stream: &str) -> SubscriptionReader {
+pub async fn subscribe(node: &TestNode, stream: &str) -> SubscriptionReader {
     let start = v1::SubscribeStart {
         stream: Some(stream_ref(stream)),
         from: Some(from_earliest()),
@@ -270,7 +270,7 @@ fn transfer_numbers(values: &[bytes::Bytes]) -> Vec<i64> {
 }
 
 /// Reads up to the value `end`, and returns the transfers.
-async fn read_natively(reader: &mut SubscriptionReader, end: &str) -> Vec<i64> {
+pub async fn read_natively(reader: &mut SubscriptionReader, end: &str) -> Vec<i64> {
     let mut values: Vec<bytes::Bytes> = Vec::new();
     wait_until(&format!("a gRPC reader receives {end:?}"), async || {
         if let Response::Events(response) = reader.next().await.unwrap() {
@@ -283,7 +283,7 @@ async fn read_natively(reader: &mut SubscriptionReader, end: &str) -> Vec<i64> {
 }
 
 /// Like [`read_natively`], as a Kafka consumer with `isolation.level=read_committed`.
-async fn read_with_kafka(node: &TestNode, stream: &'static str, end: &str) -> Vec<i64> {
+pub async fn read_with_kafka(node: &TestNode, stream: &'static str, end: &str) -> Vec<i64> {
     let (mut client, mut position) = (KafkaClient::connect(node).await, 0_i64);
     let mut values: Vec<bytes::Bytes> = Vec::new();
     wait_until(&format!("a Kafka consumer receives {end:?}"), async || {
@@ -482,4 +482,54 @@ async fn upgraded_cluster_fails_over_before_and_after_finalisation() {
     Box::pin(bank.commit_with_lag(Shard::Credits, [3, 4, 5])).await;
     bank.force_failover("us", bank.eu(), 4).await;
     Box::pin(bank.assert_cut(3, &[2, 3])).await;
+}
+
+/// `meridian consume --group G --until-caught-up` waits for this, because members commit only the events they receive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_transactions_do_not_count_as_lag() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 0, None)).await;
+    let (us, eu, stream) = (bank.us(), bank.eu(), Some(stream_ref(bank.outputs[0])));
+    let mut producer = Producer::init(&bank, us, "processor").await;
+    bank.wait_until_mirrored(us, Shard::ALL).await;
+    pause(eu).await;
+    producer.transfer(1).await;
+    bank.force_failover("us", eu, 2).await;
+    resume(eu).await;
+
+    let (mut groups, group) = (GroupServiceClient::new(us.channel.clone()), "audit".to_owned());
+    let scope = v1::GroupScope::Regional.into();
+    let request = v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, start: None };
+    groups.create_group(request).await.unwrap();
+    let request = v1::GetGroupRequest { stream, group };
+    wait_until("the group has no lag", async || {
+        let group = groups.get_group(request.clone()).await.unwrap().into_inner().group.unwrap();
+        group.partitions[0].lag.is_some_and(|lag| lag.events == 0)
+    })
+    .await;
+}
+
+/// `meridian consume --group G --until-caught-up` waits for this, because members commit only the events they receive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_transactions_do_not_count_as_lag() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 0, None)).await;
+    let (us, eu, stream) = (bank.us(), bank.eu(), Some(stream_ref(bank.outputs[0])));
+    let mut producer = Producer::init(&bank, us, "processor").await;
+    bank.wait_until_mirrored(us, Shard::ALL).await;
+    pause(eu).await;
+    producer.transfer(1).await;
+    bank.force_failover("us", eu, 2).await;
+    resume(eu).await;
+
+    let (mut groups, group) = (GroupServiceClient::new(us.channel.clone()), "audit".to_owned());
+    let scope = v1::GroupScope::Regional.into();
+    let request = v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, start: None };
+    groups.create_group(request).await.unwrap();
+    let request = v1::GetGroupRequest { stream, group };
+    wait_until("the group has no lag", async || {
+        let group = groups.get_group(request.clone()).await.unwrap().into_inner().group.unwrap();
+        group.partitions[0].lag.is_some_and(|lag| lag.events == 0)
+    })
+    .await;
 }

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
-use meridian_metadata::catalog::{Catalog, FailoverDomain, log_ends_to_wire, regions_of_domain};
+use meridian_groups::transactions::cut::{end_outdated_transactions, find_cut_lanes, is_sealed};
+use meridian_metadata::catalog::{
+    Catalog, FailoverDomain, log_ends_to_wire, majority_of_domain, regions_of_domain,
+};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, extents_on, log_ends_in};
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, NodeId, Origin, Partition, RegionId, Seq, ShardId};
@@ -34,7 +37,7 @@ pub(super) async fn fenced_log_ends(admin: &Admin, region: RegionId, shards: &BT
 /// Returns the cut for the pending move of `domain` to this region. Waits without a timeout.
 ///
 /// # Errors
-/// A shard of this region is unreachable.
+/// A shard of this region is unreachable. PLACEMENT_REFUSED if a transaction prevents the first move.
 pub(super) async fn find_domain_cut(
     admin: &Admin,
     catalog: &Catalog,
@@ -44,7 +47,11 @@ pub(super) async fn find_domain_cut(
     let shards_of = |origin| catalog.shards_of_domain(domain.tenant, origin);
     // This region's own lanes can continue past an earlier cut.
     let mut origins = BTreeSet::from([domain.home, local]);
+    let mut coordinators = BTreeSet::from([domain.home]);
     if domain.has_started() {
+        let replicas =
+            wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards_of(local)).await).await;
+        Box::pin(end_outdated_transactions(admin.groups(), catalog, domain.tenant, &replicas)).await?;
         catch_up_with_home(admin, catalog, domain).await;
     } else {
         origins.extend(catalog.regions().flat_map(|region| region.origins()));
@@ -52,6 +59,11 @@ pub(super) async fn find_domain_cut(
             .event_storing_regions()
             .filter(|region| catalog.nodes().any(|node| node.region == region.id))
         {
+            // The logs then include the markers and offsets of every transaction that the region has completed.
+            while !Box::pin(is_sealed(admin.groups(), catalog, domain, region.origin())).await? {
+                tokio::time::sleep(SURVEY_RETRY_DELAY).await;
+            }
+            coordinators.insert(region.origin());
             let mut shards = shards_of(region.origin());
             shards.retain(|shard| !catalog.shard_has_ended(*shard));
             wait_for_replicas(admin, &fenced_log_ends(admin, region.id, &shards).await).await;
@@ -68,10 +80,35 @@ pub(super) async fn find_domain_cut(
     let shards = origins.iter().copied().flat_map(shards_of).chain(ended.into_keys()).collect();
     let replicas = wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards).await).await;
     let streams = cut_streams(admin, catalog, domain, &origins, &replicas).await?;
+    let lanes =
+        Box::pin(find_cut_lanes(admin.groups(), catalog, domain.tenant, &coordinators, &replicas)).await?;
     // The mirrors may have grown meanwhile, and the next home needs every event of the segments.
     log_ends.extend(fenced_log_ends(admin, local.region, &shards).await);
     log_ends.retain(|_, seq| *seq > Seq::ZERO);
-    Ok(v1::CatalogDomainCut { streams, log_ends: log_ends_to_wire(&log_ends) })
+    wait_until_own_logs_survive(admin, catalog, domain, &log_ends).await;
+    let listed_origins = coordinators.into_iter().map(v1::Origin::from).collect();
+    Ok(v1::CatalogDomainCut { streams, log_ends: log_ends_to_wire(&log_ends), listed_origins, lanes })
+}
+
+/// The next home waits for all of `log_ends`, so they must not be lost if this region fails just after the move.
+async fn wait_until_own_logs_survive(
+    admin: &Admin,
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+    log_ends: &LogEnds,
+) {
+    let copies = domain.guaranteed_copies.min(majority_of_domain(catalog, domain.tenant));
+    let leaves_sync = domain.pending_move.is_some_and(|requested| requested.is_forced)
+        && regions_of_domain(catalog, domain.tenant).len() <= 2;
+    if copies < 2 || leaves_sync {
+        return;
+    }
+    for shard in catalog.shards_of_domain(domain.tenant, admin.shard_host().local_origin()) {
+        let mut receipts = admin.receipts().watch(shard);
+        while admin.receipts().stored_seq(catalog, shard, copies) < log_ends.get(&shard).copied() {
+            let _ = receipts.changed().await;
+        }
+    }
 }
 
 /// A confirmed write has the receipts of the home and of other regions. It is therefore enough to fence and fetch the

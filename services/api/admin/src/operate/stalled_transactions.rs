@@ -23,6 +23,7 @@ use meridian_gateway::subscribe::subscription::stalls::describe_skipped_transact
 use meridian_gateway::subscribe::subscription::stalls::describe_stalled_transaction;
 use meridian_overview::skipped_transaction_update;
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::open_transactions::awaits_domain;
 use meridian_transport::metrics::SourceLabel;
 
 const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,6 +131,7 @@ impl Admin {
             let (reader, mut blocked_lanes) = (admin.shard_host().reader(), BlockedLanes::new());
             for (lane, open_transaction) in reader.open_transactions()? {
                 if origins.contains(&lane.origin.region)
+                    && !awaits_domain(&admin.catalog().state(), lane)
                     && let Some(state) = reader.lane_state(lane)?
                     && admin.reads().last_stable_offset(
                         lane,

@@ -1,118 +1,285 @@
 //! Completes a Kafka transaction after the decision to commit or abort. Writes markers to the transaction's lanes and,
 //! for a commit, applies its consumer group offsets. Each step is idempotent and is retried until it succeeds.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_batch::TransactionMarker;
+use meridian_coordination::group::CurrentTime;
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::{TransactionKey, positions_to_part};
+use meridian_coordination::transactions::adoption::CompletionStage;
+use meridian_coordination::transactions::{TransactionKey, TransactionTable, positions_to_part};
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_metadata::catalog::Catalog;
+use meridian_reads::confirmation::confirm_rows;
+use meridian_storage::index::bounded_transaction_number;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, StreamId, TenantId};
+use meridian_types::{
+    Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, ShardId, StreamId, TenantId,
+};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use v1::ask_group_request::Ask;
 use v1::stored_transaction::State;
 
+use super::is_ordered;
 use super::journal::required_regions;
+use super::markers::{MARKER_WRITE_TIMEOUT, MAX_CONCURRENT_WRITES, write_marker};
+use super::role::{Role, coordinator_id};
+use crate::domain::{confirm_queued_rows, wait_for_catalog};
+use crate::errors::commit_error_to_api;
 use crate::manager::GroupManager;
+use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
-use crate::runtime::row_writer::CommitError;
-use meridian_gateway::publish::batch::AckPolicy;
 
-/// Maximum number of lanes and groups that are updated concurrently.
-const MAX_CONCURRENT_WRITES: usize = 256;
-const MARKER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// The number of failed attempts to complete a transaction after which a warning is logged. The number is high enough
 /// that a leader election causes no warning.
 const COMPLETION_FAILURES_BEFORE_WARNING: u32 = 25;
 
-impl GroupManager {
-    /// Completes a transaction whose outcome (commit or abort) is decided. If this node loses leadership, the next
-    /// coordinator continues the work. `key` is `None` if no transactional id owns the transaction.
-    pub(super) fn complete_transaction(
-        self,
-        coordinator: Arc<Coordinator>,
-        key: Option<TransactionKey>,
-        transaction: v1::StoredTransaction,
-    ) -> BoxFuture<'static, ()> {
-        async move {
-            let result = tokio::select! {
-                () = self.wait_until_draining() => return,
-                result = self.apply_transaction_outcome(&coordinator, key.as_ref().map(|key| key.0), &transaction) => result,
-            };
-            if let (Ok(()), Some(key), Some(table)) = (result, key, coordinator.transactions.get()) {
-                self.update_transactions(&coordinator, table, |table, now| table.on_completed(key, now));
-                coordinator.transaction_ended.send_replace(());
+/// The coordinator was deposed, or its role or its table has changed.
+struct Interrupted;
+
+/// An attempt to complete a transaction in one role.
+struct Completion<'a> {
+    manager: &'a GroupManager,
+    coordinator: &'a Arc<Coordinator>,
+    table: &'a Mutex<TransactionTable>,
+    /// The id is empty if no transactional id owns the transaction.
+    key: &'a TransactionKey,
+    transaction: &'a v1::StoredTransaction,
+    /// The table's revision at the decision. A table that replaces it starts its own completions.
+    revision: u64,
+    role: Role,
+}
+
+/// Completes a transaction whose outcome (commit or abort) is decided. If this node loses leadership, or the tenant's
+/// home moves, the next coordinator continues the work.
+pub(super) fn complete_transaction(
+    manager: GroupManager,
+    coordinator: Arc<Coordinator>,
+    key: TransactionKey,
+    transaction: v1::StoredTransaction,
+    revision: u64,
+) -> BoxFuture<'static, ()> {
+    async move {
+        let (manager, coordinator, key, transaction) = (&manager, &coordinator, &key, &transaction);
+        let Some(table) = coordinator.transactions.get() else { return };
+        let attempts = async {
+            loop {
+                let role = Role::of(manager, &table.lock(), key.0);
+                let completion = Completion { manager, coordinator, table, key, transaction, revision, role };
+                if role == Role::Outdated
+                    || completion.is_replaced()
+                    || (role.is_active() && Box::pin(completion.run()).await.is_ok())
+                {
+                    return;
+                }
+                sleep(RETRY_BACKOFF).await;
             }
+        };
+        tokio::select! {
+            () = manager.wait_until_draining() => {}
+            () = attempts => {}
         }
-        .boxed()
+    }
+    .boxed()
+}
+
+impl Completion<'_> {
+    async fn run(&self) -> Result<(), Interrupted> {
+        let ends = self.retry(|| self.wait_until_decision_is_final()).await?;
+        let (markers, offsets) = tokio::join!(self.end_in_lanes(&ends), self.commit_offsets());
+        markers.and(offsets)?;
+        self.update_table(|table, now| {
+            let is_in_domain = self.role != Role::Regional;
+            table.remember_fenced_lanes(self.key, |lane| {
+                is_in_domain && is_ordered(&self.manager.catalog().state(), lane)
+            });
+            table.on_completed(self.key.clone(), is_in_domain, now);
+        });
+        Ok(())
     }
 
-    async fn apply_transaction_outcome(
-        &self,
-        coordinator: &Coordinator,
-        tenant: Option<TenantId>,
-        transaction: &v1::StoredTransaction,
-    ) -> Result<(), CommitError> {
-        // Wait until the commit or abort decision is persisted, because until then a new coordinator could decide
-        // differently.
-        let decision_ticket = coordinator.row_writer.last_queued_ticket();
-        while let Err(error) = coordinator.row_writer.wait_committed(decision_ticket).await {
-            if error == CommitError::NotLeader {
-                return Err(error);
+    fn is_commit(&self) -> bool {
+        self.transaction.state() == State::Committing
+    }
+
+    fn local_lanes(&self) -> Vec<Lane> {
+        let origin = self.manager.shard_host().local_origin();
+        let lanes = self.transaction.lanes.iter();
+        lanes
+            .map(|lane| Lane {
+                stream: StreamId(lane.stream_id),
+                partition: Partition(lane.partition),
+                origin,
+            })
+            .collect()
+    }
+
+    /// Waits until no other coordinator can decide differently. Returns the ends that bound a commit's markers.
+    ///
+    /// An ordered stream's lane stays readable past a cut, where the producer's next transaction can precede this
+    /// marker. Such a commit therefore covers only what the lane had before the term ended.
+    async fn wait_until_decision_is_final(&self) -> Result<BTreeMap<Lane, Offset>, ApiError> {
+        let (manager, tenant, mut ends) = (self.manager, self.key.0, BTreeMap::new());
+        if self.role == Role::Regional {
+            let writer = &self.coordinator.row_writer;
+            writer.wait_committed(writer.last_queued_ticket()).await.map_err(commit_error_to_api)?;
+            return Ok(ends);
+        }
+        let catalog = manager.catalog().state();
+        let mut ordered_shards: BTreeMap<StreamId, BTreeSet<ShardId>> = BTreeMap::new();
+        for lane in self.local_lanes() {
+            manager.check_knows_stream(&catalog, lane.stream)?;
+            if self.is_commit() && catalog.homes().home_of_ordered_stream(lane.stream).is_some() {
+                ordered_shards.entry(lane.stream).or_default().extend(catalog.shard_of(lane));
+                ends.insert(lane, Offset::ZERO);
             }
         }
-        let producer = transaction.producer.unwrap_or_default();
-        let marker = TransactionMarker {
-            producer: ProducerId(producer.id),
-            epoch: ProducerEpoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX)),
-            is_committed: transaction.state() == State::Committing,
-            transaction_number: transaction.number,
-            fences_previous_epoch: transaction.fences,
-        };
-        let marker_frames = &Mutex::new(Vec::new());
-        let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
-        for lane in &transaction.lanes {
-            let write_lane_marker = move || async move {
-                let frame = self
-                    .write_transaction_marker(StreamId(lane.stream_id), Partition(lane.partition), marker)
-                    .await?;
-                marker_frames.lock().extend(frame.map(|frame| (lane.stream_id, frame)));
-                Ok(())
+        for (stream, shards) in ordered_shards {
+            let extents = Box::pin(manager.reads().leader_confirmed_extents(stream, shards)).await?;
+            ends.extend(extents.iter().map(|extent| (extent.lane, extent.end_offset)));
+        }
+        // The abort of a transaction without an id has written no row that could be confirmed.
+        if !ends.is_empty() || self.key.1.is_empty() {
+            self.update_table(|table, _| table.rewrite_version(tenant));
+        }
+        confirm_queued_rows(manager, self.coordinator, &coordinator_id(tenant), self.role.term()).await?;
+        Ok(ends)
+    }
+
+    async fn end_in_lanes(&self, ends: &BTreeMap<Lane, Offset>) -> Result<(), Interrupted> {
+        let (manager, producer) = (self.manager, self.transaction.producer.unwrap_or_default());
+        let mut writes = Vec::new();
+        for lane in self.local_lanes() {
+            let marker = TransactionMarker {
+                producer: ProducerId(producer.id),
+                epoch: ProducerEpoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX)),
+                is_committed: self.is_commit(),
+                transaction_number: ends
+                    .get(&lane)
+                    .copied()
+                    .map_or(self.transaction.number, bounded_transaction_number),
+                fences_previous_epoch: self.transaction.fences,
             };
-            writes.push(retry_until_done(coordinator, &transaction.id, write_lane_marker).boxed());
+            let write = move || async move {
+                write_marker(manager, lane, marker)
+                    .await
+                    .map(|frame| frame.map(|frame| (lane.stream.0, frame)))
+            };
+            writes.push(self.retry(write).boxed());
         }
-        if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
-            for positions in &transaction.positions {
-                writes.push(
-                    retry_until_done(coordinator, &transaction.id, move || {
-                        self.commit_group_positions(tenant, positions)
-                    })
-                    .boxed(),
-                );
-            }
-        }
-        let results: Vec<_> =
-            futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
-        results.into_iter().collect::<Result<(), _>>()?;
+        let frames: Vec<(u64, FramePosition)> = run_all(writes).await?.into_iter().flatten().collect();
         // Only a forced move consults the journal. Otherwise, other regions learn of a commit from its markers.
-        let frames = std::mem::take(&mut *marker_frames.lock());
-        for (stream, frame) in frames {
-            if marker.is_committed && !NodeMutant::CommitWithoutMajority.is_enabled() {
-                retry_until_done(coordinator, &transaction.id, || self.wait_until_mirrored(stream, frame))
-                    .await?;
+        if self.is_commit() && !NodeMutant::CommitWithoutMajority.is_enabled() {
+            for &(stream, frame) in &frames {
+                self.retry(|| manager.wait_until_mirrored(stream, frame)).await?;
             }
+        }
+        let Some(term) = self.role.term() else { return Ok(()) };
+        if !self.is_undecided_in_catalog() {
+            self.set_stage(CompletionStage::Readable);
+        }
+        for (_, FramePosition { shard, seq, .. }) in frames {
+            let confirm = move || async move {
+                let deadline = Instant::now() + MARKER_WRITE_TIMEOUT;
+                confirm_rows(manager, self.key.0, term, (shard, seq), deadline).await.map_err(ApiError::from)
+            };
+            self.retry(confirm).await?;
+        }
+        // The markers come first, because an outcome covers only the batches before the cut. A returning home has later ones
+        // in the same lane.
+        if self.is_undecided_in_catalog() {
+            self.set_stage(CompletionStage::AwaitsCatalog);
+            self.retry(|| self.wait_until_outcome_recorded()).await?;
         }
         Ok(())
     }
 
+    /// Whether the transaction was open at a cut, and readers still wait for its outcome.
+    fn is_undecided_in_catalog(&self) -> bool {
+        let (catalog, producer) =
+            (self.manager.catalog().state(), self.transaction.producer.unwrap_or_default());
+        let mut lanes = catalog.homes().cut_lanes().undecided(self.key.0);
+        lanes.any(|(_, row)| row.undecided.contains(&producer.id))
+    }
+
+    async fn wait_until_outcome_recorded(&self) -> Result<(), ApiError> {
+        let recorded = wait_for_catalog(self.manager, || !self.is_undecided_in_catalog());
+        let _ = timeout(MARKER_WRITE_TIMEOUT, recorded).await;
+        if self.is_undecided_in_catalog() {
+            return Err(ApiError::new(
+                Reason::NotReady,
+                "the catalog has not recorded the transaction's outcome",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn commit_offsets(&self) -> Result<(), Interrupted> {
+        let mut writes = Vec::new();
+        for positions in self.transaction.positions.iter().filter(|_| self.is_commit()) {
+            let commit = move || self.manager.commit_group_positions(self.key.0, positions, self.role.term());
+            writes.push(self.retry(commit).boxed());
+        }
+        run_all(writes).await.map(drop)
+    }
+
+    fn set_stage(&self, stage: CompletionStage) {
+        self.update_table(|table, _| table.set_stage(self.key.clone(), stage));
+    }
+
+    fn update_table(&self, change: impl FnOnce(&mut TransactionTable, CurrentTime)) {
+        self.manager.update_transactions(self.coordinator, self.table, |table, now| {
+            if table.version(self.key.0).revision == self.revision {
+                change(table, now);
+            }
+        });
+        self.coordinator.transaction_ended.send_replace(());
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.coordinator.is_deposed_or_failed()
+            || self.table.lock().version(self.key.0).revision != self.revision
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.is_replaced() || Role::of(self.manager, &self.table.lock(), self.key.0) != self.role
+    }
+
+    async fn retry<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        step: impl Fn() -> F,
+    ) -> Result<T, Interrupted> {
+        for attempt in 1_u32.. {
+            if self.is_interrupted() {
+                break;
+            }
+            match step().await {
+                Ok(result) => return Ok(result),
+                Err(error) if attempt == COMPLETION_FAILURES_BEFORE_WARNING => {
+                    tracing::warn!(transactional_id = self.key.1.as_str(), %error, "failed to end a transaction; readers are blocked until a retry succeeds");
+                }
+                Err(_) => {}
+            }
+            sleep(RETRY_BACKOFF).await;
+        }
+        Err(Interrupted)
+    }
+}
+
+async fn run_all<T>(writes: Vec<BoxFuture<'_, Result<T, Interrupted>>>) -> Result<Vec<T>, Interrupted> {
+    let results: Vec<_> =
+        futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
+    results.into_iter().collect()
+}
+
+impl GroupManager {
     async fn wait_until_mirrored(&self, stream: u64, frame: FramePosition) -> Result<(), ApiError> {
         let regions = required_regions(&self.catalog().state(), [stream].into_iter());
         self.gateway().wait_for_regions(frame, regions, Instant::now() + MARKER_WRITE_TIMEOUT).await;
@@ -122,42 +289,11 @@ impl GroupManager {
         Ok(())
     }
 
-    async fn write_transaction_marker(
-        &self,
-        stream: StreamId,
-        partition: Partition,
-        marker: TransactionMarker,
-    ) -> Result<Option<FramePosition>, ApiError> {
-        let (state, gateway) = (self.catalog().state(), self.gateway());
-        let Some(row) = state.stream(stream) else {
-            return self.check_knows_stream(&state, stream).map(|()| None);
-        };
-        let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + MARKER_WRITE_TIMEOUT };
-        let write = |marker| async move {
-            let mut queued = gateway
-                .enqueue_batch(gateway.build_transaction_marker_batch(row, partition, marker, ack_policy)?)
-                .await?;
-            let result = gateway.wait_for_ack(&mut queued).await?;
-            let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
-            gateway.finish_acknowledged_publish(&queued, result).await.map(|_| frame)
-        };
-        match write(marker).await {
-            // The lane already has this producer epoch or a later one, so it rejected the marker that fences the
-            // previous epoch. End the lane's open transaction with a non-fencing marker instead.
-            Err(error)
-                if marker.fences_previous_epoch
-                    && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
-            {
-                write(TransactionMarker { fences_previous_epoch: false, ..marker }).await
-            }
-            written => written,
-        }
-    }
-
     async fn commit_group_positions(
         &self,
         tenant: TenantId,
         positions: &v1::TransactionPositions,
+        term: Option<u64>,
     ) -> Result<(), ApiError> {
         let Some(stream) = positions.lanes.first().and_then(|first| Some(StreamId(first.lane?.stream_id)))
         else {
@@ -168,11 +304,13 @@ impl GroupManager {
         if catalog.stream(stream).is_none() {
             return self.check_knows_stream(&catalog, stream);
         }
+        let send = |operation| {
+            let request =
+                v1::AskGroupRequest { transaction_term: term, ..build_coordinator_request(&id, operation) };
+            Box::pin(self.send_to_coordinator(&id, request))
+        };
         if positions.commit.is_some() {
-            return self
-                .call_coordinator(&id, Vec::new(), Ask::JournalledCommit(positions_to_part(positions)))
-                .await
-                .map(drop);
+            return send(Ask::JournalledCommit(positions_to_part(positions))).await.map(drop);
         }
         let (mut cursor, mut notes) = (Cursor::start(stream), Vec::new());
         for v1::CommittedLane { lane, next, note, .. } in &positions.lanes {
@@ -184,7 +322,7 @@ impl GroupManager {
         }
         let commit =
             v1::CommitRequest { cursor: cursor.to_bytes().into(), notes, ..v1::CommitRequest::default() };
-        self.call_coordinator(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
+        send(Ask::CommitOfTransaction(commit)).await.map(drop)
     }
 
     /// # Errors
@@ -201,22 +339,4 @@ impl GroupManager {
 pub(super) fn unconfirmed_commit_error() -> ApiError {
     let message = "the commit is not confirmed yet, because fewer regions store it than its streams require; repeat it, and check `meridian lag`";
     ApiError::new(Reason::DeadlineExceeded, message)
-}
-
-async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(
-    coordinator: &Coordinator,
-    id: &str,
-    write: impl Fn() -> F,
-) -> Result<(), CommitError> {
-    for attempt in 1_u32.. {
-        if coordinator.is_deposed_or_failed() {
-            break;
-        }
-        let Err(error) = write().await else { return Ok(()) };
-        if attempt == COMPLETION_FAILURES_BEFORE_WARNING {
-            tracing::warn!(transactional_id = id, %error, "failed to end a transaction; readers are blocked until a retry succeeds");
-        }
-        sleep(RETRY_BACKOFF).await;
-    }
-    Err(CommitError::NotLeader)
 }

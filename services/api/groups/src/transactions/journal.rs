@@ -58,10 +58,14 @@ pub fn needed_lane_ends(catalog: &Catalog, origin: Origin, record: &v1::CommitRe
 }
 
 /// Describes an open transaction for the journal. Returns `None` if it writes to no stream that has one.
+///
+/// The cut of a failover domain does not use the journal. A domain records only the events, so that a forced move keeps
+/// them after the domain has been deleted.
 pub(super) async fn describe_commit(
     manager: &GroupManager,
     tenant: TenantId,
     transaction: &v1::StoredTransaction,
+    is_in_domain: bool,
 ) -> Result<Option<v1::CommitRecord>, ApiError> {
     let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
     let mut written: BTreeMap<StreamId, BTreeSet<u32>> = BTreeMap::new();
@@ -80,6 +84,9 @@ pub(super) async fn describe_commit(
     };
     let mut parts = try_join_all(written.into_iter().map(describe_events)).await?;
     let Some(id) = parts.first().map(|part| commit_id(origin, part)) else { return Ok(None) };
+    if is_in_domain {
+        return Ok(Some(v1::CommitRecord { parts, ..Default::default() }));
+    }
     let must_wait = required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1
         && !NodeMutant::CommitWithoutMajority.is_enabled();
     let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();

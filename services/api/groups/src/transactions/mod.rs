@@ -4,19 +4,22 @@
 //! state row records the outcome. From then on, whichever node leads the shard applies the outcome to the transaction's
 //! lanes and groups.
 
+mod adoption;
 mod completion;
+pub mod cut;
 pub mod journal;
+mod markers;
 pub mod monitor;
+mod role;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_coordination::commit_journal::JOURNAL_KEY_PREFIX;
 use meridian_coordination::group::CurrentTime;
-use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::{
-    TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX, TransactionTable,
-};
+use meridian_coordination::transactions::adoption::CompletionStage;
+use meridian_coordination::transactions::{TRANSACTION_KEY_PREFIX, TransactionTable};
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
 use meridian_types::home::SegmentKind;
 use meridian_types::{Lane, StreamId, TenantId};
@@ -29,9 +32,11 @@ use v1::stored_transaction::State;
 use v1::transaction_request::Ask as Operation;
 use v1::transaction_response::Refusal;
 
-use self::completion::unconfirmed_commit_error;
+use self::completion::{complete_transaction, unconfirmed_commit_error};
+use self::cut::check_no_excluded_stream;
 use self::journal::{describe_commit, required_regions, settle_waiting_commit};
-use super::errors::commit_error_to_api;
+use self::role::{Role, coordinator_id};
+use super::errors::{commit_error_to_api, home_unavailable_error};
 use super::group_service::unexpected_response_error;
 use super::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
@@ -74,6 +79,17 @@ fn check_not_aborted_by_home_move(
     Err(ApiError::new(Reason::PlacementRefused, message))
 }
 
+fn is_ordered(catalog: &Catalog, lane: &v1::Lane) -> bool {
+    catalog.homes().home_of_ordered_stream(StreamId(lane.stream_id)).is_some()
+}
+
+/// Returns the current terms of the home streams among `lanes`.
+fn home_terms(catalog: &Catalog, lanes: &[v1::Lane]) -> BTreeMap<u64, u32> {
+    let term_of =
+        |lane: &v1::Lane| Some((lane.stream_id, catalog.homes().get(StreamId(lane.stream_id))?.term.into()));
+    lanes.iter().filter_map(term_of).collect()
+}
+
 impl GroupManager {
     /// Sends a request to the coordinator of a tenant's transactions.
     pub async fn call_transaction_coordinator(
@@ -81,8 +97,7 @@ impl GroupManager {
         tenant: TenantId,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let id = GroupId { tenant, name: TRANSACTION_COORDINATOR_GROUP_NAME.to_owned(), stream: StreamId(0) };
-        match self.call_coordinator(&id, Vec::new(), Ask::Transaction(request)).await? {
+        match self.call_coordinator(&coordinator_id(tenant), Vec::new(), Ask::Transaction(request)).await? {
             Answer::Transaction(response) => Ok(response),
             other => Err(unexpected_response_error(&other)),
         }
@@ -96,17 +111,38 @@ impl GroupManager {
         request: &v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let (transactions, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
+        let role = Role::of(self, &transactions.lock(), tenant);
+        if !role.is_active() {
+            // Consumers need not wait until this region has emptied the table of a deleted domain.
+            let catalog = self.catalog().state();
+            let last_cut = catalog.homes().cut_lanes().last_cut(tenant).filter(|_| role == Role::Outdated);
+            if matches!(request.ask, Some(Operation::MovingGroup(_)))
+                && last_cut.is_some_and(|cut| cut.domain.home != self.shard_host().local_origin())
+            {
+                return Ok(v1::TransactionResponse::default());
+            }
+            return Err(home_unavailable_error());
+        }
         if matches!(request.ask, Some(Operation::Init(_))) {
             transactions.lock().release_id_if_owner_invalid(&key, |owner| {
                 self.catalog().state().can_publish_in_tenant(owner, tenant)
             });
         }
         let (catalog, mut request) = (self.catalog().state(), request.clone());
-        if let Some(Operation::Add(add)) = &mut request.ask {
-            let term_of = |lane: &v1::Lane| {
-                Some((lane.stream_id, catalog.homes().get(StreamId(lane.stream_id))?.term.into()))
-            };
-            add.home_terms = add.lanes.iter().filter_map(term_of).collect();
+        let local: Option<v1::Origin> = Some(self.shard_host().local_origin().into());
+        match &mut request.ask {
+            Some(Operation::Add(add)) => {
+                if let Some(domain) = catalog.homes().domain(tenant) {
+                    check_no_excluded_stream(&catalog, domain, &key.1, &add.lanes, &add.positions)?;
+                    add.lanes.iter_mut().for_each(|lane| lane.origin = local);
+                }
+                add.home_terms = home_terms(&catalog, &add.lanes);
+            }
+            // Ignore the report of an earlier home, which ends its lanes' transactions itself.
+            Some(Operation::Lingering(report)) => {
+                report.lane = report.lane.filter(|lane| lane.origin == local)
+            }
+            _ => {}
         }
         let is_commit = request.ask == Some(Operation::Commit(true));
         let committed = transactions
@@ -116,11 +152,20 @@ impl GroupManager {
             .cloned();
         let mut record = None;
         if let Some(open) = committed.as_ref().filter(|stored| stored.state() == State::Open) {
-            self.check_may_commit(&catalog, open)?;
-            record = Box::pin(describe_commit(self, tenant, open)).await?;
+            if role == Role::Regional {
+                self.check_may_commit(&catalog, open)?;
+            } else {
+                open.lanes
+                    .iter()
+                    .try_for_each(|lane| self.check_knows_stream(&catalog, StreamId(lane.stream_id)))?;
+            }
+            record = Box::pin(describe_commit(self, tenant, open, role != Role::Regional)).await?;
         }
         let mut apply_request = || {
             self.update_transactions(coordinator, transactions, |table, now| {
+                if Role::of(self, table, tenant) != role {
+                    return Err(home_unavailable_error());
+                }
                 let decided = table.get(&key).filter(|stored| {
                     is_commit && stored.state() == State::Open && stored.producer == request.producer
                 });
@@ -146,13 +191,19 @@ impl GroupManager {
         if is_end_accepted || response.refusal() == Refusal::Ending {
             let deadline = Instant::now() + COMPLETION_TIMEOUT;
             let awaits_regions = transactions.lock().get(&key).is_some_and(|stored| stored.awaits_regions);
+            let is_readable =
+                || is_end_accepted && transactions.lock().stage(&key) == Some(CompletionStage::Readable);
             let completion = async {
                 if awaits_regions {
                     Box::pin(settle_waiting_commit(self, coordinator, transactions, &key, deadline)).await;
                 }
-                let _ = completions.wait_for(|()| !transactions.lock().is_ending(&key)).await;
+                let _ =
+                    completions.wait_for(|()| is_readable() || !transactions.lock().is_ending(&key)).await;
             };
             let _ = tokio::time::timeout_at(deadline, completion).await;
+            if is_readable() {
+                return Ok(v1::TransactionResponse { is_confirmed: true, ..response });
+            }
             if !is_end_accepted {
                 let (repeated, ticket) = apply_request();
                 (response, write_ticket) = (repeated?, ticket);
@@ -246,8 +297,19 @@ impl GroupManager {
             self.transaction_failure_logger().log_fenced_producer(&fenced);
         }
         for (key, decided) in transactions.take_decided_transactions() {
-            let manager = self.for_internal_caller();
-            tokio::spawn(manager.complete_transaction(coordinator.clone(), key, decided));
+            let key_without_id = || {
+                let stream = StreamId(decided.lanes.first()?.stream_id);
+                Some((self.catalog().state().stream(stream)?.tenant, String::new()))
+            };
+            let Some(key) = key.or_else(key_without_id) else { continue };
+            let revision = transactions.version(key.0).revision;
+            tokio::spawn(complete_transaction(
+                self.for_internal_caller(),
+                coordinator.clone(),
+                key,
+                decided,
+                revision,
+            ));
         }
         (result, write_ticket)
     }

@@ -1,19 +1,24 @@
 //! Ensures that no transaction stays open indefinitely. A new coordinator resumes the transactions in its log, timeouts
 //! are enforced, and lane leaders report transactions that have been open for a long time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_coordination::transactions::TRANSACTION_KEY_PREFIX;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX};
 use meridian_shard::ShardHandle;
-use meridian_types::{LeaderEpoch, ShardId, StreamId};
+use meridian_types::{Lane, LeaderEpoch, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::{MissedTickBehavior, interval};
 use v1::transaction_request::{Ask, Lingering};
 
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
+use super::adoption::follow_domain;
 use super::journal::{look_up_log_ends, required_regions, settle_commits};
+use super::markers::write_missing_markers;
+use super::role::Role;
 use crate::manager::GroupManager;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
@@ -22,14 +27,88 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a transaction may stay open in a lane before it is reported as lingering. Also the interval at which the
 /// report repeats.
 const LINGERING_TRANSACTION_THRESHOLD: Duration = Duration::from_secs(15);
+/// Also the time for which outcomes are collected for one catalog command.
+const DOMAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Keeps the tables of this node's coordinators in step with the failover domains. Never returns.
+async fn watch_domains(manager: &GroupManager) {
+    let mut applied = manager.catalog().watch_applied_entry_count();
+    let (mut steps, mut running) = (FuturesUnordered::new(), BTreeSet::<TenantId>::new());
+    loop {
+        let (catalog, local) = (manager.catalog().state(), manager.shard_host().local_origin());
+        let homes = catalog.homes();
+        let mut tenants: BTreeSet<TenantId> =
+            homes.domains().map(|domain| domain.tenant).chain(homes.cut_lanes().tenants()).collect();
+        tenants.retain(|tenant| {
+            homes.domain(*tenant).is_none_or(|domain| !domain.has_started() || domain.is_active_in(local))
+        });
+        for &tenant in &tenants {
+            let shard = catalog.shard_of_group(local, tenant, TRANSACTION_COORDINATOR_GROUP_NAME);
+            if let Some(leader) = shard.and_then(|shard| manager.shard_host().get(shard))
+                && let Some(coordinator) = manager.coordinators().for_shard(&leader)
+                && running.insert(tenant)
+            {
+                steps.push(async move {
+                    if let Err(error) = Box::pin(follow_domain(manager, &coordinator, tenant)).await {
+                        tracing::debug!(%tenant, %error, "failed to update a failover domain's transactions; will retry");
+                    }
+                    tenant
+                });
+            }
+        }
+        let next_poll = tokio::time::Instant::now() + DOMAIN_POLL_INTERVAL;
+        loop {
+            tokio::select! {
+                Some(tenant) = steps.next() => { running.remove(&tenant); }
+                Ok(()) = applied.changed() => break,
+                () = tokio::time::sleep_until(next_poll), if !tenants.is_empty() => break,
+                else => return std::future::pending().await,
+            }
+        }
+    }
+}
+
+/// Ends the transactions that the lanes of an earlier home still have open. Never returns.
+async fn watch_missing_markers(manager: &GroupManager) {
+    let mut applied = manager.catalog().watch_applied_entry_count();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Err(error) = Box::pin(write_markers_in_led_lanes(manager)).await {
+            tracing::debug!(%error, "failed to end the transactions of an earlier home; will retry");
+        } else {
+            let _ = tokio::time::timeout(LINGERING_TRANSACTION_THRESHOLD, applied.changed()).await;
+        }
+    }
+}
+
+async fn write_markers_in_led_lanes(manager: &GroupManager) -> Result<(), ApiError> {
+    if manager.catalog().state().homes().cut_lanes().tenants().next().is_none() {
+        return Ok(());
+    }
+    let reader = manager.shard_host().reader();
+    let mut open = run_blocking(move || reader.open_transactions()).await?;
+    open.retain(|(lane, _)| leads_own_lane(manager, *lane));
+    let open: Vec<_> =
+        open.into_iter().map(|(lane, open)| (lane, open.producer, open.first_offset)).collect();
+    write_missing_markers(manager, &open).await
+}
+
+/// Whether the lane is this region's, and this node leads it.
+fn leads_own_lane(manager: &GroupManager, lane: Lane) -> bool {
+    let shard = manager.reads().shard_of(lane).and_then(|shard| manager.shard_host().get(shard));
+    lane.origin == manager.shard_host().local_origin()
+        && shard.is_some_and(|shard| shard.progress().leader_epoch.is_some())
+}
 
 impl GroupManager {
-    /// Monitors timeouts, lingering transactions and the commit journals. Never returns.
+    /// Monitors timeouts, lingering transactions, the commit journals and the failover domains. Never returns.
     pub async fn run_transaction_monitor(self) {
         tokio::join!(
             self.watch_transaction_timeouts(),
             self.watch_lingering_transactions(),
-            self.watch_journals()
+            self.watch_journals(),
+            watch_domains(&self),
+            watch_missing_markers(&self)
         );
     }
 
@@ -89,7 +168,9 @@ impl GroupManager {
             }
             for coordinator in self.coordinators().all() {
                 if let Some(table) = coordinator.transactions.get() {
-                    self.update_transactions(&coordinator, table, |table, now| table.tick(now));
+                    self.update_transactions(&coordinator, table, |table, now| {
+                        table.tick(|table, tenant| Role::of(self, table, tenant).is_active(), now)
+                    });
                 }
             }
         }
@@ -133,17 +214,16 @@ impl GroupManager {
         let (reader, local_origin, now) =
             (self.shard_host().reader(), self.shard_host().local_origin(), self.clock().now());
         for (lane, open_transaction) in run_blocking(move || reader.open_transactions()).await? {
-            let is_leader = |shard| {
-                self.shard_host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some())
-            };
             // Use the absolute difference, because the start time can be in the future if a clock was ahead.
             let is_recent = u128::from(now.0.abs_diff(open_transaction.started_at.time().0))
                 < LINGERING_TRANSACTION_THRESHOLD.as_millis();
-            let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
-            let Some(tenant) = tenant.filter(|_| {
-                lane.origin == local_origin
-                    && !is_recent
-                    && self.reads().shard_of(lane).is_some_and(is_leader)
+            let catalog = self.catalog().state();
+            let Some(tenant) = catalog.stream(lane.stream).map(|row| row.tenant).filter(|tenant| {
+                let (homes, first) = (catalog.homes(), open_transaction.first_offset);
+                !is_recent
+                    && leads_own_lane(self, lane)
+                    && homes.domain(*tenant).is_none_or(|domain| domain.is_active_in(local_origin))
+                    && homes.cut_lanes().transaction(lane, open_transaction.producer, first).is_none()
             }) else {
                 continue;
             };

@@ -71,6 +71,8 @@ impl TransactionalProducer<'_> {
             Refusal::WrongState => ResponseError::InvalidTxnState,
             Refusal::NotOwner => ResponseError::TransactionalIdAuthorizationFailed,
             Refusal::TimeoutTooLong => ResponseError::InvalidTransactionTimeout,
+            // Clients abort the transaction after this error, and continue with a new epoch.
+            Refusal::MustAbort => ResponseError::UnknownProducerId,
             Refusal::TooMuch => ResponseError::PolicyViolation,
         })
     }
@@ -169,7 +171,11 @@ async fn resolve_requested_lanes<C: Caller>(
             Err(ResponseError::CoordinatorLoadInProgress)
         }
         // Log the reason for the rejection, because an AddPartitionsToTxn response cannot carry an error message.
-        Ok(topic) if !topic.has_authoritative_end_offset() && !topic.stream().is_ordered() => {
+        Ok(topic)
+            if !topic.has_authoritative_end_offset()
+                && !topic.stream().is_ordered()
+                && caller.domain_term().is_none() =>
+        {
             tracing::warn!(stream = %topic.stream().name, "rejected a Kafka transaction: it can write to a home stream only in the \
              stream's home region; connect the producer to that region, or use `meridian stream move`");
             Err(ResponseError::PolicyViolation)

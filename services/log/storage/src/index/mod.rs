@@ -42,7 +42,9 @@ pub use memory::MemoryKeyValueStore;
 pub use rocks::{RocksConfig, RocksKeyValueStore};
 pub use row_error::RowError;
 pub use rows::{LaneState, LastAppliedFrame, UsageRow};
-pub use transactions::{OpenTransaction, TransactionBatchRole, TransactionStatus, TransactionStatuses};
+pub use transactions::{
+    OpenTransaction, TransactionBatchRole, TransactionStatus, TransactionStatuses, bounded_transaction_number,
+};
 pub use trim::{CompactionResult, SkippedDataTotals, TrimResult};
 pub use typed::{Index, IndexedFrame, MetadataRowKind};
 

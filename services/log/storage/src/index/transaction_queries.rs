@@ -147,7 +147,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::transactions::{TransactionBatchRole, TransactionStatus, TransactionUpdates};
-    use super::super::{Family, MemoryKeyValueStore};
+    use super::super::{Family, MemoryKeyValueStore, bounded_transaction_number};
     use super::*;
 
     fn new_index() -> Index {
@@ -225,6 +225,25 @@ mod tests {
             [TransactionStatus::Aborted; 2],
             "one without a number always counts"
         );
+    }
+
+    #[test]
+    fn bounded_marker_commits_only_the_batches_before_its_bound() {
+        for start in [0, (1 << 31) - 2, 5 << 32] {
+            let (index, events) = (new_index(), events_step(1));
+            let commit = end_step(1, bounded_transaction_number(Offset(start + 1)), true);
+            apply_transaction_steps(&index, start, &[events, events, commit, events, commit]);
+            assert_eq!(
+                [0, 1, 3].map(|offset| status(&index, 1, start + offset)),
+                [TransactionStatus::Committed, TransactionStatus::Aborted, TransactionStatus::Open]
+            );
+            let abort = end_step(1, bounded_transaction_number(Offset(start + 4)), false);
+            apply_transaction_steps(&index, start + 5, &[events, abort]);
+            assert_eq!(
+                [3, 5].map(|offset| status(&index, 1, start + offset)),
+                [TransactionStatus::Aborted; 2]
+            );
+        }
     }
 
     #[test]

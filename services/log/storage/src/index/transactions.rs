@@ -15,6 +15,21 @@ use super::{IndexError, KeyValueStore, KvBatch, RowError};
 /// Number of commit or abort markers remembered per lane, to detect duplicates.
 const MAX_RECENTLY_ENDED_TRANSACTIONS: usize = 64;
 
+/// The bits of an offset that fit into a negative transaction number.
+const BOUND_MASK: u64 = (1 << 31) - 1;
+
+/// Returns the number of a *bounded marker*, which ends a transaction only if it starts before `end`, and aborts its
+/// batches from `end` on. The marker must be stored less than 2³¹ offsets after `end`. Requires feature level 14.
+pub fn bounded_transaction_number(end: Offset) -> i32 {
+    !((end.0 & BOUND_MASK) as i32)
+}
+
+/// The inverse of [`bounded_transaction_number`].
+fn marker_bound(transaction_number: i32, marker_offset: Offset) -> Offset {
+    let distance = marker_offset.0.wrapping_sub((!transaction_number).cast_unsigned().into()) & BOUND_MASK;
+    Offset(marker_offset.0.saturating_sub(distance))
+}
+
 /// The role of a batch in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionBatchRole {
@@ -24,7 +39,7 @@ pub enum TransactionBatchRole {
     End {
         producer: ProducerId,
         /// The number of the producer's transaction that the marker ends. 0 means whichever transaction the producer
-        /// has open.
+        /// has open. A negative number is a [`bounded_transaction_number`].
         transaction_number: i32,
         /// `false` if the transaction is aborted.
         is_committed: bool,
@@ -125,6 +140,24 @@ impl TransactionUpdates {
                         first_offset: offset,
                         started_at,
                     });
+                }
+            }
+            TransactionBatchRole::End { producer, transaction_number, is_committed }
+                if transaction_number < 0 =>
+            {
+                let end = marker_bound(transaction_number, offset);
+                let position = find_open_transaction(row, producer);
+                match position.filter(|position| row.open_transactions[*position].first_offset < end) {
+                    Some(position) if is_committed && end == offset => {
+                        drop(row.open_transactions.remove(position))
+                    }
+                    Some(position) => {
+                        if is_committed {
+                            row.open_transactions[position].first_offset = end;
+                        }
+                        row.abort(position, (lane, offset), false, batch);
+                    }
+                    None => {}
                 }
             }
             TransactionBatchRole::End { producer, transaction_number, .. }

@@ -1,13 +1,17 @@
 //! Validates and applies the commands for failover domains.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use meridian_types::home::{Move, StreamHome};
-use meridian_types::{Cursor, RegionId, StreamId, TenantId, Timestamp, listed};
+use meridian_types::{Cursor, Origin, RegionId, StreamId, TenantId, Timestamp, listed};
 use meridian_wire::v1;
 
 use super::command::DomainChange;
-use super::domains::{FailoverDomain, domain_move_from_wire, log_ends_from_wire, regions_from_wire};
+use super::cut_lanes::{LastCut, parse_lane};
+use super::domains::{
+    FailoverDomain, domain_move_from_wire, log_ends_from_wire, origin_from_wire, regions_from_wire,
+};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::field_to_u16;
 use super::home_changes::{
@@ -38,6 +42,7 @@ pub(super) fn change_domain(
         (_, None) => {}
         (DomainChange::Put(settings), Some(domain)) => update_domain(&mut next, domain, &settings)?,
         (DomainChange::Delete(_), Some(domain)) => {
+            check_no_undecided_transactions(catalog, tenant)?;
             end_move(&mut next, domain, None, now)?;
             delete_domain(&mut next, tenant);
         }
@@ -47,8 +52,15 @@ pub(super) fn change_domain(
         (DomainChange::EndMove(cut), Some(domain)) => end_move(&mut next, domain, Some(cut), now)?,
         (DomainChange::CancelMove(_), Some(domain)) => end_move(&mut next, domain, None, now)?,
         (DomainChange::SetCopies(copies), Some(domain)) => set_copies(&mut next, domain, copies)?,
+        (DomainChange::RecordOutcomes(outcomes), Some(domain)) => {
+            // A cut relies on the outcomes that it sees at the start of its move.
+            for lane in outcomes.lanes.iter().filter(|_| domain.pending_move.is_none()) {
+                next.homes.cut_lanes.record_outcomes(tenant, lane)?;
+            }
+        }
     }
-    let changed = next.homes.domain_revision != catalog.homes.domain_revision;
+    let changed = next.homes.domain_revision != catalog.homes.domain_revision
+        || next.homes.cut_lanes != catalog.homes.cut_lanes;
     *catalog = next;
     Ok(CommandOutcome::HomesChanged(changed))
 }
@@ -163,6 +175,49 @@ fn update_domain(
     Ok(())
 }
 
+/// Only a domain can end a transaction that has batches in the lanes of several homes.
+fn check_no_undecided_transactions(catalog: &Catalog, tenant: TenantId) -> Result<(), CatalogError> {
+    let stream = catalog.homes.cut_lanes.undecided(tenant).find_map(|(lane, _)| catalog.stream(lane.stream));
+    let Some(stream) = stream else { return Ok(()) };
+    Err(stream_home_error(format!(
+        "cannot switch off `--survive region` yet: a transaction in stream {} has been open since before the last move \
+         of the tenant's home; try again when it has ended or timed out",
+        stream.name
+    )))
+}
+
+/// Replaces the open transactions of the `origins` that a cut has listed. The cut's segments must be stored already.
+fn store_cut_lanes(
+    catalog: &mut Catalog,
+    domain: &FailoverDomain,
+    origins: &[v1::Origin],
+    lanes: Vec<v1::CatalogCutLane>,
+) -> Result<(), CatalogError> {
+    let tenant = domain.tenant;
+    let mut listed_origins: BTreeSet<Origin> =
+        origins.iter().map(Some).map(origin_from_wire).collect::<Result<_, _>>()?;
+    catalog
+        .homes
+        .cut_lanes
+        .remove_lanes(|owner, lane| owner == tenant && listed_origins.contains(&lane.origin));
+    for mut row in lanes {
+        let lane = parse_lane(&row)?;
+        if let Some(home) = catalog.homes.get(lane.stream) {
+            row.end = row.end.min(home.ordered_end(lane.partition, lane.origin).0);
+        }
+        if catalog.stream(lane.stream).is_some() {
+            catalog.homes.cut_lanes.insert(tenant, lane, row);
+        }
+    }
+    if catalog.homes.domain(tenant).is_some_and(|previous| previous.has_started())
+        && let Some(previous) = catalog.homes.cut_lanes.last_cut(tenant)
+    {
+        listed_origins.extend(&previous.listed_origins);
+    }
+    catalog.homes.cut_lanes.set_last_cut(LastCut { domain: Arc::new(domain.clone()), listed_origins });
+    Ok(())
+}
+
 pub(super) fn delete_domain(catalog: &mut Catalog, tenant: TenantId) {
     if catalog.homes.domains.remove_mut(&tenant) {
         catalog.homes.domain_revision = catalog.revision + 1;
@@ -182,13 +237,14 @@ fn end_move(
         .region(requested.to)
         .filter(|region| regions.contains(&region.id))
         .map(|region| region.origin());
-    let mut ends = None;
+    let (mut ends, mut transactions) = (None, None);
     if let Some((cut, target)) = cut.zip(target) {
         (domain.home, domain.term, domain.log_ends) =
             (target, catalog.revision + 1, log_ends_from_wire(&cut.log_ends)?);
         if requested.is_forced && regions.len() <= 2 {
             (domain.required_copies, domain.guaranteed_copies) = (1, 1);
         }
+        transactions = Some((cut.listed_origins, cut.lanes));
         ends = Some(
             cut.streams.into_iter().map(|end| (StreamId(end.stream_id), end)).collect::<BTreeMap<_, _>>(),
         );
@@ -208,6 +264,9 @@ fn end_move(
         if !catalog.homes.get(row.id).is_some_and(|home| home.accepts_events_from(domain.home)) {
             return Err(malformed_error(format!("stream {} cannot follow the home of its tenant", row.name)));
         }
+    }
+    if let Some((origins, lanes)) = transactions {
+        store_cut_lanes(catalog, &domain, &origins, lanes)?;
     }
     if domain.has_started() {
         store_domain(catalog, domain);

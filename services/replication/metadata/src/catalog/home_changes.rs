@@ -402,6 +402,10 @@ pub(super) fn end_home_move(
                     terms.push(late.term.into());
                     catalog.homes.quarantined_terms.insert_mut(stream.id, terms);
                 }
+                // Later homes commit the term's open transactions, so the old home's journal does not have them.
+                if let Some(history) = catalog.homes.transaction_cuts.get_mut(&stream.id) {
+                    history.first_term = home.term.into();
+                }
             } else if catalog.has_feature_level(FeatureLevel::V0_4) {
                 home.add_hole_after_cut(stream.settings.partitions);
             }

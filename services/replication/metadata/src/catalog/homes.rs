@@ -10,6 +10,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind as WireKind;
 use rpds::RedBlackTreeMapSync;
 
+use super::cut_lanes::CutLanes;
 use super::domains::{FailoverDomain, origin_from_wire};
 use super::error::{CatalogError, malformed_error};
 use super::fields::field_to_u16;
@@ -24,6 +25,7 @@ pub struct StreamHomes {
     pub(super) quarantined_terms: RedBlackTreeMapSync<StreamId, Vec<u32>>,
     pub(super) domains: RedBlackTreeMapSync<TenantId, Arc<FailoverDomain>>,
     pub(super) domain_revision: u64,
+    pub(super) cut_lanes: CutLanes,
 }
 
 // The messages contain no floating-point numbers.
@@ -65,6 +67,12 @@ impl StreamHomes {
         self.ordered_streams.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);
         self.quarantined_terms.remove_mut(&stream);
+        self.cut_lanes.remove_lanes(|_, lane| lane.stream == stream);
+    }
+
+    /// The transactions that were open at the cuts of failover domains.
+    pub fn cut_lanes(&self) -> &CutLanes {
+        &self.cut_lanes
     }
 
     /// Returns a tenant's failover domain, if the tenant survives the loss of a region.
@@ -112,12 +120,14 @@ impl StreamHomes {
             defaults: Some(*defaults),
         };
         state.domains = self.domains().map(|domain| domain.to_wire()).collect();
+        state.last_cuts = self.cut_lanes.to_wire();
         state.domain_revision = self.domain_revision;
         state.kafka_defaults = self.kafka_defaults.iter().map(to_wire).collect();
     }
 
     pub(super) fn from_snapshot(state: &v1::CatalogState) -> Result<Self, CatalogError> {
-        let mut homes = Self { domain_revision: state.domain_revision, ..Self::default() };
+        let cut_lanes = CutLanes::from_wire(&state.last_cuts)?;
+        let mut homes = Self { domain_revision: state.domain_revision, cut_lanes, ..Self::default() };
         for row in &state.domains {
             homes.domains.insert_mut(TenantId(row.tenant_id), Arc::new(FailoverDomain::from_wire(row)?));
         }

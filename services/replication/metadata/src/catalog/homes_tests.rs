@@ -10,7 +10,7 @@ const US: RegionId = RegionId(1);
 const EU: RegionId = RegionId(2);
 const UK: RegionId = RegionId(3);
 
-fn catalog_with(region_count: usize) -> Catalog {
+pub(super) fn catalog_with(region_count: usize) -> Catalog {
     let mut regions = vec![region_row(1, "us"), region_row(2, "eu"), region_row(3, "uk")];
     let mut founders = vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2), node_row(3, 3, 0xD3)];
     regions.truncate(region_count);
@@ -22,7 +22,7 @@ fn catalog_with(region_count: usize) -> Catalog {
 }
 
 /// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
-fn apply(catalog: &mut Catalog, change: CatalogChange) -> Result<CommandOutcome, String> {
+pub(super) fn apply(catalog: &mut Catalog, change: CatalogChange) -> Result<CommandOutcome, String> {
     let before = catalog.clone();
     let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
     let reply = reply_from_bytes(&reply).unwrap();

@@ -13,6 +13,7 @@ mod billing;
 mod billing_changes;
 mod command;
 mod convert;
+mod cut_lanes;
 mod deletions;
 mod domain_changes;
 mod domains;
@@ -63,6 +64,7 @@ pub use command::{
     AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
     DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
 };
+pub use cut_lanes::{CutLanes, CutTransaction, LastCut};
 pub use domain_changes::{check_may_survive, majority_of_domain};
 pub use domains::{FailoverDomain, domain_move_to_wire, log_ends_to_wire};
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};

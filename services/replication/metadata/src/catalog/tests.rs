@@ -8,6 +8,8 @@ mod audit;
 mod billing;
 #[path = "deletions_tests.rs"]
 mod deletions;
+#[path = "domains_tests.rs"]
+mod domains_tests;
 #[path = "failovers_tests.rs"]
 mod failovers_tests;
 #[path = "homes_tests.rs"]

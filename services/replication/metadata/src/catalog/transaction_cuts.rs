@@ -1,18 +1,21 @@
-//! Decides the outcome of a home stream's transactions that a forced move has cut (docs/internals/transactions.md).
+//! Decides the outcome of the transactions that a move has cut (docs/internals/transactions.md).
 
 use meridian_types::home::{Segment, SegmentKind};
 use meridian_types::{Lane, Offset, Origin, ProducerId, StreamId};
 use meridian_wire::v1::{CatalogTransactionCut, CommitId, LaneCommits};
 
+use super::cut_lanes::CutTransaction;
 use super::homes::StreamHomes;
 
-/// The outcome of a transactional batch after forced moves.
+/// The outcome of a transactional batch after moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutOutcome {
     /// The transaction's marker decides.
     AsMarked,
     /// The transaction has committed, unless it has an abort marker.
     CommittedIfOpen,
+    /// The transaction has aborted, unless it has a commit marker.
+    AbortedIfOpen,
     /// The transaction counts as aborted, whatever its marker says.
     Excluded,
 }
@@ -68,7 +71,14 @@ impl StreamHomes {
                 }
             }
             Some(cut) if offset.0 >= cut.stable => CutOutcome::Excluded,
-            _ => CutOutcome::AsMarked,
+            _ => {
+                match self.cut_lanes.transaction(lane, producer, offset).filter(|(_, end)| stored_end >= *end)
+                {
+                    Some((CutTransaction::Committed, _)) => CutOutcome::CommittedIfOpen,
+                    Some((CutTransaction::Aborted, _)) => CutOutcome::AbortedIfOpen,
+                    Some((CutTransaction::Undecided, _)) | None => CutOutcome::AsMarked,
+                }
+            }
         }
     }
 
@@ -76,8 +86,9 @@ impl StreamHomes {
     pub fn decided_end(&self, lane: Lane, stored_end: Offset) -> Offset {
         self.lane_cuts(lane)
             .map(|cut| Offset(cut.end))
+            .chain(self.cut_lanes.get(lane).filter(|row| row.undecided.is_empty()).map(|row| Offset(row.end)))
             .filter(|end| *end <= stored_end)
-            .last()
+            .max()
             .unwrap_or_default()
     }
 

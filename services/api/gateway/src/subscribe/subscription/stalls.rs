@@ -1,6 +1,7 @@
 //! Reports to a subscriber the stalled transactions that block its subscription, and resumes reading once those
 //! transactions are skipped.
 
+use meridian_reads::open_transactions::awaits_domain;
 use meridian_types::Lane;
 use meridian_wire::v1;
 use meridian_wire::v1::stalled_transaction::State;
@@ -24,6 +25,7 @@ impl Subscription {
             let is_origin_unreachable =
                 overview_state.stall_tracker.lock().is_unreachable(lane.origin.region, overview_state.now());
             is_origin_unreachable
+                && !awaits_domain(&gateway.catalog().state(), *lane)
                 && u128::from(age_ms) >= STALL_THRESHOLD.as_millis()
                 && *offset >= gateway.reads().last_stable_offset(*lane, *offset, Offset(u64::MAX))
         });

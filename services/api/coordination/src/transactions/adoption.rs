@@ -1,0 +1,124 @@
+//! Moves a tenant's transactions between the coordinators of a failover domain.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_types::TenantId;
+use meridian_wire::v1::stored_transaction::State;
+use meridian_wire::v1::{Lane, StoredTransaction, TransactionTableVersion};
+
+use super::{TRANSACTION_KEY_PREFIX, TransactionKey, TransactionTable, transaction_row_key};
+use crate::group::CurrentTime;
+use crate::stored::encode_row;
+
+/// How far the home of a failover domain has completed a decided transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompletionStage {
+    /// The decision is confirmed, and the home's readers see it.
+    Readable,
+    /// The markers are confirmed, and the catalog must record the outcome for the lanes of earlier homes.
+    AwaitsCatalog,
+}
+
+pub fn tenant_key_prefix(tenant: TenantId) -> Vec<u8> {
+    [&TRANSACTION_KEY_PREFIX[..], &tenant.0.to_be_bytes()].concat()
+}
+
+/// Returns the key of a tenant's version row. No transactional id has it, because UTF-8 never contains 0xFF.
+pub fn version_key(tenant: TenantId) -> Vec<u8> {
+    [&tenant_key_prefix(tenant)[..], &[0xFF]].concat()
+}
+
+/// Merges the rows of several regions. If two producers have the same id, the one with an unfinished transaction, or
+/// else the later one, keeps it. The other's unfinished transaction ends under a new id.
+pub fn merge_tables(mut rows: Vec<StoredTransaction>) -> Vec<StoredTransaction> {
+    let is_unfinished =
+        |row: &StoredTransaction| matches!(row.state(), State::Open | State::Committing | State::Aborting);
+    rows.sort_by_key(|row| Reverse((is_unfinished(row), row.changed_ms)));
+    let (mut producers, mut ids) = (BTreeSet::new(), BTreeSet::new());
+    // An interrupted adoption leaves copies of a row in two logs.
+    rows.retain(|row| producers.insert(row.producer.unwrap_or_default().id));
+    rows.retain_mut(|row| {
+        if ids.insert(row.id.clone()) {
+            return true;
+        }
+        row.id = format!("{} (producer {})", row.id, row.producer.unwrap_or_default().id);
+        if row.state() == State::Open {
+            row.set_state(State::Aborting);
+        }
+        is_unfinished(row)
+    });
+    rows
+}
+
+impl TransactionTable {
+    pub fn version(&self, tenant: TenantId) -> TransactionTableVersion {
+        self.versions.get(&tenant).copied().unwrap_or_default()
+    }
+
+    pub fn rows(&self, tenant: TenantId) -> Vec<StoredTransaction> {
+        self.tenant_transactions(tenant).cloned().collect()
+    }
+
+    /// Replaces all of a tenant's transactions. Open ones get their full timeout, and decided ones are completed anew.
+    /// The version is written last, so a log that has it also has the rows.
+    pub fn replace(
+        &mut self,
+        tenant: TenantId,
+        mut rows: Vec<StoredTransaction>,
+        version: TransactionTableVersion,
+        now: CurrentTime,
+    ) {
+        let mut obsolete: BTreeSet<String> =
+            self.tenant_transactions(tenant).map(|row| row.id.clone()).collect();
+        // A renamed row is thus written before its old id is overwritten.
+        rows.sort_by_key(|row| Reverse(row.id.len()));
+        for row in rows {
+            let key = (tenant, row.id.clone());
+            obsolete.remove(&row.id);
+            if self.get(&key) != Some(&row) {
+                self.unwritten_rows.push(encode_row(transaction_row_key(&key), &row));
+            }
+            self.remove_from_indexes(&key);
+            self.insert(key, row, now);
+        }
+        obsolete.into_iter().for_each(|id| self.delete(&(tenant, id)));
+        self.versions.insert(tenant, version);
+        self.rewrite_version(tenant);
+    }
+
+    /// Writes the tenant's version. The confirmation of that write proves that the term had not ended before this call.
+    pub fn rewrite_version(&mut self, tenant: TenantId) {
+        let row = encode_row(version_key(tenant), &self.version(tenant));
+        self.unwritten_rows.push(row);
+    }
+
+    /// Remembers the selected lanes of a transaction that fences its producer. Its completion writes the row.
+    pub fn remember_fenced_lanes(&mut self, key: &TransactionKey, is_selected: impl Fn(&Lane) -> bool) {
+        if let Some(row) = self.transactions_by_key.get_mut(key).filter(|row| row.fences) {
+            row.fenced_lanes.extend(row.lanes.iter().copied().filter(is_selected));
+            row.fenced_lanes.sort_by_key(|lane| (lane.stream_id, lane.partition));
+            row.fenced_lanes.dedup_by_key(|lane| (lane.stream_id, lane.partition));
+        }
+    }
+
+    pub fn stage(&self, key: &TransactionKey) -> Option<CompletionStage> {
+        self.stages.get(key).copied()
+    }
+
+    pub fn set_stage(&mut self, key: TransactionKey, stage: CompletionStage) {
+        if self.is_ending(&key) {
+            self.stages.insert(key, stage);
+        }
+    }
+
+    /// Returns, by producer id, whether each transaction that awaits the catalog has committed.
+    pub fn outcomes_to_record(&self, tenant: TenantId) -> BTreeMap<i64, bool> {
+        self.stages
+            .iter()
+            .filter(|(key, stage)| key.0 == tenant && **stage == CompletionStage::AwaitsCatalog)
+            .filter_map(|(key, _)| self.get(key))
+            .map(|row| (row.producer.unwrap_or_default().id, row.state() == State::Committing))
+            .collect()
+    }
+}

@@ -1,0 +1,136 @@
+//! Prepares a tenant's transactions for the cut of its failover domain. Runs in the new home.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
+use meridian_metadata::catalog::{Catalog, CutTransaction, FailoverDomain};
+use meridian_reads::lane_index::query_local_lane_index;
+use meridian_types::{Lane, NodeId, Offset, Origin, Partition, ProducerId, ShardId, StreamId, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::adoption::{any_replica, read_transactions, read_version};
+use super::markers::{OpenInLane, write_missing_markers};
+use crate::manager::GroupManager;
+
+/// Whether `origin` has sealed its transactions for the domain's first move.
+///
+/// # Errors
+/// PLACEMENT_REFUSED if an unfinished transaction uses an excluded stream, in which the home could not complete it.
+pub async fn is_sealed(
+    manager: &GroupManager,
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+    origin: Origin,
+) -> Result<bool, ApiError> {
+    let shard = catalog.shard_of_group(origin, domain.tenant, TRANSACTION_COORDINATOR_GROUP_NAME);
+    let is_written = |shard: &ShardId| {
+        catalog.may_store_shard(origin.region, shard.no) && !catalog.shard_has_ended(*shard)
+    };
+    let Some(shard) = shard.filter(is_written) else { return Ok(true) };
+    let log = any_replica(manager, shard).await?;
+    if read_version(manager, domain.tenant, log).await?.revision < domain.revision {
+        return Ok(false);
+    }
+    for row in read_transactions(manager, domain.tenant, log).await? {
+        check_no_excluded_stream(catalog, domain, &row.id, &row.lanes, &row.positions)?;
+    }
+    Ok(true)
+}
+
+pub(super) fn check_no_excluded_stream(
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+    transactional_id: &str,
+    lanes: &[v1::Lane],
+    positions: &[v1::TransactionPositions],
+) -> Result<(), ApiError> {
+    let inputs = positions.iter().filter_map(|positions| positions.lanes.first()?.lane);
+    let streams = lanes.iter().copied().chain(inputs).map(|lane| StreamId(lane.stream_id));
+    let excluded =
+        streams.filter(|id| domain.excluded_streams.contains(id)).find_map(|id| catalog.stream(id));
+    let Some(stream) = excluded else { return Ok(()) };
+    let message = format!(
+        "the transaction of {transactional_id:?} uses stream {}, which is excluded from its tenant's `--survive region`, \
+         so a failover could split it; use a covered stream, or move the application to another tenant",
+        stream.name
+    );
+    Err(ApiError::new(Reason::PlacementRefused, message))
+}
+
+/// Returns the open transactions in the covered lanes of `origins`, each with an end up to which the list is complete.
+async fn open_transactions(
+    manager: &GroupManager,
+    catalog: &Catalog,
+    tenant: TenantId,
+    origins: &BTreeSet<Origin>,
+    replicas: &BTreeMap<ShardId, NodeId>,
+) -> Result<Vec<(OpenInLane, u64)>, ApiError> {
+    let mut lane_by_shard: BTreeMap<ShardId, Lane> = BTreeMap::new();
+    for row in catalog.streams_of(tenant, None).filter(|row| catalog.domain_of(row.id).is_some()) {
+        for partition in (0..row.settings.partitions).map(Partition) {
+            let lanes = origins.iter().map(|&origin| Lane { stream: row.id, partition, origin });
+            lane_by_shard.extend(lanes.filter_map(|lane| Some((catalog.shard_of(lane)?, lane))));
+        }
+    }
+    let (reads, mut transactions) = (manager.reads(), Vec::new());
+    let request = v1::ReadLaneIndexRequest { lists_open_transactions: true, ..Default::default() };
+    for (shard, lane) in lane_by_shard {
+        let node = *replicas.get(&shard).ok_or_else(|| reads.shard_unreachable_error(shard))?;
+        let response = if node == reads.local_node().node {
+            query_local_lane_index(reads, lane, &request).await?
+        } else {
+            let query = Box::pin(reads.peers().query_lane_index(node, lane, &request));
+            query.await.map_err(|_| reads.shard_unreachable_error(shard))?
+        };
+        for open in response.open_transactions {
+            let lane = Lane::try_from(&open.lane.unwrap_or_default())?;
+            if catalog.domain_of(lane.stream).is_some() {
+                transactions.push(((lane, ProducerId(open.producer_id), Offset(open.first)), open.lane_end));
+            }
+        }
+    }
+    Ok(transactions)
+}
+
+/// Writes the markers that this region's lanes lack, before it becomes the home. A producer's next marker would
+/// otherwise decide those batches.
+///
+/// # Errors
+/// A shard of this region, or the catalog, is unreachable.
+pub async fn end_outdated_transactions(
+    manager: &GroupManager,
+    catalog: &Catalog,
+    tenant: TenantId,
+    replicas: &BTreeMap<ShardId, NodeId>,
+) -> Result<(), ApiError> {
+    let local = BTreeSet::from([manager.shard_host().local_origin()]);
+    let open = open_transactions(manager, catalog, tenant, &local, replicas).await?;
+    let open: Vec<OpenInLane> = open.into_iter().map(|(open, _)| open).collect();
+    write_missing_markers(manager, &open).await
+}
+
+/// Lists the lanes of `origins` that have open transactions. Must be called after the lanes have been cut.
+///
+/// # Errors
+/// A shard of this region is unreachable.
+pub async fn find_cut_lanes(
+    manager: &GroupManager,
+    catalog: &Catalog,
+    tenant: TenantId,
+    origins: &BTreeSet<Origin>,
+    replicas: &BTreeMap<ShardId, NodeId>,
+) -> Result<Vec<v1::CatalogCutLane>, ApiError> {
+    let mut rows: BTreeMap<Lane, v1::CatalogCutLane> = BTreeMap::new();
+    for ((lane, producer, first), end) in
+        open_transactions(manager, catalog, tenant, origins, replicas).await?
+    {
+        let row = rows.entry(lane).or_default();
+        (row.lane, row.end) = (Some(lane.into()), end);
+        match catalog.homes().cut_lanes().transaction(lane, producer, first) {
+            Some((CutTransaction::Committed, _)) => row.committed.push(producer.0),
+            Some((CutTransaction::Aborted, _)) => row.aborted.push(producer.0),
+            Some((CutTransaction::Undecided, _)) | None => row.undecided.push(producer.0),
+        }
+    }
+    Ok(rows.into_values().collect())
+}

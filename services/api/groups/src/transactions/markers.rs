@@ -1,0 +1,118 @@
+//! Writes transaction markers, including those that this region's lanes missed while another region was the home.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use meridian_batch::TransactionMarker;
+use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
+use meridian_gateway::publish::batch::AckPolicy;
+use meridian_gateway::publish::durability::FramePosition;
+use meridian_metadata::catalog::{Catalog, CutTransaction};
+use meridian_storage::index::bounded_transaction_number;
+use meridian_types::{Lane, Offset, ProducerEpoch, ProducerId};
+use meridian_wire::{ApiError, Reason};
+use tokio::time::Instant;
+
+use crate::manager::GroupManager;
+
+/// Maximum number of lanes, or of groups, that are updated concurrently.
+pub(super) const MAX_CONCURRENT_WRITES: usize = 256;
+pub(super) const MARKER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A transaction that is open in a lane, with its first offset.
+pub(super) type OpenInLane = (Lane, ProducerId, Offset);
+
+/// Stores a marker in this region's lane, without waiting for other regions. Returns `None` if none is needed.
+pub(super) async fn write_marker(
+    manager: &GroupManager,
+    lane: Lane,
+    mut marker: TransactionMarker,
+) -> Result<Option<FramePosition>, ApiError> {
+    let (catalog, gateway) = (manager.catalog().state(), manager.gateway());
+    let Some(row) = catalog.stream(lane.stream) else {
+        return manager.check_knows_stream(&catalog, lane.stream).map(|()| None);
+    };
+    let is_covered = catalog.domain_of(lane.stream).is_some();
+    let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + MARKER_WRITE_TIMEOUT };
+    loop {
+        let batch = gateway.build_transaction_marker_batch(row, lane.partition, marker, ack_policy)?;
+        let mut queued = gateway.enqueue_batch(batch).await?;
+        queued.skip_confirmation();
+        let result = gateway.wait_for_ack(&mut queued).await?;
+        let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
+        match gateway.finish_acknowledged_publish(&queued, result).await {
+            // The original may be in the lane of an earlier home.
+            Ok(published) if is_covered && published.duplicate && marker.fences_previous_epoch => {}
+            Err(error)
+                if marker.fences_previous_epoch
+                    && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) => {}
+            written => return written.map(|_| frame),
+        }
+        // A marker without a number was meant for earlier epochs only, and would end the current transaction.
+        if marker.transaction_number == 0 {
+            return Ok(None);
+        }
+        // The lane already has this producer epoch or a later one, so it did not store the marker that fences the
+        // previous epoch. End the lane's open transaction with a non-fencing marker instead.
+        marker.fences_previous_epoch = false;
+    }
+}
+
+/// Returns a marker for the producer's batches before `end`. It never affects a later transaction, however late it is.
+pub(super) fn bounded_marker(producer: ProducerId, is_committed: bool, end: Offset) -> TransactionMarker {
+    TransactionMarker {
+        producer,
+        epoch: ProducerEpoch(0),
+        is_committed,
+        transaction_number: bounded_transaction_number(end),
+        fences_previous_epoch: false,
+    }
+}
+
+pub(super) async fn write_markers(
+    manager: &GroupManager,
+    markers: Vec<(Lane, TransactionMarker)>,
+) -> Result<(), ApiError> {
+    let writes = futures::stream::iter(markers).map(|(lane, marker)| write_marker(manager, lane, marker));
+    writes.buffer_unordered(MAX_CONCURRENT_WRITES).try_collect::<Vec<_>>().await.map(drop)
+}
+
+/// Returns the marker for a transaction that no coordinator will end in its lane.
+fn missing_marker(
+    catalog: &Catalog,
+    (lane, producer, first): OpenInLane,
+) -> Option<(Lane, TransactionMarker)> {
+    let marker = match catalog.homes().cut_lanes().transaction(lane, producer, first) {
+        Some((CutTransaction::Undecided, _)) => return None,
+        Some((outcome, end)) => bounded_marker(producer, outcome == CutTransaction::Committed, end),
+        None => {
+            let tenant = catalog.stream(lane.stream)?.tenant;
+            let domain = catalog.homes().domain(tenant).filter(|domain| domain.has_started())?;
+            if domain.home == lane.origin && !domain.excluded_streams.contains(&lane.stream) {
+                return None;
+            }
+            // The batches are past the cut, or in a stream that no transaction may add.
+            bounded_marker(producer, false, first.plus(1))
+        }
+    };
+    Some((lane, marker))
+}
+
+/// Ends those of this region's `open` transactions that no coordinator will end.
+pub(super) async fn write_missing_markers(
+    manager: &GroupManager,
+    open: &[OpenInLane],
+) -> Result<(), ApiError> {
+    let find_markers = || {
+        let catalog = manager.catalog().state();
+        open.iter().filter_map(|open| missing_marker(&catalog, *open)).collect::<Vec<_>>()
+    };
+    if find_markers().is_empty() {
+        return Ok(());
+    }
+    // A stale catalog could hide that this region has become the home, and has begun these transactions.
+    Box::pin(manager.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT))
+        .await
+        .map_err(|_| manager.not_ready_error())?;
+    write_markers(manager, find_markers()).await
+}

@@ -1,0 +1,289 @@
+//! Tests that Kafka transactions stay whole, and that their producers continue, when a failover domain moves.
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, EndTxnRequest, GroupId, InitProducerIdRequest, OffsetFetchRequest, ProducerId,
+    TransactionalId, TxnOffsetCommitRequest,
+};
+use meridian_batch::set_transactional_flag;
+use meridian_sdk::{Client, ClientOptions};
+use meridian_wire::v1;
+
+use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
+use crate::link_controls::{pause, resume};
+use crate::support::*;
+use crate::survival::survive;
+use crate::transaction_cuts::{read_natively, read_with_kafka, subscribe};
+
+const STREAM: &str = "transfers";
+const GROUP: &str = "processor";
+const LONG_TIMEOUT_MS: i32 = 600_000;
+
+/// Starts three regions, with a home stream or an ordered stream in us.
+async fn start(global_order: bool) -> Vec<TestNode> {
+    let nodes = Box::pin(TestNode::start_regions(&["us", "eu", "ap"], add_kafka_listener)).await;
+    let home = Some(v1::HomeSettings { region: "us".into(), global_order, ..Default::default() });
+    let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
+    nodes[0].streams().create_stream(request).await.unwrap();
+    nodes
+}
+
+async fn make_home(node: &TestNode) {
+    Box::pin(survive(&node.config.listen.client.to_string(), node.config.node.region.as_str())).await;
+}
+
+async fn set_survival(node: &TestNode, survival: Option<v1::Survival>) -> Result<(), String> {
+    let url = format!("http://{}", node.config.listen.client);
+    let admin = Client::connect(vec![url], ClientOptions::default()).unwrap().admin();
+    let request = v1::SetSurvivalRequest { tenant: "default".into(), survival, home: String::new() };
+    Box::pin(admin.set_survival(request)).await.map(drop).map_err(|error| error.to_string())
+}
+
+async fn force_failover_to_eu(eu: &TestNode) {
+    let request =
+        v1::FailOverRegionRequest { from: "us".into(), to: "eu".into(), force: true, dry_run: false };
+    assert_eq!(eu.topology().fail_over_region(request).await.unwrap().into_inner().failed_count, 0);
+}
+
+/// Checks what the readers of both protocols receive, up to the last expected value.
+async fn assert_committed(nodes: &[TestNode], expected: &[i64]) {
+    let end = expected.last().unwrap().to_string();
+    for node in nodes {
+        let region = &node.config.node.region;
+        assert_eq!(read_with_kafka(node, STREAM, &end).await, expected, "Kafka in {region}");
+        assert_eq!(
+            read_natively(&mut subscribe(node, STREAM).await, &end).await,
+            expected,
+            "gRPC in {region}"
+        );
+    }
+}
+
+/// Repeats a request for as long as a Kafka client would. `request` returns the error code.
+async fn retry(
+    node: &TestNode,
+    mut request: impl AsyncFnMut(&mut KafkaClient) -> i16,
+) -> Result<(), ResponseError> {
+    let (mut client, mut error) = (KafkaClient::connect(node).await, None::<ResponseError>);
+    wait_until("the request has a final result", async || {
+        error = ResponseError::try_from_code(request(&mut client).await);
+        error.is_none_or(|error| !error.is_retriable() && error != ResponseError::ConcurrentTransactions)
+    })
+    .await;
+    error.map_or(Ok(()), Err)
+}
+
+struct Producer<'a> {
+    node: &'a TestNode,
+    name: TransactionalId,
+    id: ProducerId,
+    epoch: i16,
+    sequence: i32,
+}
+
+impl<'a> Producer<'a> {
+    async fn init(node: &'a TestNode, name: &'static str) -> Self {
+        let (name, mut id, mut epoch) = (TransactionalId(name.into()), ProducerId(-1), -1);
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(name.clone()))
+            .with_transaction_timeout_ms(LONG_TIMEOUT_MS);
+        let init = async |client: &mut KafkaClient| {
+            let response = client.call(4, request.clone()).await;
+            (id, epoch) = (response.producer_id, response.producer_epoch);
+            response.error_code
+        };
+        retry(node, init).await.unwrap();
+        Self { node, name, id, epoch, sequence: 0 }
+    }
+
+    async fn add(&self, stream: &'static str) -> Result<(), ResponseError> {
+        let topic =
+            AddPartitionsToTxnTopic::default().with_name(to_topic_name(stream)).with_partitions(vec![0]);
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(self.name.clone())
+            .with_v3_and_below_producer_id(self.id)
+            .with_v3_and_below_producer_epoch(self.epoch)
+            .with_v3_and_below_topics(vec![topic]);
+        let add = async |client: &mut KafkaClient| {
+            let topics = client.call(3, request.clone()).await.results_by_topic_v3_and_below;
+            topics[0].results_by_partition[0].partition_error_code
+        };
+        retry(self.node, add).await
+    }
+
+    fn batch(&self, value: i64) -> bytes::Bytes {
+        set_transactional_flag(batch_of(&[&value.to_string()], Some((self.id.0, self.epoch, self.sequence))))
+    }
+
+    async fn produce(&self, value: i64) -> Result<(), ResponseError> {
+        let produce = async |client: &mut KafkaClient| {
+            client
+                .produce(STREAM, self.batch(value), 5000)
+                .await
+                .err()
+                .as_ref()
+                .map_or(0, ResponseError::code)
+        };
+        retry(self.node, produce).await
+    }
+
+    async fn send(&mut self, value: i64) {
+        self.add(STREAM).await.unwrap();
+        self.produce(value).await.unwrap();
+        self.sequence += 1;
+    }
+
+    async fn send_offset(&self, offset: i64) {
+        let topic = TxnOffsetCommitRequestTopic::default()
+            .with_name(to_topic_name(STREAM))
+            .with_partitions(vec![TxnOffsetCommitRequestPartition::default().with_committed_offset(offset)]);
+        let request = TxnOffsetCommitRequest::default()
+            .with_transactional_id(self.name.clone())
+            .with_producer_id(self.id)
+            .with_producer_epoch(self.epoch)
+            .with_group_id(GroupId(GROUP.into()))
+            .with_generation_id(-1)
+            .with_topics(vec![topic]);
+        let commit = async |client: &mut KafkaClient| {
+            client.call(3, request.clone()).await.topics[0].partitions[0].error_code
+        };
+        retry(self.node, commit).await.unwrap();
+    }
+
+    async fn end(&self, commits: bool) -> Result<(), ResponseError> {
+        let request = EndTxnRequest::default()
+            .with_transactional_id(self.name.clone())
+            .with_producer_id(self.id)
+            .with_producer_epoch(self.epoch)
+            .with_committed(commits);
+        retry(self.node, async |client: &mut KafkaClient| client.call(3, request.clone()).await.error_code)
+            .await
+    }
+
+    async fn commit(&mut self, value: i64) {
+        self.send(value).await;
+        self.end(true).await.unwrap();
+    }
+}
+
+async fn stable_offset(node: &TestNode) -> i64 {
+    let topic =
+        OffsetFetchRequestTopic::default().with_name(to_topic_name(STREAM)).with_partition_indexes(vec![0]);
+    let request = OffsetFetchRequest::default()
+        .with_group_id(GroupId(GROUP.into()))
+        .with_require_stable(true)
+        .with_topics(Some(vec![topic]));
+    let mut offset = -1;
+    let fetch = async |client: &mut KafkaClient| {
+        let response = client.call(7, request.clone()).await;
+        if response.error_code != 0 {
+            return response.error_code;
+        }
+        offset = response.topics[0].partitions[0].committed_offset;
+        response.topics[0].partitions[0].error_code
+    };
+    retry(node, fetch).await.unwrap();
+    offset
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_transactions_end_without_their_first_home_and_keep_their_outcomes_when_it_returns() {
+    simulate!();
+    let nodes = start(false).await;
+    let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
+    make_home(us).await;
+    let mut commits = Producer::init(ap, "commits").await;
+    let mut aborts = Producer::init(ap, "aborts").await;
+    let mut unconfirmed = Producer::init(ap, "unconfirmed").await;
+    commits.send(1).await;
+    commits.send_offset(1).await;
+    aborts.send(90).await;
+    unconfirmed.add(STREAM).await.unwrap();
+    // Pause ap first, because eu could not fetch what only ap has.
+    pause(ap).await;
+    pause(eu).await;
+    assert!(KafkaClient::connect(us).await.produce(STREAM, unconfirmed.batch(3), 200).await.is_err());
+
+    force_failover_to_eu(eu).await;
+    commits.commit(2).await;
+    aborts.end(false).await.unwrap();
+    unconfirmed.commit(3).await;
+    aborts.commit(4).await;
+    Box::pin(assert_committed(&nodes[1..2], &[1, 2, 3, 4])).await;
+    assert_eq!(stable_offset(ap).await, 1);
+
+    resume(eu).await;
+    resume(ap).await;
+    make_home(us).await;
+    assert_eq!(commits.end(true).await, Ok(()), "a retry has the original outcome");
+    commits.send(91).await;
+    commits.end(false).await.unwrap();
+    aborts.commit(5).await;
+    Box::pin(assert_committed(&nodes, &[1, 2, 3, 4, 5])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transaction_spans_the_start_and_several_moves_and_its_commit_outlives_the_domain() {
+    simulate!();
+    let nodes = start(false).await;
+    let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
+    let mut producer = Producer::init(us, "long").await;
+    for (value, home) in [(1, us), (2, eu), (3, ap), (4, us)] {
+        producer.send(value).await;
+        make_home(home).await;
+    }
+    assert!(set_survival(us, None).await.unwrap_err().contains("has been open since before"));
+    producer.commit(5).await;
+    producer.commit(6).await;
+    Box::pin(assert_committed(&nodes, &[1, 2, 3, 4, 5, 6])).await;
+
+    set_survival(us, None).await.unwrap();
+    force_failover_to_eu(eu).await;
+    Producer::init(eu, "long").await.commit(7).await;
+    Box::pin(assert_committed(&nodes, &[1, 2, 3, 4, 5, 6, 7])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn id_fences_across_regions_and_moves_and_excluded_streams_are_refused() {
+    simulate!();
+    let nodes = start(false).await;
+    let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
+    us.create_stream("clicks", 1).await;
+    let (goal, excluded_streams) = (v1::survival::Goal::Region.into(), vec!["clicks".to_owned()]);
+    set_survival(us, Some(v1::Survival { goal, excluded_streams, ..Default::default() })).await.unwrap();
+    let mut zombie = Producer::init(ap, "processor").await;
+    zombie.send(90).await;
+    let mut successor = Producer::init(eu, "processor").await;
+    force_failover_to_eu(eu).await;
+    assert_eq!(zombie.end(true).await, Err(ResponseError::ProducerFenced));
+    assert!(zombie.produce(91).await.is_err());
+    assert_eq!(successor.add("clicks").await, Err(ResponseError::PolicyViolation));
+    successor.commit(1).await;
+    Box::pin(assert_committed(&nodes, &[1])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_transaction_of_an_ordered_stream_must_abort_after_a_move() {
+    simulate!();
+    let nodes = start(true).await;
+    let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
+    make_home(us).await;
+    let mut zombie = Producer::init(ap, "processor").await;
+    zombie.send(90).await;
+    let mut producer = Producer::init(ap, "processor").await;
+    producer.commit(1).await;
+    Box::pin(assert_committed(&nodes, &[1])).await;
+    producer.send(91).await;
+    make_home(eu).await;
+    assert_eq!(producer.end(true).await, Err(ResponseError::UnknownProducerId));
+    assert!(zombie.produce(92).await.is_err());
+    producer.end(false).await.unwrap();
+    Producer::init(ap, "processor").await.commit(2).await;
+    Box::pin(assert_committed(&nodes, &[1, 2])).await;
+}

@@ -1,0 +1,209 @@
+//! Tests of failover domains: their moves, copies, quarantined tails and open transactions. `apply` also checks each
+//! command's snapshot.
+
+use meridian_types::{Cursor, Lane, Offset, Origin, Partition, ProducerId, RegionId, StreamId, TenantId};
+use meridian_wire::v1;
+
+use super::homes_tests::{apply, catalog_with};
+use crate::catalog::{
+    Catalog, CatalogChange, CommandOutcome, CutOutcome, DomainChange, FailoverDomain, HomeChange,
+};
+
+const US: Origin = Origin::first(RegionId(1));
+const EU: Origin = Origin::first(RegionId(2));
+const TENANT: TenantId = TenantId::DEFAULT;
+
+struct TestDomain {
+    catalog: Catalog,
+    streams: [StreamId; 2],
+}
+
+impl TestDomain {
+    /// Creates a domain whose first move, to us, is pending.
+    fn new() -> Self {
+        let mut catalog = catalog_with(3);
+        let streams = ["debits", "credits"].map(|name| {
+            let home = Some(v1::HomeSettings { region: "us".to_owned(), ..Default::default() });
+            let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+            let create = v1::CatalogCreateHomeStream { tenant_id: TENANT.0, name: name.to_owned(), settings };
+            match apply(&mut catalog, CatalogChange::from_home_change(HomeChange::CreateStream(create))) {
+                Ok(CommandOutcome::StreamCreated { stream, .. }) => stream.id,
+                other => panic!("{other:?}"),
+            }
+        });
+        let mut test = Self { catalog, streams };
+        test.change(DomainChange::Put(v1::CatalogDomainSettings { home_region: 1, ..Default::default() }))
+            .unwrap();
+        test
+    }
+
+    fn started() -> Self {
+        let mut test = Self::new();
+        test.end_move(&[], &[]);
+        test
+    }
+
+    fn domain(&self) -> &FailoverDomain {
+        self.catalog.homes().domain(TENANT).unwrap()
+    }
+
+    /// The lane of us in the first stream.
+    fn lane(&self) -> Lane {
+        Lane { stream: self.streams[0], partition: Partition(0), origin: US }
+    }
+
+    fn change(&mut self, change: DomainChange) -> Result<bool, String> {
+        let outcome = apply(&mut self.catalog, CatalogChange::from_domain_change(TENANT, None, change))?;
+        Ok(outcome == CommandOutcome::HomesChanged(true))
+    }
+
+    fn begin_move(&mut self, to: Origin) {
+        let requested = v1::CatalogDomainMove { region: to.region.0.into(), forced: true };
+        assert_eq!(self.change(DomainChange::BeginMove(requested)), Ok(true));
+    }
+
+    /// Cuts the first stream at `ends`. The `open` producers have transactions in [`Self::lane`].
+    fn end_move(&mut self, ends: &[(Origin, u64)], open: &[i64]) {
+        let mut cursor = Cursor::start(self.streams[0]);
+        for &(origin, end) in ends {
+            cursor.set(origin, Partition(0), Offset(end));
+        }
+        let stream = v1::CatalogEndMove {
+            stream_id: cursor.stream.0,
+            ends: cursor.to_bytes().into(),
+            ..Default::default()
+        };
+        let lane = v1::CatalogCutLane {
+            lane: Some(self.lane().into()),
+            end: 99,
+            undecided: open.to_vec(),
+            ..Default::default()
+        };
+        let cut = v1::CatalogDomainCut {
+            streams: vec![stream],
+            log_ends: vec![v1::CatalogLogEnd { origin: Some(US.into()), shard: 0, seq: 7 }],
+            listed_origins: vec![self.domain().home.into()],
+            lanes: if open.is_empty() { Vec::new() } else { vec![lane] },
+        };
+        assert_eq!(self.change(DomainChange::EndMove(cut)), Ok(true));
+    }
+
+    fn record(&mut self, committed: Vec<i64>, aborted: Vec<i64>) -> bool {
+        let lanes = vec![v1::CatalogCutLane {
+            lane: Some(self.lane().into()),
+            committed,
+            aborted,
+            ..Default::default()
+        }];
+        self.change(DomainChange::RecordOutcomes(v1::CatalogOutcomes { lanes })).unwrap()
+    }
+
+    fn writable_streams(&self, origin: Origin) -> [bool; 2] {
+        self.streams.map(|stream| self.catalog.homes().get(stream).unwrap().accepts_events_from(origin))
+    }
+
+    fn outcome(&self, producer: i64, offset: u64) -> CutOutcome {
+        self.catalog.homes().cut_outcome(self.lane(), ProducerId(producer), Offset(offset), Offset(20))
+    }
+
+    fn decided_end(&self) -> u64 {
+        self.catalog.homes().decided_end(self.lane(), Offset(20)).0
+    }
+}
+
+#[test]
+fn cancelling_the_first_move_deletes_the_domain() {
+    let mut test = TestDomain::new();
+    assert_eq!(test.writable_streams(US), [false; 2]);
+    test.change(DomainChange::CancelMove(true)).unwrap();
+    assert!(!test.catalog.homes().has_domains());
+    assert_eq!(test.catalog.homes().cut_lanes().last_cut(TENANT), None);
+    assert_eq!(test.writable_streams(US), [true; 2]);
+}
+
+#[test]
+fn all_streams_move_or_none() {
+    let mut test = TestDomain::started();
+    let FailoverDomain { term, revision, .. } = *test.domain();
+    test.begin_move(EU);
+    let outdated =
+        CatalogChange::from_domain_change(TENANT, Some(revision), DomainChange::EndMove(Default::default()));
+    assert_eq!(apply(&mut test.catalog, outdated), Ok(CommandOutcome::HomesChanged(false)));
+    for stream in test.streams {
+        let ends = Cursor::start(StreamId(999)).to_bytes().into();
+        let streams = vec![v1::CatalogEndMove { stream_id: stream.0, ends, ..Default::default() }];
+        assert!(
+            test.change(DomainChange::EndMove(v1::CatalogDomainCut { streams, ..Default::default() }))
+                .is_err()
+        );
+    }
+    assert_eq!([US, EU].map(|origin| test.writable_streams(origin)), [[false; 2]; 2]);
+
+    test.end_move(&[(US, 5)], &[]);
+    assert_eq!(test.writable_streams(EU), [true; 2]);
+    assert!(test.domain().is_active_in(EU) && test.domain().term > term);
+}
+
+#[test]
+fn returning_home_has_its_tail_quarantined_without_a_hole() {
+    let mut test = TestDomain::started();
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[]);
+    test.begin_move(US);
+    test.end_move(&[(US, 8), (EU, 2)], &[]);
+    let homes = test.catalog.homes();
+    let ranges: Vec<_> =
+        homes.quarantined_ranges(test.lane()).map(|range| (range.start.0, range.end.0)).collect();
+    assert_eq!(ranges, [(5, 8)]);
+    assert_eq!(
+        homes.get(test.streams[0]).unwrap().stream_offset(Partition(0), US, Offset(8)),
+        Some(Offset(10))
+    );
+    assert_eq!(homes.journal_start(test.lane()), Offset(8));
+}
+
+#[test]
+fn copies_are_required_before_they_are_guaranteed_and_are_fixed_during_a_move() {
+    let mut test = TestDomain::started();
+    let copies =
+        |required, guaranteed| DomainChange::SetCopies(v1::CatalogDomainCopies { required, guaranteed });
+    test.change(copies(1, 1)).unwrap();
+    assert!(test.change(copies(2, 2)).is_err());
+    test.change(copies(2, 1)).unwrap();
+    assert!(!test.domain().is_in_sync());
+    test.change(copies(2, 2)).unwrap();
+    test.begin_move(EU);
+    assert_eq!(test.change(copies(1, 1)), Ok(false));
+    assert!(test.domain().is_in_sync());
+}
+
+#[test]
+fn open_transactions_are_decided_once_and_their_outcomes_outlive_the_domain() {
+    let mut test = TestDomain::started();
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[7, 8]);
+    assert!(test.record(vec![7], vec![]) && !test.record(vec![], vec![7]));
+    assert_eq!((test.outcome(8, 4), test.decided_end()), (CutOutcome::AsMarked, 0));
+    assert!(test.change(DomainChange::Delete(true)).unwrap_err().contains("stream debits"));
+
+    test.begin_move(US);
+    assert!(!test.record(vec![], vec![8]), "a move fences the coordinator");
+    test.end_move(&[], &[]);
+    assert!(test.record(vec![], vec![8]));
+    test.change(DomainChange::Delete(true)).unwrap();
+    assert_eq!(
+        [test.outcome(7, 4), test.outcome(8, 4), test.outcome(7, 5)],
+        [CutOutcome::CommittedIfOpen, CutOutcome::AbortedIfOpen, CutOutcome::AsMarked]
+    );
+    assert_eq!(test.decided_end(), 5);
+}
+
+#[test]
+fn next_cut_of_an_origin_replaces_its_transactions() {
+    let mut test = TestDomain::started();
+    for (to, open, count) in [(EU, &[7][..], 1), (US, &[], 1), (EU, &[], 0)] {
+        test.begin_move(to);
+        test.end_move(&[(US, 5)], open);
+        assert_eq!(test.catalog.homes().cut_lanes().undecided(TENANT).count(), count);
+    }
+}

@@ -681,6 +681,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-benches",
         allowed_crates: &[
+            "meridian-wan",
             "meridian-types",
             "meridian-tls",
             "meridian-batch",

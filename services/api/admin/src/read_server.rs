@@ -36,6 +36,7 @@ use meridian_reads::node_report::node_report;
 use meridian_reads::receipt_exchange::send_receipts;
 use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
+use meridian_reads::visibility::domain_term;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
@@ -225,7 +226,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let task = LaneWatchTask {
             lane_watch: match stream {
                 ALL_ORDERED_STREAMS => LaneWatch::for_ordered_streams(&admin),
-                stream => LaneWatch::new(stream, admin.shard_host()),
+                stream => LaneWatch::new(stream, &admin),
             },
             admin,
             served_shards: BTreeSet::new(),
@@ -256,7 +257,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read_batches).await?;
         // Check after the read, which may have waited for memory while the node's region left the stream.
         check_may_read_stream(&admin, node, lane.stream)?;
-        Ok(Response::new(futures::stream::iter(build_read_responses(batches, end, permit)).boxed()))
+        let term = domain_term(&admin.catalog().state(), lane.stream);
+        Ok(Response::new(futures::stream::iter(build_read_responses(batches, end, term, permit)).boxed()))
     }
 
     async fn read_extents(
@@ -503,6 +505,7 @@ impl v1::read_service_server::ReadService for ReadServer {
 fn build_read_responses(
     batches: Vec<LaneBatch>,
     end: Offset,
+    term: u64,
     permit: BytePermit,
 ) -> impl Iterator<Item = Result<v1::ReadLaneResponse, Status>> + Send {
     let batches = batches.into_iter().map(|batch| v1::ReadLaneResponse {
@@ -511,11 +514,12 @@ fn build_read_responses(
         hlc: batch.hlc,
         batch: batch.batch,
         end: None,
+        domain_term: 0,
         fate: transaction_status_to_wire(batch.transaction_status).into(),
     });
     let final_response = std::iter::once_with(move || {
         drop(permit);
-        v1::ReadLaneResponse { end: Some(end.0), ..v1::ReadLaneResponse::default() }
+        v1::ReadLaneResponse { end: Some(end.0), domain_term: term, ..v1::ReadLaneResponse::default() }
     });
     batches.chain(final_response).map(Ok)
 }

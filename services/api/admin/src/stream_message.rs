@@ -41,7 +41,7 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
     }
 }
 
-fn region_name(catalog: &Catalog, region: RegionId) -> String {
+pub(crate) fn region_name(catalog: &Catalog, region: RegionId) -> String {
     catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default()
 }
 

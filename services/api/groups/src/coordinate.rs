@@ -87,6 +87,12 @@ impl GroupManager {
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
         let domain_term = active_term(self, &id)?;
+        // A replaced transaction coordinator must not overwrite the offsets that its successor has committed.
+        if matches!(request.ask, Some(Ask::CommitOfTransaction(_) | Ask::JournalledCommit(_)))
+            && request.transaction_term != domain_term
+        {
+            return Err(ApiError { reason: Reason::NotReady, ..home_unavailable_error() });
+        }
         if domain_term.unwrap_or(0) < request.min_domain_term {
             return Err(home_unavailable_error());
         }
@@ -100,6 +106,7 @@ impl GroupManager {
         let needs_confirmation = match &result {
             // The queue confirms leases itself, so that it can release them if that fails.
             Ok(Answer::Received(response)) => response.events.is_empty(),
+            Ok(Answer::Transaction(response)) => !response.is_confirmed,
             Ok(_) => true,
             Err(error) => !is_temporary(error),
         };

@@ -29,6 +29,7 @@ use crate::fallback::{check_fallback, known_fallback_source};
 use crate::manager::GroupManager;
 use meridian_gateway::quorum::check_quorum;
 use meridian_gateway::subscribe::latest::latest_cursor;
+use meridian_reads::acknowledged_ends::extents_for_seek;
 use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::StateRowQuery;
 
@@ -90,9 +91,8 @@ impl GroupApi {
             None | Some(From::Earliest(_)) => return Ok(Vec::new()),
             Some(From::Latest(_)) => latest_cursor(self.0.gateway(), row).await?,
             Some(From::TimeMs(time)) => {
-                let shards = self.0.reads().shards_of_stream(row);
                 let mut cursor = Cursor::start(row.id);
-                for extent in self.0.reads().lane_extents(row.id, shards, Some(Timestamp(*time))).await? {
+                for extent in extents_for_seek(self.0.reads(), row, Some(Timestamp(*time))).await? {
                     cursor.set(extent.lane.origin, extent.lane.partition, extent.offset_at_time);
                 }
                 cursor

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Cursor, Offset, Partition, Timestamp};
+use meridian_gateway::late_events::resolve_late_batches;
+use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_types::{Cursor, Lane, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
@@ -13,6 +14,7 @@ use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit};
 use meridian_reads::remote_ranges::{RemoteOffsetRange, RemoteOffsetRanges};
 use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::visibility::quarantine_end;
 
 /// Maximum number of lanes whose next event is looked up concurrently.
 const MAX_CONCURRENT_LANE_LOOKUPS: usize = 16;
@@ -35,7 +37,7 @@ impl GroupManager {
         for extent in extents {
             let next_offset = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start_offset);
             let next_offset = self.next_visible_offset(&extent, next_offset).await;
-            let (events, bytes) = remaining_events_and_bytes(&extent, next_offset);
+            let (events, bytes) = unread_events_and_bytes(&self.catalog().state(), &extent, next_offset);
             let lag = lag_by_partition.entry(extent.lane.partition).or_default();
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
             if events > 0 {
@@ -83,7 +85,7 @@ impl GroupManager {
         cursors: &[&Cursor],
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let (stream, shards) = (row.id, self.reads().shards_of_stream(row));
-        let mut extents = self.reads().lane_extents(stream, shards.clone(), None).await?;
+        let mut extents = self.reads().expected_lane_extents(stream, shards.clone()).await?;
         if !self.needs_remote_events(&extents, cursors) {
             return Ok(extents);
         }
@@ -125,8 +127,8 @@ impl GroupManager {
         }
     }
 
-    /// Advances `next_offset` past transaction markers and aborted events, which consumers never commit and so do not
-    /// count as lag.
+    /// Advances `next_offset` past transaction markers, aborted events and hidden late events, which consumers never
+    /// commit and so do not count as lag.
     pub(super) async fn next_visible_offset(&self, extent: &StoredLaneExtent, next_offset: Offset) -> Offset {
         let (Ok(offset) | Err(offset)) = self.try_next_visible_offset(extent, next_offset).await;
         offset
@@ -138,19 +140,23 @@ impl GroupManager {
         extent: &StoredLaneExtent,
         mut next_offset: Offset,
     ) -> Result<Offset, Offset> {
-        if !self.gateway().transactions_enabled() {
-            return Ok(next_offset);
-        }
+        let (catalog, lane) = (self.catalog().state(), extent.lane);
         // Skip hidden batches to find the next visible event. The first read asks for only one byte, because the first
         // batch is usually visible.
         for read_bytes in
             [1].into_iter().chain([READ_BYTES_TO_FIND_VISIBLE_EVENT; MAX_READS_TO_FIND_VISIBLE_EVENT])
         {
-            if next_offset >= extent.last_stable_offset {
+            while let Some(end) = quarantine_end(&catalog, lane, next_offset) {
+                next_offset = end;
+            }
+            // A late transaction counts as aborted even if it is open.
+            let may_be_hidden = is_late_event(&catalog, lane, next_offset)
+                || (self.gateway().transactions_enabled() && next_offset < extent.last_stable_offset);
+            if !may_be_hidden {
                 break;
             }
             let read_batches = || read_lane_in_region(self.reads(), extent.lane, next_offset, read_bytes);
-            let Ok((batches, ..)) =
+            let Ok((mut batches, ..)) =
                 read_with_permit(&self.gateway().memory_budgets().delivery_memory, read_bytes, read_batches)
                     .await
             else {
@@ -159,6 +165,11 @@ impl GroupManager {
             if batches.first().is_some_and(|batch| batch.base_offset > next_offset) {
                 // Stop searching, because the next events are stored only in another region.
                 break;
+            }
+            if let Some(home) = catalog.homes().get(lane.stream) {
+                let resolved =
+                    Box::pin(resolve_late_batches(self.gateway(), home, lane, next_offset, batches));
+                batches = resolved.await.ok().flatten().ok_or(next_offset)?;
             }
             let hidden_count = batches.iter().take_while(|batch| batch.is_marker_or_aborted()).count();
             next_offset = batches[..hidden_count].last().map_or(next_offset, LaneBatch::next_offset);
@@ -191,6 +202,23 @@ pub(crate) fn remaining_events_and_bytes(extent: &StoredLaneExtent, next_offset:
     let estimated_bytes =
         u128::from(extent.retained_bytes) * u128::from(events) / u128::from(retained_events.max(1));
     (events, u64::try_from(estimated_bytes).unwrap_or(u64::MAX))
+}
+
+/// Like [`remaining_events_and_bytes`], but without quarantined events.
+pub(crate) fn unread_events_and_bytes(
+    catalog: &Catalog,
+    extent: &StoredLaneExtent,
+    next_offset: Offset,
+) -> (u64, u64) {
+    let ranges = catalog.homes().quarantined_ranges(extent.lane);
+    let lengths =
+        ranges.map(|range| range.end.min(extent.end_offset).0.saturating_sub(range.start.max(next_offset).0));
+    remaining_events_and_bytes(extent, Offset(next_offset.0.saturating_add(lengths.sum())))
+}
+
+pub(crate) fn is_late_event(catalog: &Catalog, lane: Lane, offset: Offset) -> bool {
+    let home = catalog.homes().get(lane.stream);
+    home.and_then(|home| home.span_of(lane.partition, lane.origin, offset)).is_some_and(|span| span.is_late)
 }
 
 /// Reduces `lag` by the events after a work queue's cursor that the queue has already finished with.
@@ -236,7 +264,7 @@ pub(crate) fn count_replayed_and_skipped(
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Lane, Origin, RegionId, StreamId};
+    use meridian_types::{Origin, RegionId, StreamId};
 
     use super::*;
 
@@ -250,6 +278,7 @@ mod tests {
             retained_bytes: 1000,
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
+            visibility: None,
         }
     }
 

@@ -6,6 +6,7 @@ use meridian_types::{Lane, Offset, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses, parse_unserved_shards};
+use crate::open_transactions::awaits_domain;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
 use crate::visibility::{LaneVisibility, started_domain};
@@ -80,7 +81,7 @@ impl ReadRouter {
         let catalog = self.catalog().state();
         let awaits_cut = catalog.homes().has_journal(lane.stream)
             && catalog.homes().get(lane.stream).is_some_and(|home| home.origin == lane.origin);
-        if awaits_cut || self.has_live_origin(lane) {
+        if awaits_cut || self.has_live_origin(lane) || awaits_domain(&catalog, lane) {
             self.region().placement().skipped_transactions_end_offset(lane)
         } else {
             Offset(u64::MAX)

@@ -15,6 +15,7 @@ use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, Timestam
 use meridian_wire::{ApiError, v1};
 
 use crate::local_replicas::run_blocking;
+use crate::open_transactions::list_open_transactions;
 use crate::reads::ReadRouter;
 
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.
@@ -30,6 +31,12 @@ pub async fn query_local_lane_index(
 ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
     let (reader, time, with_producers) =
         (reads.shard_host().reader(), request.time_ms, request.with_producers);
+    if request.lists_open_transactions {
+        let tenant = reads.catalog().state().stream(lane.stream).map(|row| row.tenant);
+        let (tenant, shard) = tenant.zip(reads.shard_of(lane)).ok_or_else(|| reads.not_ready_error())?;
+        let open_transactions = run_blocking(move || list_open_transactions(&reader, tenant, shard)).await?;
+        return Ok(v1::ReadLaneIndexResponse { open_transactions, ..Default::default() });
+    }
     if let Some(id) = request.producer_id {
         let filter = ProducerBatchFilter {
             epoch: ProducerEpoch(request.producer_epoch.try_into().unwrap_or(i16::MAX)),

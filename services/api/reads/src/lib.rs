@@ -4,6 +4,7 @@
 //! A read from another node is never forwarded to a third: two nodes with different views of placement would forward it
 //! in a loop.
 
+pub mod acknowledged_ends;
 pub mod backlog;
 pub mod confirmation;
 pub mod confirmed_ends;
@@ -24,6 +25,7 @@ pub mod log_ends;
 mod loss;
 pub mod node_info;
 pub mod node_report;
+pub mod open_transactions;
 pub mod origin_ends;
 pub mod origin_ends_cache;
 pub mod other_regions;
@@ -40,3 +42,4 @@ pub mod shard_ages;
 pub mod skipped_history;
 pub mod state_rows;
 pub mod unreachable_nodes;
+pub mod visibility;

@@ -165,7 +165,7 @@ impl ReadRouter {
         Ok(())
     }
 
-    /// Applies the decisions of forced moves. The node that stores the batches and the node that requested them both do
+    /// Applies the decisions of moves. The node that stores the batches and the node that requested them both do
     /// this, because either may know of a move first.
     pub(crate) fn apply_transaction_cuts(&self, lane: Lane, batches: &mut [LaneBatch], lane_end: Offset) {
         let catalog = self.catalog().state();
@@ -175,6 +175,7 @@ impl ReadRouter {
             batch.transaction_status = match (outcome, batch.transaction_status) {
                 (CutOutcome::Excluded, _) => TransactionStatus::Aborted,
                 (CutOutcome::CommittedIfOpen, TransactionStatus::Open) => TransactionStatus::Committed,
+                (CutOutcome::AbortedIfOpen, TransactionStatus::Open) => TransactionStatus::Aborted,
                 (_, status) => status,
             };
         }

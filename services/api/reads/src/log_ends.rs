@@ -28,6 +28,20 @@ pub struct RegionLogEnds {
     pub confirmed: BTreeSet<ShardId>,
 }
 
+/// Waits until a leader has applied what it appended before the fence. When a failover domain returns to this region,
+/// such a frame would otherwise lie past the quarantined range, and be delivered as well as its retry.
+async fn wait_for_appended_frames(reads: &ReadRouter, shard: ShardId) -> Option<()> {
+    if shard.origin != reads.shard_host().local_origin() || !reads.catalog().state().homes().has_domains() {
+        return Some(());
+    }
+    let leader = reads.shard_host().get(shard).filter(|shard| shard.progress().leader_epoch.is_some())?;
+    let applied = async {
+        let appended = leader.appended_seq().await?;
+        leader.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
+    };
+    timeout(SURVEY_TIMEOUT, applied).await.ok()?
+}
+
 /// Reports how far this node has applied those of `shards` that it serves. If a report is confirmed, the region's
 /// receipts for all later frames have at least `domain_revision`.
 pub async fn local_applied_ends(
@@ -41,7 +55,9 @@ pub async fn local_applied_ends(
     let mut reports = Vec::new();
     for &shard in shards.iter().filter(|shard| reads.region().serves_reads(**shard)) {
         reports.push(async move {
-            let confirmed = is_fenced && reads.confirm_leadership(shard).await;
+            let confirmed = is_fenced
+                && wait_for_appended_frames(reads, shard).await.is_some()
+                && reads.confirm_leadership(shard).await;
             let end = reads.shard_host().get(shard)?.progress().applied_seq.0;
             Some(v1::ShardLogEnd { shard: Some(shard.into()), end, confirmed, ..Default::default() })
         });

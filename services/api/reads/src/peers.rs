@@ -133,6 +133,12 @@ impl PeerReadClient<'_> {
             let mut batches = Vec::new();
             while let Some(response) = responses.message().await? {
                 if let Some(end) = response.end {
+                    // After a failback, the lane continues past segments that this node would skip.
+                    if response.domain_term > self.0.catalog().state().homes().domain_revision() {
+                        return Err(Status::unavailable(
+                            "this node has not applied the last move of the home yet",
+                        ));
+                    }
                     self.0.apply_transaction_cuts(lane, &mut batches, Offset(end));
                     return Ok((batches, Offset(end)));
                 }
@@ -182,7 +188,10 @@ impl PeerReadClient<'_> {
             lane: Some(lane.into()),
             time_ms,
             with_producers,
+            lists_open_transactions: query.lists_open_transactions,
             producer_id: query.producer_id,
+            producer_epoch: query.producer_epoch,
+            excluded_ranges: query.excluded_ranges.clone(),
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_lane_index(request).await?.into_inner()) });

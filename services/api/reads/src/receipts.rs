@@ -97,6 +97,13 @@ impl Receipts {
         all
     }
 
+    /// Returns the issuers whose receipts cover a frame.
+    pub fn issuers_with(&self, shard: ShardId, seq: Seq) -> Vec<Origin> {
+        let shards = self.shards.lock();
+        let receipts = shards.get(&shard).into_iter().flat_map(|receipts| &receipts.by_issuer);
+        receipts.filter(|(_, receipt)| receipt.seq >= seq).map(|(issuer, _)| *issuer).collect()
+    }
+
     /// Returns how far `copies` regions store a shard. A cut of a home stream can still exclude those frames.
     pub fn stored_seq(&self, catalog: &Catalog, shard: ShardId, copies: u32) -> Option<Seq> {
         self.shards.lock().get(&shard)?.stored_seq(shard.origin, issuers(catalog, shard), copies, u64::MAX)

@@ -167,6 +167,8 @@ pub enum NodeMutant {
     ReceiptsNotFenced,
     /// The new home of a failover domain cuts at its own mirror, without asking the other regions.
     CutWithoutSurvey,
+    /// A coordinator in a failover domain responds before other regions store its rows.
+    RowsNotConfirmed,
     /// Readers of a failover domain receive events that are not confirmed.
     ReadsUnconfirmed,
 }

@@ -498,7 +498,7 @@ async fn late_transactions_do_not_count_as_lag() {
     resume(eu).await;
 
     let (mut groups, group) = (GroupServiceClient::new(us.channel.clone()), "audit".to_owned());
-    let scope = v1::GroupScope::Regional.into();
+    let scope = v1::GroupScope::Region.into();
     let request = v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, start: None };
     groups.create_group(request).await.unwrap();
     let request = v1::GetGroupRequest { stream, group };
@@ -523,7 +523,32 @@ async fn late_transactions_do_not_count_as_lag() {
     resume(eu).await;
 
     let (mut groups, group) = (GroupServiceClient::new(us.channel.clone()), "audit".to_owned());
-    let scope = v1::GroupScope::Regional.into();
+    let scope = v1::GroupScope::Region.into();
+    let request = v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, start: None };
+    groups.create_group(request).await.unwrap();
+    let request = v1::GetGroupRequest { stream, group };
+    wait_until("the group has no lag", async || {
+        let group = groups.get_group(request.clone()).await.unwrap().into_inner().group.unwrap();
+        group.partitions[0].lag.is_some_and(|lag| lag.events == 0)
+    })
+    .await;
+}
+
+/// `meridian consume --group G --until-caught-up` waits for this, because members commit only the events they receive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_transactions_do_not_count_as_lag() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 0, None)).await;
+    let (us, eu, stream) = (bank.us(), bank.eu(), Some(stream_ref(bank.outputs[0])));
+    let mut producer = Producer::init(&bank, us, "processor").await;
+    bank.wait_until_mirrored(us, Shard::ALL).await;
+    pause(eu).await;
+    producer.transfer(1).await;
+    bank.force_failover("us", eu, 2).await;
+    resume(eu).await;
+
+    let (mut groups, group) = (GroupServiceClient::new(us.channel.clone()), "audit".to_owned());
+    let scope = v1::GroupScope::Region.into();
     let request = v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, start: None };
     groups.create_group(request).await.unwrap();
     let request = v1::GetGroupRequest { stream, group };

@@ -113,7 +113,8 @@ impl SurvivalUpdate<'_> {
     }
 
     fn not_started_error(&self) -> ApiError {
-        let problem = "--survive region is off, because the home did not mirror the other regions in time, or another \
+        let problem = "--survive region is off, because the home did not mirror the other regions in time, a Kafka \
+                       transaction uses an excluded stream, or another \
                        request removed the setting; check `meridian lag` and `meridian link list`, and try again";
         self.error(Reason::DeadlineExceeded, problem)
     }

@@ -171,7 +171,14 @@ async fn next_change(
             && Instant::now() < move_deadline
             && let Ok(cut) = timeout_at(move_deadline, find_domain_cut(admin, &catalog, domain)).await
         {
-            return Ok(Some(DomainChange::EndMove(cut?)));
+            return Ok(Some(match cut {
+                Err(error) if error.reason == Reason::PlacementRefused && !domain.has_started() => {
+                    let tenant = tenant_name(&catalog, domain.tenant);
+                    tracing::warn!(tenant, %error, "cannot switch on --survive region");
+                    DomainChange::CancelMove(true)
+                }
+                cut => DomainChange::EndMove(cut?),
+            }));
         }
         sleep_until(move_deadline).await;
         return Ok(Some(DomainChange::CancelMove(true)));

@@ -96,6 +96,11 @@ pub struct QueuedBatch {
 }
 
 impl QueuedBatch {
+    /// Lets the batch be acknowledged before its failover domain has confirmed it. For transaction markers only.
+    pub fn skip_confirmation(&mut self) {
+        self.confirmed_regions = Some(Vec::new());
+    }
+
     /// Returns the batch's memory reservation, for reuse in another attempt. Call this only after the shard has
     /// replied.
     pub fn into_memory(mut self) -> BatchMemoryPermits {
@@ -650,7 +655,10 @@ impl Gateway {
             }
             None => make_stopped_error(),
         })?;
-        if queued.storing_regions.is_none() && must_confirm_reply(self, stream, &reply) {
+        if queued.storing_regions.is_none()
+            && queued.confirmed_regions.is_none()
+            && must_confirm_reply(self, stream, &reply)
+        {
             // Free the memory, so that a domain that cannot confirm does not block other tenants' publishes.
             if reply.as_ref().is_ok_and(|ack| !ack.is_duplicate) {
                 queued.memory = BatchMemoryPermits::default();

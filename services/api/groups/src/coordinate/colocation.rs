@@ -83,7 +83,7 @@ async fn has_committed_past_partition_increase(
     let origin_ends = origin_end_offsets(manager, &stream_row).await;
     let extents = manager
         .reads()
-        .lane_extents(stream_row.id, manager.reads().shards_of_stream(&stream_row), None)
+        .stored_lane_extents(stream_row.id, manager.reads().shards_of_stream(&stream_row), None)
         .await
         .ok()?;
     // Check each origin separately, because a region that is cut off applies the partition increase later than the

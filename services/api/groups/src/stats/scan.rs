@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use meridian_coordination::group::Group;
 use meridian_coordination::kafka::stored::{
-    PROXY_MEMBER_INSTANCE_ID, StreamMembershipSummary, decode_membership, membership_row_key,
-    summarise_members_by_stream,
+    PROXY_MEMBER_INSTANCE_ID, StreamMembershipSummary, decode_membership, domain_membership_row_key,
+    membership_row_key, summarise_members_by_stream,
 };
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::{GroupId, decode_group};
@@ -280,7 +280,11 @@ async fn count_kafka_members(reader: &mut RowReader<'_>, shard: ShardId, groups:
         // Groups with the same name on different streams share one Kafka membership row, so read that row only once.
         let key = membership_row_key(group.id.tenant, &group.id.name);
         if key != current_key {
-            let row = reader.next_row(shard, &key, MEMBERSHIP_ROWS_PER_PAGE).await.ok().flatten();
+            let mut row = reader.next_row(shard, &key, MEMBERSHIP_ROWS_PER_PAGE).await.ok().flatten();
+            if row.as_ref().is_none_or(|row| row.value.is_empty()) {
+                let domain_key = domain_membership_row_key(group.id.tenant, &group.id.name);
+                row = reader.next_row(shard, &domain_key, MEMBERSHIP_ROWS_PER_PAGE).await.ok().flatten();
+            }
             current_members = summarise_members_by_stream(decode_membership(row.as_ref()), Instant::now());
             current_key = key;
         }

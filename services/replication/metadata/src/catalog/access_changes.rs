@@ -160,6 +160,7 @@ impl Catalog {
         }
         self.tenants.remove_mut(&id);
         delete_domain(self, id);
+        self.failovers.domain_paths.remove_mut(&id);
         self.homes.cut_lanes.remove_tenant(id);
         self.homes.kafka_defaults.remove_mut(&id);
         self.tenant_ids_by_name.remove_mut(name);

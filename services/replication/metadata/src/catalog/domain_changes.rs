@@ -136,6 +136,7 @@ fn create_domain(
         home,
         term: 0,
         revision: 0,
+        created_revision: catalog.revision + 1,
         pending_move: None,
         preferred_regions: regions_from_wire(&settings.preferred_regions)?,
         excluded_streams,

@@ -19,6 +19,8 @@ pub struct FailoverDomain {
     pub term: u64,
     /// The catalog revision of the last change.
     pub revision: u64,
+    /// The catalog revision that created the domain. Lower terms belong to earlier domains of the tenant.
+    pub created_revision: u64,
     /// The move in progress, during which nothing is confirmed.
     pub pending_move: Option<Move>,
     pub preferred_regions: Vec<RegionId>,
@@ -53,6 +55,7 @@ impl FailoverDomain {
             home: Some(self.home.into()),
             term: self.term,
             revision: self.revision,
+            created_revision: self.created_revision,
             pending_move: self.pending_move.map(domain_move_to_wire),
             preferred_regions: self.preferred_regions.iter().map(|region| region.0.into()).collect(),
             excluded_streams: self.excluded_streams.iter().map(|stream| stream.0).collect(),
@@ -71,6 +74,7 @@ impl FailoverDomain {
             home: origin_from_wire(row.home.as_ref())?,
             term: row.term,
             revision: row.revision,
+            created_revision: row.created_revision,
             pending_move: row.pending_move.map(domain_move_from_wire).transpose()?,
             preferred_regions: regions_from_wire(&row.preferred_regions)?,
             excluded_streams: row.excluded_streams.iter().copied().map(StreamId).collect(),

@@ -424,6 +424,11 @@ fn record_ended_move(catalog: &mut Catalog, stream: StreamId, new_home: &StreamH
     if !catalog.has_feature_level(FeatureLevel::V0_4) {
         return;
     }
+    if catalog.domain_of_home_stream(stream).is_some() {
+        // The domain has one path for all its streams and groups.
+        catalog.failovers.paths.remove_mut(&stream);
+        return;
+    }
     catalog.failovers.update_paths(stream, |paths| {
         let was_assigned = paths.assigned_revision.take() == Some(old_home.revision);
         if was_assigned && new_home.term > old_home.term {

@@ -16,6 +16,7 @@ mod convert;
 mod cut_lanes;
 mod deletions;
 mod domain_changes;
+mod domain_guards;
 mod domains;
 mod drain;
 mod error;
@@ -69,6 +70,7 @@ pub use domain_changes::{check_may_survive, majority_of_domain};
 pub use domains::{FailoverDomain, domain_move_to_wire, log_ends_to_wire};
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
 pub use error::{CatalogError, CatalogErrorCode};
+pub use failover_changes::check_stream_moves_alone;
 pub use failovers::{FAILOVER_EXPIRY, FailoverOperation, FailoverPath, Failovers, StoredFailover};
 pub use fields::check_name;
 pub use home_changes::{

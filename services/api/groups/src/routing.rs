@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::stored::GroupId;
@@ -105,7 +105,7 @@ impl GroupManager {
         request: &v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
         match self.region().leader_location(self.shard_of_group(id)) {
-            LeaderLocation::Local(_) => self.handle_as_coordinator(id.clone(), request.clone()).await,
+            LeaderLocation::Local(_) => handle_locally(self, id.clone(), request.clone()).await,
             LeaderLocation::Remote(node) => self.send_to_node(node, request).await,
             LeaderLocation::NoLeader => Err(not_leader_error()),
         }
@@ -292,6 +292,15 @@ impl GroupManager {
         };
         first_some(nodes.into_iter().map(query_node).collect()).await
     }
+}
+
+/// Erases the future's type, which is too deeply nested for the compiler to check in every caller.
+fn handle_locally(
+    manager: &GroupManager,
+    id: GroupId,
+    request: v1::AskGroupRequest,
+) -> BoxFuture<'_, Result<Answer, ApiError>> {
+    manager.handle_as_coordinator(id, request).boxed()
 }
 
 /// Returns the first result that is `Some`.

@@ -149,7 +149,7 @@ impl TransactionUpdates {
                 let position = find_open_transaction(row, producer);
                 match position.filter(|position| row.open_transactions[*position].first_offset < end) {
                     Some(position) if is_committed && end == offset => {
-                        drop(row.open_transactions.remove(position))
+                        row.open_transactions.remove(position);
                     }
                     Some(position) => {
                         if is_committed {

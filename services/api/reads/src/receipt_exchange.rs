@@ -109,8 +109,9 @@ impl ReceiptIssuer {
         // The catalog must be read after the progress.
         let (catalog, issuer) = (reads.catalog().state(), reads.shard_host().local_origin());
         let homes = catalog.homes();
-        let is_needed = homes.domains().any(|domain| domain.home == shard.origin || domain.pending_move.is_some())
-            || homes.iter_ordered_streams().next().is_some();
+        let is_needed =
+            homes.domains().any(|domain| domain.home == shard.origin || domain.pending_move.is_some())
+                || homes.iter_ordered_streams().next().is_some();
         let receipt =
             Receipt { seq: progress.majority_durable_seq, domain_revision: homes.domain_revision() };
         if is_needed && reads.receipts().record(shard, issuer, receipt) {

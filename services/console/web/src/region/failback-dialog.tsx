@@ -8,7 +8,7 @@ import { ErrorAlert } from '../ui/error-alert';
 import { FormDialog } from '../ui/form-dialog';
 import { ResultFooter } from '../ui/result-footer';
 import type { ActionProps } from './actions';
-import { describeMoved } from './failover';
+import { describeMoved, movesAnything } from './failover';
 import { CALL_OPTIONS, MoveTables } from './failover-dialog';
 
 /** Shows a dry run of the failback, and then its result. */
@@ -21,9 +21,7 @@ export function FailbackDialog({ region: { name }, onClose }: ActionProps) {
     { ...CALL_OPTIONS, enabled: outcome === undefined },
   );
   const preview = dryRun.apiError === undefined ? dryRun.data : undefined;
-  const hasMoves = preview?.transfers.some(
-    ({ result }) => result && result.movedCount + result.movedGroupCount > 0n,
-  );
+  const hasMoves = preview?.transfers.some(({ result }) => result && movesAnything(result));
 
   if (outcome !== undefined) {
     return (

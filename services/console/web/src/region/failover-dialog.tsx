@@ -14,7 +14,13 @@ import { FormDialog } from '../ui/form-dialog';
 import { ResultFooter } from '../ui/result-footer';
 import { StatusBadge } from '../ui/status-badge';
 import type { ActionProps } from './actions';
-import { describeLeftBehind, describeMoved, describePending } from './failover';
+import {
+  describeLeftBehind,
+  describeMoved,
+  describePending,
+  movedTenantCount,
+  movesAnything,
+} from './failover';
 
 /** The server waits for nodes that are down, and for every move. */
 export const CALL_OPTIONS = { timeoutMs: 120_000 };
@@ -35,7 +41,7 @@ export function FailoverDialog({ region, onClose }: ActionProps) {
     { ...CALL_OPTIONS, enabled: to !== '' && result === undefined },
   );
   const preview = dryRun.apiError === undefined ? dryRun.data : undefined;
-  const hasMoves = preview !== undefined && preview.movedCount + preview.movedGroupCount > 0n;
+  const hasMoves = preview !== undefined && movesAnything(preview);
   const risk = regionDataAtRisk(region);
 
   if (result !== undefined) {
@@ -96,6 +102,12 @@ export function FailoverDialog({ region, onClose }: ActionProps) {
               never pauses publishing or reorders events.
             </p>
           )}
+          {movedTenantCount(preview) > 0 && (
+            <p>
+              The tenants below survive the loss of a region. Each moves with its groups, queues and
+              transactions, loses no acknowledged write, and has no late events.
+            </p>
+          )}
           {preview.forced && (
             <p>
               Data at risk (RPO) in all streams of {from}: {risk.summary}
@@ -122,6 +134,13 @@ export function MoveTables({
     response;
   return (
     <>
+      <MoveTable
+        itemName="tenant"
+        moves={response.tenantMoves}
+        total={BigInt(response.tenantMoves.length)}
+        failed={BigInt(response.tenantMoves.length - movedTenantCount(response))}
+        success={success}
+      />
       <MoveTable
         itemName="stream"
         moves={moves}
@@ -167,7 +186,7 @@ function LeftBehindList({ response, from }: { response: FailOverRegionResponse; 
 }
 
 interface MoveTableProps {
-  itemName: 'stream' | 'group';
+  itemName: 'tenant' | 'stream' | 'group';
   moves: readonly HomeMove[];
   /** The number of moves, including those that the response omits. */
   total: bigint;
@@ -176,7 +195,7 @@ interface MoveTableProps {
   success: string;
 }
 
-/** Lists the streams or the groups of a failover, with those that cannot move first. */
+/** Lists the tenants, streams or groups of a failover, with those that cannot move first. */
 function MoveTable({ itemName, moves, total, failed, success }: MoveTableProps) {
   const rows = moves.slice(0, MAX_TABLE_ROWS);
   if (rows.length === 0) return null;
@@ -188,7 +207,7 @@ function MoveTable({ itemName, moves, total, failed, success }: MoveTableProps) 
         <thead>
           <tr>
             {itemName === 'group' && <th scope="col">Group or queue</th>}
-            <th scope="col">Stream</th>
+            <th scope="col">{itemName === 'tenant' ? 'Tenant' : 'Stream'}</th>
             <th scope="col">Result</th>
           </tr>
         </thead>
@@ -196,9 +215,7 @@ function MoveTable({ itemName, moves, total, failed, success }: MoveTableProps) 
           {rows.map(({ stream, group, error, pending }) => (
             <tr key={`${stream?.tenant}/${stream?.stream}/${group}`}>
               {itemName === 'group' && <td>{group}</td>}
-              <td>
-                {stream?.tenant}/{stream?.stream}
-              </td>
+              <td>{itemName === 'tenant' ? stream?.tenant : `${stream?.tenant}/${stream?.stream}`}</td>
               <td>
                 {pending ? (
                   <StatusBadge tone="busy">Pending: still has members</StatusBadge>

@@ -1,10 +1,17 @@
 import { expect, test } from 'vitest';
 import { LeftBehind_Kind } from '../gen/meridian/v1/topology_pb';
-import { describeLeftBehind, describeMoved, describePending } from './failover';
+import { describeLeftBehind, describeMoved, describePending, movesAnything } from './failover';
 
 test('mentions groups only if some move', () => {
   expect(describeMoved({ movedCount: 1n, movedGroupCount: 0n })).toBe('1 stream');
   expect(describeMoved({ movedCount: 0n, movedGroupCount: 2n })).toBe('0 streams and 2 groups');
+});
+
+test('counts the tenants that move, even without streams', () => {
+  const failed = { movedCount: 0n, movedGroupCount: 0n, tenantMoves: [{ error: 'out of sync' }] };
+  const moved = { ...failed, tenantMoves: [...failed.tenantMoves, { error: '' }] };
+  expect([failed, moved].map(movesAnything)).toEqual([false, true]);
+  expect(describeMoved({ ...moved, movedGroupCount: 2n })).toBe('1 tenant, 0 streams and 2 groups');
 });
 
 test('names what stays behind', () => {

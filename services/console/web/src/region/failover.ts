@@ -7,13 +7,25 @@ import {
 } from '../gen/meridian/v1/topology_pb';
 import { pluralise } from '../text/format';
 
-/** Returns, for example, `2 streams and 1 group`. Queues count as groups. */
-export function describeMoved({
-  movedCount,
-  movedGroupCount,
-}: Pick<FailOverRegionResponse, 'movedCount' | 'movedGroupCount'>): string {
-  const streams = pluralise(movedCount, 'stream');
-  return movedGroupCount === 0n ? streams : `${streams} and ${pluralise(movedGroupCount, 'group')}`;
+type Moves = Pick<FailOverRegionResponse, 'movedCount' | 'movedGroupCount'> & {
+  tenantMoves?: readonly { error: string }[];
+};
+
+export function movedTenantCount({ tenantMoves = [] }: Moves): number {
+  return tenantMoves.filter(({ error }) => error === '').length;
+}
+
+export function movesAnything(moves: Moves): boolean {
+  return moves.movedCount + moves.movedGroupCount > 0n || movedTenantCount(moves) > 0;
+}
+
+/** Returns, for example, `1 tenant, 2 streams and 1 group`. Queues count as groups. */
+export function describeMoved(moves: Moves): string {
+  const tenants = movedTenantCount(moves);
+  const parts = [pluralise(moves.movedCount, 'stream')];
+  if (tenants > 0) parts.unshift(pluralise(tenants, 'tenant'));
+  if (moves.movedGroupCount > 0n) parts.push(pluralise(moves.movedGroupCount, 'group'));
+  return new Intl.ListFormat('en-GB').format(parts);
 }
 
 /** Names a group, queue or transaction that does not move, and the consequence. */

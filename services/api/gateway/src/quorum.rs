@@ -1,10 +1,11 @@
-//! Makes clients leave a node that still responds, although its region has lost its quorum.
+//! Makes clients leave a node that still responds, although its region has lost its quorum or is cut off from a
+//! failover domain.
 
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
-use meridian_region::Region;
-use meridian_types::ShardId;
+use meridian_reads::context::NodeContext;
+use meridian_types::{ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -20,12 +21,24 @@ pub(crate) fn no_quorum_error() -> ApiError {
     ApiError::new(Reason::NotReady, message)
 }
 
-/// Checks that a request for `shard` has a chance to succeed on this node.
+/// Like [`no_quorum_error`], but names the cause if the node is cut off from the stream's failover domain.
+pub(crate) fn no_quorum_error_for(node: &NodeContext, stream: StreamId) -> ApiError {
+    if node.region().has_lost_quorum() || !node.is_cut_off(stream) {
+        return no_quorum_error();
+    }
+    let message = "this node is cut off from the tenant's home or from most regions; use another region";
+    ApiError::new(Reason::NotReady, message)
+}
+
+/// Checks that a request for `stream`, which needs `shard`, has a chance to succeed on this node.
 ///
 /// # Errors
-/// NOT_READY if the region and the shard have lost their quorum.
-pub fn check_quorum(region: &Region, shard: ShardId) -> Result<(), ApiError> {
-    if region.has_lost_quorum_for(shard) { Err(no_quorum_error()) } else { Ok(()) }
+/// NOT_READY if the region and the shard have lost their quorum, or the node is cut off from the stream's domain.
+pub fn check_quorum(node: &NodeContext, stream: StreamId, shard: ShardId) -> Result<(), ApiError> {
+    if node.region().has_lost_quorum_for(shard) || node.is_cut_off(stream) {
+        return Err(no_quorum_error_for(node, stream));
+    }
+    Ok(())
 }
 
 /// How a `PublishBatches` call that was opened without a quorum rejects a batch. Released clients differ in what makes

@@ -135,7 +135,7 @@ impl GroupApi {
         }
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
-        check_quorum(self.0.region(), self.0.shard_of_group(&id))?;
+        check_quorum(&self.0, id.stream, self.0.shard_of_group(&id))?;
         let is_joining = request.generation == 0 && !request.leaves;
         let start_cursor = if is_joining {
             self.start_cursor(&stream_row, request.start.as_ref()).await?

@@ -138,7 +138,7 @@ impl QueueApi {
         region: &str,
         fallback_from: Option<&str>,
     ) -> Result<(), ApiError> {
-        check_quorum(self.0.region(), self.0.shard_of_group(id))?;
+        check_quorum(&self.0, id.stream, self.0.shard_of_group(id))?;
         if region.is_empty() {
             let Some(endpoint) = fallback_from else { return Ok(()) };
             return check_fallback(&self.0, id, endpoint, true).await;

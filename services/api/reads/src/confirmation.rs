@@ -82,6 +82,7 @@ pub async fn confirm_rows(
 
 fn is_quarantined(catalog: &Catalog, lane: Lane, offset: Offset) -> bool {
     catalog.homes().quarantined_ranges(lane).any(|range| range.contains(&offset))
+        || catalog.homes().quarantined_tail_start(lane).is_some_and(|start| offset >= start)
 }
 
 /// Whether a stored batch must pass [`confirm_batch`]. A quarantined batch fails there even after its domain is deleted.

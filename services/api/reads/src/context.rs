@@ -3,6 +3,7 @@
 //!
 //! Each service dereferences to the [`NodeContext`], and holds any other dependencies in its own fields.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use meridian_mirror::{DurableMarks, Links, NodeIdentity, RegionPeers as _};
 use meridian_region::Region;
 use meridian_shard::ShardHost;
 use meridian_transport::metrics::{Metrics, NodeLabel};
-use meridian_types::{Clock, ShardId};
+use meridian_types::{Clock, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::watch;
 
@@ -48,6 +49,7 @@ pub type KafkaRequestHandler =
 struct Inner {
     components: NodeComponents,
     receipts: Receipts,
+    domain_redirects: watch::Sender<BTreeMap<TenantId, Vec<RegionId>>>,
     /// Weak, because the handler refers to this context.
     kafka_request_handler: OnceLock<Weak<KafkaRequestHandler>>,
     is_ready: AtomicBool,
@@ -71,6 +73,7 @@ impl NodeContext {
         Self(ErasedArc::new(Inner {
             components,
             receipts: Receipts::default(),
+            domain_redirects: watch::Sender::default(),
             kafka_request_handler: OnceLock::new(),
             is_ready: AtomicBool::new(false),
             serves_reads: AtomicBool::new(false),
@@ -201,6 +204,19 @@ impl NodeContext {
 
     pub fn receipts(&self) -> &Receipts {
         &self.0.receipts
+    }
+
+    /// The failover domains that this node cannot serve, and the regions that probably can.
+    pub fn domain_redirects(&self) -> &watch::Sender<BTreeMap<TenantId, Vec<RegionId>>> {
+        &self.0.domain_redirects
+    }
+
+    /// Whether a stream's clients should use another region, because this node cannot serve its failover domain.
+    pub fn is_cut_off(&self, stream: StreamId) -> bool {
+        self.catalog()
+            .state()
+            .domain_of(stream)
+            .is_some_and(|domain| self.0.domain_redirects.borrow().contains_key(&domain.tenant))
     }
 
     pub fn shared_clock(&self) -> Arc<dyn Clock> {

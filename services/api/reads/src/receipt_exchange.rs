@@ -1,10 +1,11 @@
 //! Issues receipts for the shards and mirrors that this node leads, and exchanges them with all other nodes. Nothing is
 //! sent unless a failover domain exists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use meridian_metadata::catalog::Catalog;
 use meridian_shard::ReplicaProgress;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use meridian_wire::{parse_origin, v1};
@@ -41,7 +42,7 @@ async fn exchange_while_domains_exist(reads: &ReadRouter) {
     let mut applied = reads.catalog().watch_applied_entry_count();
     let (mut progress, mut issuer) = (StreamMap::new(), ReceiptIssuer::default());
     let (mut tasks, mut receivers) = (JoinSet::new(), BTreeMap::<NodeId, AbortHandle>::new());
-    let (mut revision, mut next_refresh) = (0, Instant::now());
+    let (mut revision, mut catalog_revision, mut next_refresh) = (0, 0, Instant::now());
     loop {
         let catalog = reads.catalog().state();
         if !catalog.homes().has_domains() {
@@ -51,9 +52,17 @@ async fn exchange_while_domains_exist(reads: &ReadRouter) {
         if has_domain_changed || Instant::now() >= next_refresh {
             (revision, next_refresh) = (catalog.homes().domain_revision(), Instant::now() + REFRESH_INTERVAL);
             reads.receipts().wake_waiters(has_domain_changed);
-            // A new watch starts with the shard's current progress.
-            let shards = reads.shard_host().all_shards().into_iter();
-            progress = shards.map(|shard| (shard.id, WatchStream::new(shard.watch_progress()))).collect();
+            if catalog_revision != catalog.revision() {
+                (catalog_revision, issuer.needed_shards) =
+                    (catalog.revision(), shards_needing_receipts(&catalog));
+            }
+            // A new watch starts with the shard's current progress. The other shards report only that, so that their
+            // leaders have passed the barrier before a move needs them.
+            progress.clear();
+            for shard in reads.shard_host().all_shards() {
+                let updates = if issuer.needed_shards.contains(&shard.id) { usize::MAX } else { 1 };
+                progress.insert(shard.id, WatchStream::new(shard.watch_progress()).take(updates));
+            }
             let nodes = reads.nodes_in(|_| true);
             receivers.extract_if(.., |node, _| !nodes.contains(node)).for_each(|(_, task)| task.abort());
             for node in nodes.into_iter().filter(|node| *node != reads.local_node().node) {
@@ -69,10 +78,27 @@ async fn exchange_while_domains_exist(reads: &ReadRouter) {
     }
 }
 
+/// Returns each domain's shards in its home or, if it is moving or covers an ordered stream, in all origins.
+fn shards_needing_receipts(catalog: &Catalog) -> BTreeSet<ShardId> {
+    let ordered_streams = catalog.homes().iter_ordered_streams();
+    let ordering_tenants: BTreeSet<_> =
+        ordered_streams.filter_map(|(stream, _)| Some(catalog.domain_of(stream)?.tenant)).collect();
+    let mut shards = BTreeSet::new();
+    for domain in catalog.homes().domains() {
+        let uses_all_origins = domain.pending_move.is_some() || ordering_tenants.contains(&domain.tenant);
+        let origins = catalog.regions().flat_map(|region| region.origins());
+        for origin in origins.filter(|origin| uses_all_origins || *origin == domain.home) {
+            shards.extend(catalog.shards_of_domain(domain.tenant, origin));
+        }
+    }
+    shards
+}
+
 /// An earlier leader may have reported its log's end to a cut. A leader therefore issues no receipt until a read barrier
 /// has brought its catalog up to date, after which its receipts reveal that cut's move.
 #[derive(Default)]
 struct ReceiptIssuer {
+    needed_shards: BTreeSet<ShardId>,
     /// The epochs in which this node led before the last barrier.
     epochs: BTreeMap<ShardId, LeaderEpoch>,
     barrier: JoinSet<Option<BTreeMap<ShardId, LeaderEpoch>>>,
@@ -108,12 +134,11 @@ impl ReceiptIssuer {
         }
         // The catalog must be read after the progress.
         let (catalog, issuer) = (reads.catalog().state(), reads.shard_host().local_origin());
-        let homes = catalog.homes();
-        let is_needed = homes.domains().any(|domain| domain.home == shard.origin || domain.pending_move.is_some())
-            || homes.iter_ordered_streams().next().is_some();
-        let receipt =
-            Receipt { seq: progress.majority_durable_seq, domain_revision: homes.domain_revision() };
-        if is_needed && reads.receipts().record(shard, issuer, receipt) {
+        let receipt = Receipt {
+            seq: progress.majority_durable_seq,
+            domain_revision: catalog.homes().domain_revision(),
+        };
+        if self.needed_shards.contains(&shard) && reads.receipts().record(shard, issuer, receipt) {
             reads.receipts().issued.send_modify(|issued| issued.extend([((shard, issuer), receipt)]));
         }
     }

@@ -7,7 +7,7 @@
 
 use meridian_batch::IdempotentProducer;
 use meridian_storage::index::{Index, IndexError, ProducerState};
-use meridian_types::home::StreamHome;
+use meridian_types::home::{Segment, SegmentKind, StreamHome};
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, ProducerId};
 
 use crate::Replica;
@@ -86,7 +86,8 @@ impl ProducerLoad<'_> {
     fn query(&self, home: &StreamHome, origin: Origin) -> LaneQuery {
         let (lane, cut) = (Lane { origin, ..self.lane }, home.ordered_end(self.lane.partition, origin));
         let mut excluded = self.placement.quarantined_ranges(lane);
-        if self.domain_term.is_some() && origin != home.origin && origin != self.lane.origin {
+        let is_tail_hidden = self.domain_term.is_some() || self.placement.has_quarantined_tail(lane);
+        if is_tail_hidden && origin != home.origin && origin != self.lane.origin {
             excluded.push(cut..Offset(u64::MAX));
         }
         (lane, cut, ProducerBatchFilter { epoch: self.producer.epoch, excluded })
@@ -168,7 +169,8 @@ impl ProducerLoad<'_> {
             (state.epoch, segment_of_last_batch(home, self.lane.partition, *origin, state))
         });
         // A domain's cut contains every acknowledged batch, so accepting a gap would only lose the batch before it.
-        let may_have_unseen_batches = !is_complete || self.domain_term.is_none();
+        let may_have_unseen_batches =
+            !is_complete || self.domain_term.is_none() || may_last_cut_lose_events(home);
         producers.load_states_at_cuts(
             self.key(),
             (home.term, self.producer.epoch),
@@ -178,6 +180,12 @@ impl ProducerLoad<'_> {
         );
         Ok(Vec::new())
     }
+}
+
+/// Whether the previous term ended by force and left a hole, as it does if a domain loses its home while out of sync.
+fn may_last_cut_lose_events(home: &StreamHome) -> bool {
+    let mut segments = home.segments.iter().filter(|segment| segment.term + 1 == home.term);
+    segments.next().is_some_and(|cut| cut.kind == SegmentKind::Forced) && segments.any(Segment::is_hole)
 }
 
 /// Returns the index of the segment in whose term a state's last batch was written. Unlike sequences, it never wraps.

@@ -45,6 +45,11 @@ pub trait ShardPlacementView: Send + Sync + 'static {
     fn quarantined_ranges(&self, _lane: Lane) -> Vec<Range<Offset>> {
         Vec::new()
     }
+
+    /// Whether the batches past the cut of an earlier home's lane are never delivered.
+    fn has_quarantined_tail(&self, _lane: Lane) -> bool {
+        false
+    }
 }
 
 /// Placement for a single-node region: the node leads every shard, in a new epoch after each start.

@@ -1,4 +1,4 @@
-//! Polls the nodes of other regions while a failover domain exists, and decides when this node sends a domain's Kafka
+//! Polls the nodes of other regions while a failover domain exists, and decides when this node sends a domain's
 //! clients to another region. Only availability depends on these decisions.
 //!
 //! Silence is counted in polls instead of time, so that a pause of this process does not look like a partition.
@@ -31,7 +31,6 @@ struct RemoteNode {
 }
 
 /// What this node knows about the nodes of other regions.
-#[derive(Default)]
 pub(crate) struct Reachability {
     nodes: Mutex<BTreeMap<NodeId, RemoteNode>>,
     /// The tenants that this node cannot serve, and the regions that probably can.
@@ -81,6 +80,10 @@ fn region_has_quorum(reads: &ReadRouter) -> bool {
 }
 
 impl Reachability {
+    pub fn new(reads: &ReadRouter) -> Self {
+        Self { nodes: Mutex::default(), redirects: reads.domain_redirects().clone() }
+    }
+
     /// Never returns.
     pub async fn run(&self, reads: &ReadRouter) {
         let mut applied = reads.catalog().watch_applied_entry_count();

@@ -36,7 +36,8 @@ pub(super) fn serve(
     slots: &ConnectionSlots,
     [ready, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
-    let (reads, reachability) = (groups.gateway().reads().clone(), Arc::new(Reachability::default()));
+    let reads = groups.gateway().reads().clone();
+    let reachability = Arc::new(Reachability::new(&reads));
     let backend = NodeBackend::new(BackendComponents {
         local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
@@ -56,7 +57,10 @@ pub(super) fn serve(
     reads.set_kafka_request_handler(&request_handler);
     if listeners.is_empty() {
         return tokio::spawn(async move {
-            close.cancelled().await;
+            // Native clients are redirected too.
+            if close.run_until_cancelled(ready.cancelled()).await.is_some() {
+                close.run_until_cancelled(reachability.run(&reads)).await;
+            }
             drop(request_handler);
             Ok(())
         });

@@ -62,6 +62,10 @@ impl ShardPlacementView for CatalogBackedPlacement {
     fn quarantined_ranges(&self, lane: Lane) -> Vec<std::ops::Range<Offset>> {
         self.0.state().homes().quarantined_ranges(lane).collect()
     }
+
+    fn has_quarantined_tail(&self, lane: Lane) -> bool {
+        self.0.state().homes().quarantined_tail_start(lane).is_some()
+    }
 }
 
 /// The node's open storage and its background tasks.

@@ -137,6 +137,15 @@ async fn bad_input_is_refused_with_a_remedy() {
     assert!(set(us, excluding("clicks")).await.unwrap());
     assert!(!set(us, excluding("clicks")).await.unwrap());
     assert_eq!(admin.home_region(STREAM).await.unwrap().unwrap(), "us");
+    let settings =
+        v1::StreamSettings { partitions: 1, dead_letters_of: "clicks".into(), ..Default::default() };
+    let request = v1::CreateStreamRequest {
+        stream: Some(stream_ref("failed")),
+        settings: Some(settings),
+        ..Default::default()
+    };
+    us.streams().create_stream(request).await.unwrap();
+    assert!(admin.home_region("failed").await.unwrap().is_none(), "the dead letters are excluded too");
     assert_refused(set(us, excluding(STREAM)).await, "already covered");
     assert_refused(
         Box::pin(admin.move_home(STREAM, "eu", false)).await,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use meridian_wire::v1;
 use meridian_wire::v1::subscribe_response::Response;
+use meridian_wire::{Reason, v1};
 use tokio::time::timeout;
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener};
@@ -117,4 +117,22 @@ async fn readers_skip_the_unconfirmed_tail_of_a_replaced_home() {
             assert_eq!(next_value(&mut reader).await, value);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn isolated_region_ends_its_subscriptions() {
+    simulate!();
+    let mut nodes = Box::pin(start()).await;
+    let mut reader = subscribe(&nodes[1]).await;
+    assert_eq!(next_value(&mut reader).await, "first");
+    for index in [0, 2] {
+        nodes[index].request_stop();
+    }
+    for index in [0, 2] {
+        nodes[index].wait_stopped().await;
+    }
+    wait_until("the subscription ends", async || {
+        reader.next().await.is_err_and(|error| error.reason == Reason::NotReady)
+    })
+    .await;
 }

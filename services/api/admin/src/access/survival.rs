@@ -15,7 +15,7 @@ use meridian_wire::v1::survival::Goal;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
-use crate::homes::domain_mover::{check_domain_move, move_domain, wait_for_domain};
+use crate::homes::domain_mover::{check_domain_move, move_domain, nodes_unaware_of_domain, wait_for_domain};
 use crate::homes::mover::move_together;
 use crate::homes::probes::is_region_reachable;
 use crate::stream_message::region_name;
@@ -36,11 +36,22 @@ pub(super) fn survival_to_wire(catalog: &Catalog, domain: &FailoverDomain) -> v1
     }
 }
 
+/// Whether each covered ordered stream has a second voter, without which it cannot leave its home. The rest of the domain
+/// can fail over regardless.
+fn can_ordered_streams_fail_over(catalog: &Catalog, tenant: TenantId) -> bool {
+    catalog.homes().iter_ordered_streams().all(|(stream, home)| {
+        catalog.domain_of(stream).is_none_or(|domain| domain.tenant != tenant)
+            || home.voters.iter().filter(|voter| !catalog.origin_has_ended(**voter)).count() > 1
+    })
+}
+
 pub(crate) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1::SurvivalStatus {
     v1::SurvivalStatus {
         home: region_name(catalog, domain.home.region),
         moving_to: domain.pending_move.map(|pending| region_name(catalog, pending.to)).unwrap_or_default(),
-        in_sync: domain.is_in_sync() && survives_region_loss(catalog),
+        in_sync: domain.is_in_sync()
+            && survives_region_loss(catalog)
+            && can_ordered_streams_fail_over(catalog, domain.tenant),
     }
 }
 
@@ -71,7 +82,7 @@ pub(super) async fn set_survival(
             return Ok(v1::SetSurvivalResponse { changed, status: None });
         }
     };
-    let domain = wait_for_domain(admin, tenant, |domain| domain.pending_move.is_none()).await;
+    let domain = wait_for_domain(admin, tenant, |_, domain| domain.pending_move.is_none()).await;
     let domain = domain.ok_or_else(|| update.not_started_error())?;
     if let Some(to) = home.filter(|to| *to != domain.home.region) {
         let requested = Move { to, is_forced: false };
@@ -80,7 +91,10 @@ pub(super) async fn set_survival(
         Box::pin(move_domain(admin, tenant, requested)).await?;
         changed = true;
     }
-    let domain = wait_for_domain(admin, tenant, FailoverDomain::is_in_sync).await;
+    let domain = wait_for_domain(admin, tenant, |catalog, domain| {
+        survival_status(catalog, domain).in_sync || !survives_region_loss(catalog)
+    })
+    .await;
     let domain = domain.ok_or_else(|| update.not_started_error())?;
     if home.is_some() || !has_domain {
         // This also waits until all reachable nodes know the outcome.
@@ -91,9 +105,13 @@ pub(super) async fn set_survival(
     if status.in_sync {
         return Ok(v1::SetSurvivalResponse { changed, status: Some(status) });
     }
-    let cause = match domain.is_in_sync() {
-        true => "the cluster has three regions or witnesses; add one with `meridian region add`".to_owned(),
-        false => format!("another region has caught up with region {}; check `meridian lag`", status.home),
+    let unaware_nodes = nodes_unaware_of_domain(admin, &domain).await;
+    let cause = if !survives_region_loss(catalog) {
+        "the cluster has three regions or witnesses; add one with `meridian region add`".to_owned()
+    } else if unaware_nodes.is_empty() {
+        format!("another region has caught up with region {}; check `meridian lag`", status.home)
+    } else {
+        format!("all nodes have applied it; start or remove these nodes: {}", listed(unaware_nodes))
     };
     let message = format!("the setting is stored, but tenant {} cannot fail over until {cause}", update.name);
     Err(ApiError::new(Reason::DeadlineExceeded, message))

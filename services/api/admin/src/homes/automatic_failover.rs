@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{FailoverOperation, failover_voters, possible_homes, regions_of_domain};
+use meridian_metadata::catalog::{
+    DomainChange, FailoverDomain, FailoverOperation, failover_voters, possible_homes, regions_of_domain,
+};
 use meridian_types::RegionId;
 use meridian_types::home::Move;
 use tokio::time::Instant;
 
+use super::domain_mover::propose_domain_change;
 use super::failover_records::{fail_over_automatically, fail_over_domains};
 use super::mover::is_placement_leader;
 use super::probes::{REGION_UNREACHABLE_TIMEOUT, is_region_reachable, observer_reaches_region};
@@ -75,13 +78,26 @@ pub async fn run_automatic_failover(admin: Admin) {
     }
 }
 
+/// Returns the region whose failure stops a domain: the target of a pending forced move, or else the home.
+fn responsible_region(domain: &FailoverDomain) -> RegionId {
+    domain
+        .pending_move
+        .filter(|requested| requested.is_forced)
+        .map_or(domain.home.region, |requested| requested.to)
+}
+
 /// Like [`run_automatic_failover`], for failover domains. Its work does not depend on the number of streams.
 pub async fn run_domain_failover(admin: Admin) {
     let local_region = admin.shard_host().local_origin().region;
     let mut unreachable_since: BTreeMap<RegionId, Instant> = BTreeMap::new();
     loop {
-        let mut regions: BTreeSet<RegionId> =
-            admin.catalog().state().homes().domains().map(|domain| domain.home.region).collect();
+        let mut regions: BTreeSet<RegionId> = admin
+            .catalog()
+            .state()
+            .homes()
+            .domains()
+            .flat_map(|domain| [domain.home.region, responsible_region(domain)])
+            .collect();
         regions.retain(|region| *region != local_region && is_placement_leader(&admin));
         let interval = if regions.is_empty() { REGION_PROBE_INTERVAL } else { DOMAIN_PROBE_INTERVAL };
         let mut probes = Vec::new();
@@ -109,11 +125,18 @@ async fn probe_domain_home(admin: &Admin, region: RegionId, since: Instant) -> b
         let mut domains: Vec<_> = catalog.homes().domains().cloned().collect();
         domains.retain(|domain| {
             let candidates = regions_of_domain(&catalog, domain.tenant).into_iter();
-            domain.home.region == region
+            responsible_region(domain) == region
                 && domain.is_in_sync()
-                && !domain.pending_move.is_some_and(|pending_move| pending_move.is_forced)
                 && choose_next_home(voter_count, &votes, candidates) == Some(local_region)
         });
+        // A home that has outlived its successor only has to cancel the move.
+        let (own_domains, domains): (Vec<_>, Vec<_>) =
+            domains.into_iter().partition(|domain| domain.home.region == local_region);
+        for domain in own_domains {
+            if let Err(error) = propose_domain_change(admin, &domain, DomainChange::CancelMove(true)).await {
+                tracing::warn!(%error, "failed to cancel the move of a tenant's home to an unreachable region; retrying");
+            }
+        }
         let operation = FailoverOperation { region, to: local_region, is_forced: true };
         if let Err(error) = fail_over_domains(admin, &domains, operation).await {
             tracing::warn!(%error, "automatic failover of a tenant's home failed; retrying");

@@ -1,7 +1,7 @@
 //! Moves failover domains. Any node can request a move. Each region's placement leader finishes the moves to its region,
 //! and records how many regions store the writes of the domains whose home it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, DomainChange, FailoverDomain, domain_move_to_wire,
     majority_of_domain, regions_of_domain,
 };
-use meridian_types::TenantId;
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_by_region};
 use meridian_types::home::Move;
+use meridian_types::{NodeId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -70,11 +71,11 @@ pub(crate) fn check_domain_move(
 pub(crate) async fn wait_for_domain(
     admin: &Admin,
     tenant: TenantId,
-    condition: fn(&FailoverDomain) -> bool,
+    condition: fn(&Catalog, &FailoverDomain) -> bool,
 ) -> Option<Arc<FailoverDomain>> {
     let current = || admin.catalog().state().homes().domain(tenant).cloned();
     let mut applied = admin.catalog().watch_applied_entry_count();
-    let is_met = |_: &u64| current().as_deref().is_none_or(condition);
+    let is_met = |_: &u64| current().is_none_or(|domain| condition(&admin.catalog().state(), &domain));
     let _ = timeout(MOVE_TIMEOUT + MOVE_CANCEL_TIMEOUT, applied.wait_for(is_met)).await;
     current()
 }
@@ -87,7 +88,7 @@ pub(crate) async fn move_domain(admin: &Admin, tenant: TenantId, requested: Move
         DomainChange::BeginMove(domain_move_to_wire(requested)),
     );
     Box::pin(admin.gateway().propose_change(begin)).await.map_err(explain_catalog_unavailable)?;
-    let domain = wait_for_domain(admin, tenant, |domain| domain.pending_move.is_none()).await;
+    let domain = wait_for_domain(admin, tenant, |_, domain| domain.pending_move.is_none()).await;
     if domain.is_some_and(|domain| domain.home.region == requested.to) {
         return Ok(());
     }
@@ -207,14 +208,53 @@ async fn next_change(
             .then_some((majority, guaranteed))
     } else if guaranteed == required && only_mirror.is_none() {
         None
-    } else if are_copies_current(admin, domain, required, REGION_UNREACHABLE_TIMEOUT).await {
-        (guaranteed < required).then_some((required, required))
     } else {
-        only_mirror.map(|_| (1, 1))
+        // This comes first, so that the copies include whatever a node acknowledged before it knew of the domain.
+        let may_raise = guaranteed < required
+            && nodes_unaware_of_domain(admin, domain).await.is_empty()
+            && are_earlier_terms_copied(admin, domain).await;
+        if are_copies_current(admin, domain, required, REGION_UNREACHABLE_TIMEOUT).await {
+            may_raise.then_some((required, required))
+        } else {
+            only_mirror.map(|_| (1, 1))
+        }
     };
     Ok(copies.map(|(required, guaranteed)| {
         DomainChange::SetCopies(v1::CatalogDomainCopies { required, guaranteed })
     }))
+}
+
+/// Returns the nodes that may not know that the domain has started. They would acknowledge and serve unconfirmed events,
+/// so every cut must still ask the home.
+pub(crate) async fn nodes_unaware_of_domain(admin: &Admin, domain: &FailoverDomain) -> BTreeSet<NodeId> {
+    if domain.has_been_in_sync {
+        return BTreeSet::new();
+    }
+    let regions = regions_of_domain(&admin.catalog().state(), domain.tenant);
+    let nodes = admin.reads().nodes_in(|region| regions.contains(&region)).into_iter().collect();
+    let entry_count = admin.catalog().status().applied_index.map_or(0, |index| index + 1);
+    let deadline = (Instant::now() + REGION_UNREACHABLE_TIMEOUT).into_std();
+    Box::pin(admin.catalog().wait_for_propagation(entry_count, nodes, deadline)).await
+}
+
+/// Whether the required number of regions store what earlier terms confirmed. Earlier homes' logs have no receipts.
+async fn are_earlier_terms_copied(admin: &Admin, domain: &FailoverDomain) -> bool {
+    let catalog = admin.catalog().state();
+    let regions = regions_of_domain(&catalog, domain.tenant);
+    let mut shards: BTreeSet<_> = domain.log_ends.keys().copied().collect();
+    shards
+        .retain(|shard| shard.origin != domain.home && catalog.may_store_shard(domain.home.region, shard.no));
+    let reports = Box::pin(log_ends_by_region(
+        admin.reads(),
+        &shards,
+        |region| regions.contains(&region),
+        SURVEY_TIMEOUT,
+    ))
+    .await;
+    shards.iter().all(|shard| {
+        let copies = reports.values().filter(|report| report.ends.get(shard) >= domain.log_ends.get(shard));
+        copies.count() >= domain.required_copies as usize
+    })
 }
 
 /// Whether `copies` regions store, within `max_lag`, everything that could be confirmed before this revision.

@@ -105,7 +105,8 @@ impl StreamApi {
         if let Some(source) = &source {
             self.check_can_share_regions(&name, &settings, source)?;
         }
-        let change = match (source.filter(|source| source.shard_set_shards.is_some()), home) {
+        let source = source.filter(|source| self.0.catalog().state().has_own_placement(source));
+        let change = match (source, home) {
             (_, Some(mut home)) => {
                 self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
                 if home.region.is_empty() {

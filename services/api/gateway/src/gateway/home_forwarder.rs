@@ -10,6 +10,8 @@ use meridian_reads::peers::PeerError;
 use meridian_reads::reads::ReadRouter;
 use meridian_region::{forward_result_from_wire, publish_to_wire};
 use meridian_shard::{PublishAck, PublishRejection, ShardPublishRequest};
+use meridian_transport::byte_budget::{ByteBudget, BytePermit};
+use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -17,6 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Streaming;
 
+/// Maximum number of forwarded batches per call that wait for their shard or for other regions.
+pub const MAX_PENDING_FORWARDED_BATCHES: usize = 4096;
+const OVERLOADED_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to keep waiting for the home region's response after a batch's deadline, or after the stream's home has
 /// moved.
@@ -41,16 +46,36 @@ pub(crate) struct PendingForward {
     pub deadline: Instant,
     pub reply: oneshot::Sender<Result<PublishAck, PublishRejection>>,
     pub storing_regions: StoringRegionsResult,
+    pub _domain_permit: Option<BytePermit>,
 }
 
 /// Holds a queue of batches to forward for each home region. The publishers' memory permits bound the queues' size.
-#[derive(Default)]
-pub(crate) struct HomeForwarder(Mutex<HashMap<RegionId, mpsc::UnboundedSender<ForwardedBatch>>>);
+pub(crate) struct HomeForwarder {
+    queues: Mutex<HashMap<RegionId, mpsc::UnboundedSender<ForwardedBatch>>>,
+    domain_budget: Arc<ByteBudget>,
+}
 
 impl HomeForwarder {
+    pub fn new(request_budget_bytes: u64) -> Self {
+        Self { queues: Mutex::default(), domain_budget: ByteBudget::new(request_budget_bytes / 2) }
+    }
+
+    /// Admits a batch of a failover domain. Such batches get half of the request memory and of a call's slots, so that a
+    /// domain that cannot confirm does not block other tenants' publishes.
+    pub fn admit_domain_batch(&self, batch_bytes: usize) -> Result<BytePermit, ApiError> {
+        let capacity = self.domain_budget.capacity_bytes();
+        let bytes_per_slot = capacity.div_ceil(MAX_PENDING_FORWARDED_BATCHES as u64 / 2);
+        let cost = (batch_bytes as u64 + BATCH_MEMORY_OVERHEAD_BYTES).clamp(bytes_per_slot, capacity);
+        self.domain_budget.try_acquire(cost).ok_or_else(|| {
+            let message =
+                "too many batches are waiting for their home region; try again, and check `meridian lag`";
+            ApiError::new(Reason::Overloaded, message).retry_after(OVERLOADED_RETRY_DELAY)
+        })
+    }
+
     /// Queues a batch for `home`, behind the batches that were queued earlier.
     pub fn send(&self, reads: &ReadRouter, home: RegionId, batch: ForwardedBatch) {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         let queue = queues.entry(home).or_insert_with(|| {
             let (queue, batches) = mpsc::unbounded_channel();
             tokio::spawn(forward_batches(reads.clone(), home, batches));
@@ -222,5 +247,23 @@ impl PublishAtHomeCall {
             now > pending.deadline + HOME_RESPONSE_GRACE_PERIOD
                 || moved.is_some_and(|moved| moved.was_moved_by_force())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn domains_get_half_of_the_slots_and_of_the_memory() {
+        let forwarder = HomeForwarder::new(64 << 20);
+        for (batch_bytes, expected) in [(1, MAX_PENDING_FORWARDED_BATCHES / 2), (1 << 20, 31), (40 << 20, 1)]
+        {
+            let mut permits = Vec::new();
+            while let Ok(permit) = forwarder.admit_domain_batch(batch_bytes) {
+                permits.push(permit);
+            }
+            assert_eq!(permits.len(), expected);
+        }
     }
 }

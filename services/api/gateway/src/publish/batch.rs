@@ -508,8 +508,12 @@ impl Gateway {
         if sent_batch.is_transactional && domain_home.is_none() {
             return Err(transaction_outside_home_error(self, publish_request.stream, home));
         }
+        let permit = domain_home
+            .map(|_| self.home_forwarder().admit_domain_batch(publish_request.batch.len()))
+            .transpose()?;
         let ((reply, ack_rx), report) = (oneshot::channel(), StoringRegionsResult::default());
-        let pending_forward = PendingForward { deadline, reply, storing_regions: report.clone() };
+        let pending_forward =
+            PendingForward { deadline, reply, storing_regions: report.clone(), _domain_permit: permit };
         self.home_forwarder().send(
             self.reads(),
             home,
@@ -660,7 +664,7 @@ impl Gateway {
             && must_confirm_reply(self, stream, &reply)
         {
             // Free the memory, so that a domain that cannot confirm does not block other tenants' publishes.
-            if reply.as_ref().is_ok_and(|ack| !ack.is_duplicate) {
+            if reply.is_ok() {
                 queued.memory = BatchMemoryPermits::default();
             }
             let regions = Box::pin(confirm_reply(self, &queued.sent_batch, &reply, queued.deadline)).await?;

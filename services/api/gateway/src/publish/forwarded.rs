@@ -17,9 +17,7 @@ use super::batch::{BatchMemoryPermits, EnqueueError, QueuedBatch, ValidatedBatch
 use super::route::{HomeRoute, home_route};
 use super::sent_batch::has_transactional_events;
 use crate::gateway::Gateway;
-
-/// Maximum number of forwarded batches per call that wait for their shard or for other regions.
-pub const MAX_PENDING_FORWARDED_BATCHES: usize = 4096;
+pub use crate::gateway::home_forwarder::MAX_PENDING_FORWARDED_BATCHES;
 
 /// Implements `PublishAtHome` after its first message: queues each batch in order, and responds as they are stored.
 pub async fn store_forwarded_batches(

@@ -186,21 +186,19 @@ pub(crate) async fn publish_idempotent(
 
 /// Checks whether a batch was already stored in the partition that its keys mapped to before the partition count
 /// changed. The check never stores the batch.
-async fn find_duplicate(gateway: &Gateway, probe: ValidatedBatch) -> Result<DuplicateLookupResult, ApiError> {
-    let batch = probe.publish_request.batch.clone();
+async fn find_duplicate(
+    gateway: &Gateway,
+    mut probe: ValidatedBatch,
+) -> Result<DuplicateLookupResult, ApiError> {
+    // The memory stays reserved here, because the batch is needed again if it is not found.
+    let (batch, memory) = (probe.publish_request.batch.clone(), std::mem::take(&mut probe.memory));
     let mut queued_probe = gateway.enqueue_batch(probe).await?;
     match gateway.wait_for_ack(&mut queued_probe).await? {
         Err(PublishRejection::PartitionsChanged { is_next_in_sequence, .. }) => {
-            Ok(DuplicateLookupResult::NotFound {
-                has_expected_sequence: is_next_in_sequence,
-                memory: queued_probe.into_memory(),
-            })
+            Ok(DuplicateLookupResult::NotFound { has_expected_sequence: is_next_in_sequence, memory })
         }
         Ok(ack) if ack.is_duplicate && !matches_stored_batch(gateway, &ack, batch).await? => {
-            Ok(DuplicateLookupResult::NotFound {
-                has_expected_sequence: false,
-                memory: queued_probe.into_memory(),
-            })
+            Ok(DuplicateLookupResult::NotFound { has_expected_sequence: false, memory })
         }
         result => {
             gateway.finish_acknowledged_publish(&queued_probe, result).await.map(DuplicateLookupResult::Found)

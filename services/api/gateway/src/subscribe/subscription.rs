@@ -38,7 +38,7 @@ use crate::gateway::quota_table::account::ThrottleWait;
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::gateway::shared_readers::StreamResponseCache;
 use crate::gateway::subscriber_slots::SubscriberSlot;
-use crate::quorum::{IDLE_TIMEOUT_WITHOUT_QUORUM, no_quorum_error};
+use crate::quorum::{IDLE_TIMEOUT_WITHOUT_QUORUM, no_quorum_error_for};
 use crate::quotas::accounting::charge_for_read;
 use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use crate::subscribe::credits::{CreditSource, request_status_to_api_error};
@@ -424,7 +424,7 @@ impl Subscription {
         self.credit_bytes > 0
             && self.last_sent_at.elapsed() >= IDLE_TIMEOUT_WITHOUT_QUORUM
             && self.gateway.is_ready()
-            && self.gateway.region().has_lost_quorum()
+            && (self.gateway.region().has_lost_quorum() || self.gateway.is_cut_off(self.stream))
     }
 
     /// Applies the pending updates of all peer watches.
@@ -689,7 +689,7 @@ impl Subscription {
                         // The mark counts as progress, so a client that has no other node does not time out.
                         let cursor_mark = self.build_mark();
                         let result = self.send(out, cursor_mark).await;
-                        return result.err().unwrap_or_else(|| no_quorum_error().into());
+                        return result.err().unwrap_or_else(|| no_quorum_error_for(&self.gateway, self.stream).into());
                     }
                     self.resume_after_skipped_transactions();
                     if self.reported_stalled_transactions != self.stalled_transactions() {

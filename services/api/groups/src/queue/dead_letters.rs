@@ -235,7 +235,9 @@ impl QueueHandle {
         if let Some(bytes) = max_event_bytes.filter(|bytes| *bytes > EVENT_BYTES) {
             MaxMessageBytes(bytes as u64).set(&mut settings.labels);
         }
-        let change = match self.source_stream().filter(|source| source.shard_set_shards.is_some()) {
+        let source =
+            self.source_stream().filter(|source| self.manager.catalog().state().has_own_placement(source));
+        let change = match source {
             Some(source) => CatalogChange::ShardSets(ShardSetChange::CreateDeadLetterStream {
                 source: source.id,
                 name,

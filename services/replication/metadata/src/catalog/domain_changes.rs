@@ -142,6 +142,8 @@ fn create_domain(
         excluded_streams,
         required_copies: majority_of_domain(catalog, tenant),
         guaranteed_copies: 1,
+        has_been_in_sync: false,
+        manual_failover_streams: Vec::new(),
         log_ends: BTreeMap::new(),
     };
     begin_domain_move(catalog, domain, Move { to: region, is_forced: false }).map(drop)
@@ -220,9 +222,14 @@ fn store_cut_lanes(
 }
 
 pub(super) fn delete_domain(catalog: &mut Catalog, tenant: TenantId) {
-    if catalog.homes.domains.remove_mut(&tenant) {
-        catalog.homes.domain_revision = catalog.revision + 1;
+    let Some(domain) = catalog.homes.domain(tenant).cloned() else { return };
+    for &stream in &domain.manual_failover_streams {
+        if let Some(home) = catalog.homes.get(stream).map(|home| StreamHome::clone(home)) {
+            catalog.homes.insert(stream, StreamHome { automatic_failover: false, ..home });
+        }
     }
+    catalog.homes.domains.remove_mut(&tenant);
+    catalog.homes.domain_revision = catalog.revision + 1;
 }
 
 /// Finishes the pending move at `cut`, or cancels it. Cancelling the first move deletes the domain.
@@ -255,6 +262,7 @@ fn end_move(
             || v1::CatalogEndMove { ends: Cursor::start(row.id).to_bytes().into(), ..Default::default() };
         let end = ends.as_mut().map(|ends| ends.remove(&row.id).unwrap_or_else(no_new_events));
         if end.is_some() && !home.automatic_failover {
+            domain.manual_failover_streams.push(row.id);
             catalog.homes.insert(row.id, StreamHome { automatic_failover: true, ..StreamHome::clone(home) });
         }
         end_home_move(
@@ -292,7 +300,12 @@ fn set_copies(
     if domain.pending_move.is_none() {
         store_domain(
             catalog,
-            FailoverDomain { required_copies: required, guaranteed_copies: guaranteed, ..domain },
+            FailoverDomain {
+                required_copies: required,
+                guaranteed_copies: guaranteed,
+                has_been_in_sync: domain.has_been_in_sync || guaranteed > 1,
+                ..domain
+            },
         );
     }
     Ok(())

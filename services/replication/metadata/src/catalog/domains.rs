@@ -29,6 +29,10 @@ pub struct FailoverDomain {
     pub required_copies: u32,
     /// How many regions store every confirmed write. A cut must ask all regions but fewer than this many.
     pub guaranteed_copies: u32,
+    /// Implies that every node of the tenant's regions knows that the domain has started.
+    pub has_been_in_sync: bool,
+    /// The streams that had no automatic failover before the domain started.
+    pub manual_failover_streams: Vec<StreamId>,
     /// Positions that cover everything that earlier terms confirmed. The home has all of them.
     pub log_ends: BTreeMap<ShardId, Seq>,
 }
@@ -63,6 +67,8 @@ impl FailoverDomain {
                 required: self.required_copies,
                 guaranteed: self.guaranteed_copies,
             }),
+            has_been_in_sync: self.has_been_in_sync,
+            manual_failover_streams: self.manual_failover_streams.iter().map(|stream| stream.0).collect(),
             log_ends: log_ends_to_wire(&self.log_ends),
         }
     }
@@ -80,6 +86,8 @@ impl FailoverDomain {
             excluded_streams: row.excluded_streams.iter().copied().map(StreamId).collect(),
             required_copies: copies.required,
             guaranteed_copies: copies.guaranteed,
+            has_been_in_sync: row.has_been_in_sync,
+            manual_failover_streams: row.manual_failover_streams.iter().copied().map(StreamId).collect(),
             log_ends: log_ends_from_wire(&row.log_ends)?,
         })
     }

@@ -1,12 +1,14 @@
 //! Tests of failover domains: their moves, copies, quarantined tails and open transactions. `apply` also checks each
 //! command's snapshot.
 
+use meridian_types::home::HOLE_LENGTH;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, ProducerId, RegionId, StreamId, TenantId};
 use meridian_wire::v1;
 
 use super::homes_tests::{apply, catalog_with};
 use crate::catalog::{
     Catalog, CatalogChange, CommandOutcome, CutOutcome, DomainChange, FailoverDomain, HomeChange,
+    RegionRemovalStep,
 };
 
 const US: Origin = Origin::first(RegionId(1));
@@ -163,6 +165,43 @@ fn returning_home_has_its_tail_quarantined_without_a_hole() {
 }
 
 #[test]
+fn tail_stays_quarantined_after_its_domain_is_deleted() {
+    let mut test = TestDomain::started();
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[]);
+    test.change(DomainChange::Delete(true)).unwrap();
+    assert_eq!(test.catalog.homes().quarantined_tail_start(test.lane()), Some(Offset(5)));
+    assert_eq!(test.catalog.homes().quarantined_ranges(test.lane()).next(), None);
+
+    test.change(DomainChange::Put(v1::CatalogDomainSettings { home_region: 2, ..Default::default() }))
+        .unwrap();
+    test.end_move(&[(US, 8)], &[]);
+    assert_eq!(test.catalog.homes().quarantined_ranges(test.lane()).next(), Some(Offset(5)..Offset(8)));
+}
+
+#[test]
+fn lost_home_leaves_a_hole_only_if_it_was_out_of_sync() {
+    for (guaranteed, hole) in [(1, HOLE_LENGTH), (2, 0)] {
+        let mut test = TestDomain::started();
+        test.change(DomainChange::SetCopies(v1::CatalogDomainCopies { required: 2, guaranteed })).unwrap();
+        let removal = RegionRemovalStep::Force { surviving_seqs: Default::default() };
+        apply(&mut test.catalog, CatalogChange::RemoveRegion(US.region, removal)).unwrap();
+        test.begin_move(EU);
+        test.end_move(&[(US, 5)], &[]);
+        let home = test.catalog.homes().get(test.streams[0]).unwrap();
+        assert_eq!(home.stream_offset(Partition(0), EU, Offset::ZERO), Some(Offset(5 + hole)));
+    }
+}
+
+#[test]
+fn deletion_restores_manual_failover() {
+    let mut test = TestDomain::started();
+    assert!(test.catalog.homes().iter().all(|(_, home)| home.automatic_failover));
+    test.change(DomainChange::Delete(true)).unwrap();
+    assert!(test.catalog.homes().iter().all(|(_, home)| !home.automatic_failover));
+}
+
+#[test]
 fn copies_are_required_before_they_are_guaranteed_and_are_fixed_during_a_move() {
     let mut test = TestDomain::started();
     let copies =
@@ -170,11 +209,14 @@ fn copies_are_required_before_they_are_guaranteed_and_are_fixed_during_a_move() 
     test.change(copies(1, 1)).unwrap();
     assert!(test.change(copies(2, 2)).is_err());
     test.change(copies(2, 1)).unwrap();
-    assert!(!test.domain().is_in_sync());
+    assert!(!test.domain().is_in_sync() && !test.domain().has_been_in_sync);
     test.change(copies(2, 2)).unwrap();
     test.begin_move(EU);
     assert_eq!(test.change(copies(1, 1)), Ok(false));
     assert!(test.domain().is_in_sync());
+    test.end_move(&[], &[]);
+    test.change(copies(1, 1)).unwrap();
+    assert!(test.domain().has_been_in_sync);
 }
 
 #[test]

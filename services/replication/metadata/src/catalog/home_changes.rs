@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::home::{Move, SegmentKind, StreamHome};
+use meridian_types::home::{Move, StreamHome};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{RegionId, ShardNo, StreamId, TenantId, Timestamp, listed};
 use meridian_wire::v1;
@@ -393,21 +393,25 @@ pub(super) fn end_home_move(
                     )));
                 }
             }
+            let domain = catalog.domain_of_home_stream(stream.id).filter(|domain| domain.has_started());
+            let is_in_domain = domain.is_some();
+            // Nothing past a domain's cut was acknowledged or read, unless the only copy was lost with its home.
+            let may_lose_events =
+                domain.is_some_and(|domain| !domain.is_in_sync() && catalog.origin_has_ended(domain.home));
+            if may_lose_events {
+                home.pending_move = Some(Move { is_forced: true, ..pending_move });
+            }
             home.finish_move(region.origin(), &ends, now);
-            // Nothing past a domain's cut was acknowledged or read, so its offsets need no hole.
-            if catalog.domain_of_home_stream(stream.id).is_some_and(|domain| domain.has_started()) {
-                if let Some(late) = home.segments.last().filter(|segment| segment.kind == SegmentKind::Late) {
-                    let mut terms =
-                        catalog.homes.quarantined_terms.get(&stream.id).cloned().unwrap_or_default();
-                    terms.push(late.term.into());
-                    catalog.homes.quarantined_terms.insert_mut(stream.id, terms);
-                }
-                // Later homes commit the term's open transactions, so the old home's journal does not have them.
-                if let Some(history) = catalog.homes.transaction_cuts.get_mut(&stream.id) {
-                    history.first_term = home.term.into();
-                }
+            if is_in_domain && !may_lose_events {
+                let mut terms = catalog.homes.quarantined_terms.get(&stream.id).cloned().unwrap_or_default();
+                terms.push(u32::from(home.term - 1));
+                catalog.homes.quarantined_terms.insert_mut(stream.id, terms);
             } else if catalog.has_feature_level(FeatureLevel::V0_4) {
                 home.add_hole_after_cut(stream.settings.partitions);
+            }
+            // Later homes commit the term's open transactions, so the old home's journal does not have them.
+            if is_in_domain && let Some(history) = catalog.homes.transaction_cuts.get_mut(&stream.id) {
+                history.first_term = home.term.into();
             }
             start_journalled_term(catalog, stream.id, &home, end.transactions.clone());
         }

@@ -93,19 +93,37 @@ impl StreamHomes {
         self.domain_revision
     }
 
-    /// Iterates over the offsets that an earlier home of a failover domain wrote past a cut, and that its return has
+    /// Iterates over the offsets that an earlier home of a failover domain wrote past a cut, and that a later move has
     /// placed in the stream's order. These events were never acknowledged, and no reader may receive them.
     pub fn quarantined_ranges(&self, lane: Lane) -> impl Iterator<Item = Range<Offset>> {
         let stream =
             self.quarantined_terms.get(&lane.stream).and_then(|terms| Some((terms, self.get(lane.stream)?)));
         stream.into_iter().flat_map(move |(terms, home)| {
-            home.spans(lane.partition)
-                .filter(move |span| {
-                    span.is_late && span.origin == lane.origin && span.lane_start < span.lane_end
-                })
-                .filter(|span| terms.contains(&home.segments[span.segment_index].term.into()))
-                .map(|span| span.lane_start..span.lane_end)
+            let (mut start, mut writing_term) = (Offset::ZERO, 0);
+            home.segments.iter().filter(move |segment| segment.origin == lane.origin).filter_map(
+                move |segment| {
+                    let end = segment.ends.get(lane.partition.0 as usize).copied().unwrap_or_default();
+                    let range = std::mem::replace(&mut start, end)..end;
+                    if segment.kind != SegmentKind::Late {
+                        writing_term = u32::from(segment.term);
+                        return None;
+                    }
+                    (!range.is_empty() && terms.contains(&writing_term)).then_some(range)
+                },
+            )
         })
+    }
+
+    /// Returns the offset from which the rest of an earlier home's lane will be quarantined, even if the domain is deleted.
+    /// Readers must not skip these offsets: if this catalog is stale, the origin may have become the home again.
+    pub fn quarantined_tail_start(&self, lane: Lane) -> Option<Offset> {
+        let terms = self.quarantined_terms.get(&lane.stream)?;
+        let home = self.get(lane.stream).filter(|home| home.origin != lane.origin)?;
+        let cut = home
+            .segments
+            .iter()
+            .rfind(|segment| segment.origin == lane.origin && segment.kind != SegmentKind::Late)?;
+        terms.contains(&u32::from(cut.term)).then(|| home.ordered_end(lane.partition, lane.origin))
     }
 
     /// Returns the defaults for a tenant's Kafka clients, if it has any.

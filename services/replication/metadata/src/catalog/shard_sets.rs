@@ -153,6 +153,15 @@ impl Catalog {
             .filter(|domain| !domain.excluded_streams.contains(&stream))
     }
 
+    /// Whether a stream has a shard set or is excluded from a failover domain. Its dead-letter streams inherit both.
+    pub fn has_own_placement(&self, stream: &StreamRow) -> bool {
+        stream.shard_set_shards.is_some()
+            || self
+                .homes
+                .domain(stream.tenant)
+                .is_some_and(|domain| domain.excluded_streams.contains(&stream.id))
+    }
+
     /// Returns the failover domain with which a home stream moves.
     pub fn domain_of_home_stream(&self, stream: StreamId) -> Option<&Arc<FailoverDomain>> {
         self.domain_of(stream).filter(|_| self.homes.get(stream).is_some())

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub struct Cluster {
     pub write_confirmed: Notify,
     pub is_last_block_damaged: Cell<bool>,
     pub possible_forced_failovers: Cell<u32>,
+    /// The periods in which a whole region is cut off from all other nodes.
+    pub isolations: RefCell<Vec<(String, Range<Instant>)>>,
     /// Set while `--survive region` is known to be in force.
     pub surviving_since: Cell<Option<Instant>>,
     pub was_survival_switched_off: Cell<bool>,
@@ -73,6 +76,7 @@ impl Cluster {
             write_confirmed: Notify::new(),
             is_last_block_damaged: Cell::default(),
             possible_forced_failovers: Cell::default(),
+            isolations: RefCell::default(),
             surviving_since: Cell::default(),
             was_survival_switched_off: Cell::default(),
             lost_region: SetOnce::new(),

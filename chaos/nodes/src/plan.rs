@@ -34,6 +34,9 @@ pub struct Plan {
     /// Whether the bank makes the mirrors of one of the first region's shards lag behind the others.
     #[serde(default)]
     pub lagging_shard: bool,
+    /// Whether global queues have `--majority-lease`.
+    #[serde(default)]
+    pub majority_lease: bool,
     /// Whether the tenants have `--survive region`. The steps then run in rounds, and can name roles instead of regions.
     #[serde(default)]
     pub survives: bool,
@@ -211,6 +214,7 @@ impl Plan {
             steps: Vec::new(),
             resolution_ms: 0,
             lagging_shard: false,
+            majority_lease: false,
             survives: false,
             preferred_regions: Vec::new(),
             mutant: None,
@@ -237,6 +241,9 @@ impl Plan {
         if seed % 5 >= 3 && plan.can_survive() {
             plan.add_survival(random);
         }
+        plan.majority_lease = seed % 5 == 2
+            && plan.can_survive()
+            && plan.workloads.iter().any(|(workload, _)| *workload == Workload::Queue);
         plan
     }
 
@@ -426,6 +433,7 @@ impl fmt::Display for Plan {
             (self.automatic_failover, "automatic failover"),
             (self.authentication, "authentication"),
             (self.lagging_shard, "lagging shard"),
+            (self.majority_lease, "majority lease"),
             (self.survives, "survives"),
         ];
         options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;

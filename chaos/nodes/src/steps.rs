@@ -142,6 +142,10 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
     let impair = |from: &[Host], to: &[Host], added_latency| {
         inject(Fault::Network(Impairment { from: from.into(), to: to.into(), added_latency }, duration));
     };
+    if step.action == Action::Isolate && step.node.is_none() {
+        let now = Instant::now();
+        cluster.isolations.borrow_mut().push((step.region.clone(), now..now + duration));
+    }
     let keeps_region_reachable = [Action::LoseResponses, Action::ResetConnections, Action::ClockJump];
     if cluster.plan.regions > 1 && !keeps_region_reachable.contains(&step.action) {
         cluster.possible_forced_failovers.update(|count| count + 1);

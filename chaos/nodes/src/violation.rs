@@ -20,6 +20,8 @@ pub enum Invariant {
     ReadersAgree,
     /// With automatic failover, a replaced home acknowledges no event that is sent several seconds after the move.
     ReplacedHomesStopWriting,
+    /// With a majority lease, a region that has been isolated for several seconds neither leases nor settles a job.
+    IsolatedQueuesStop,
     /// A reader, group or queue passes over an event only if it is told of the loss.
     LossesAreReported,
     /// A latest-by-key read returns the last event of each key.

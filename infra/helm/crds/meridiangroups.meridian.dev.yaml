@@ -56,6 +56,9 @@ spec:
               deletionProtection:
                 description: Whether the cluster refuses to delete the group and its stream.
                 type: boolean
+              majorityLease:
+                description: Whether a global group stops in a region without a majority.
+                type: boolean
               name:
                 description: Name of the group. Defaults to `metadata.name`.
                 maxLength: 512

@@ -44,6 +44,11 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
          --ordered-by-key={is_ordered}"
     );
     let queue = Deployment::create(context, "queue", &options).await?;
+    if queue.is_global && context.cluster.plan.majority_lease {
+        let args = format!("queue update {} {} --majority-lease", queue.writer.stream, queue.name);
+        context.command(home, &args).await?;
+        queue.writer.trace("majority lease enabled", home);
+    }
     context.ready().await;
     let (end, mut letters) = (OnceCell::new(), Vec::new());
     let leases = RefCell::new(Vec::new());

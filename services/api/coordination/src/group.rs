@@ -207,6 +207,8 @@ pub struct Group {
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
+    /// Whether a region needs a majority's lease to serve this global group.
+    pub majority_lease: bool,
     pub created_at: Timestamp,
     /// Start position for lanes without a commit.
     pub start_cursor: Cursor,
@@ -240,6 +242,7 @@ impl Group {
             min_term: 0,
             home_term: 0,
             deletion_protection: false,
+            majority_lease: false,
             is_global,
             created_at,
             start_cursor,

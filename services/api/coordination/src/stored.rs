@@ -157,6 +157,7 @@ impl Group {
             term: self.term,
             deleted: false,
             deletion_protection: self.deletion_protection,
+            majority_lease: self.majority_lease,
             scope: group_scope_to_wire(self.is_global).into(),
             created_ms: self.created_at.0,
             start: self.start_cursor.to_bytes().into(),
@@ -201,6 +202,7 @@ impl Group {
         let start = Cursor::from_bytes(&stored.start).ok()?;
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
+        group.majority_lease = stored.majority_lease;
         group.home_term = stored.home_term;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
         group.previous_active_region =

@@ -45,6 +45,7 @@ pub async fn take_over_groups(
         .filter(|(_, record)| {
             record.stored_group.scope() == v1::GroupScope::Global && !record.stored_group.deleted
         })
+        .filter(|(_, record)| !record.stored_group.majority_lease)
         .map(|(id, record)| ActiveGlobalGroup { id, record })
         .filter(|group| !group.record.is_queue() || group.follows_home_here(manager, old_home))
         .collect();

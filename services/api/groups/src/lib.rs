@@ -16,6 +16,7 @@ pub mod home_failover;
 mod kafka_membership;
 pub mod lag;
 pub mod lookup;
+mod majority_lease;
 pub mod manager;
 pub mod peer_requests;
 pub mod protection;

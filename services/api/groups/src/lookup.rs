@@ -94,10 +94,12 @@ impl GroupRecord {
 
     /// Whether the group should leave `old_home`, because the stream's home was forced away from there and is now here. A
     /// consumer group leaves at once. A queue needs a handover, unless `old_home` is unavailable.
+    /// With a majority lease, neither follows the home, because `old_home` may still hold that lease.
     pub fn follows_home_here(&self, manager: &GroupManager, stream: StreamId, old_home: RegionId) -> bool {
         let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
         let home = catalog.homes().get(stream).filter(|home| home.origin == origin);
         self.shard.origin.region == old_home
+            && !self.stored_group.majority_lease
             && (!self.is_queue() || manager.supports_handovers())
             && home.is_some_and(|home| self.precedes_forced_move(home, manager.clock().now()))
     }

@@ -76,6 +76,7 @@ fn add_group_resource(document: &mut HclDocument, tenant: &TenantName, group: &G
             ("meridian_consumer_group", block.with_attribute("scope", HclValue::text(scope)))
         }
     };
+    let block = block.with_optional("majority_lease", group.majority_lease.then_some(HclValue::Bool(true)));
     let resource_name = format!("{stream}_{}", group.group);
     let resource_name =
         if *tenant == TenantName::default() { resource_name } else { format!("{tenant}_{resource_name}") };

@@ -27,6 +27,7 @@ pub struct GroupDetails {
     scope: &'static str,
     active_region: String,
     deletion_protection: bool,
+    majority_lease: bool,
     created_at_ms: u64,
     /// Time of the group's last offset commit, in Unix milliseconds. `None` if it has never committed.
     committed_at_ms: Option<u64>,
@@ -105,6 +106,7 @@ impl GroupDetails {
             scope: group_scope_name(group.scope),
             active_region: group.active_region,
             deletion_protection: group.deletion_protection,
+            majority_lease: group.majority_lease,
             created_at_ms: group.created_ms,
             committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
             lag: group.lag.into(),
@@ -119,13 +121,14 @@ impl GroupDetails {
     /// Formats the group as text.
     pub fn render_page(&self) -> TextPage {
         let mut page = TextPage::default();
+        let lease = if self.majority_lease { " with a majority lease" } else { "" };
         match &self.queue {
             Some(queue) => {
                 page.append_line(format_args!(
                     "queue:        {} of stream {} (tenant {}), in region {}",
                     self.group, self.stream, self.tenant, self.active_region
                 ));
-                page.append_line(format_args!("scope:        {}", self.scope));
+                page.append_line(format_args!("scope:        {}{lease}", self.scope));
                 if self.deletion_protection {
                     page.append_line("protected:    against deletion");
                 }
@@ -142,7 +145,7 @@ impl GroupDetails {
                     self.group, self.stream, self.tenant
                 ));
                 page.append_line(format_args!(
-                    "scope:       {}, active in {}",
+                    "scope:       {}{lease}, active in {}",
                     self.scope, self.active_region
                 ));
                 if self.deletion_protection {

@@ -41,8 +41,8 @@ pub enum Command {
     /// Show a group's members, and the position and consumer lag of each partition.
     #[command(alias = "get", alias = "show")]
     Describe(DescribeGroupArgs),
-    /// Make a regional group global, or set its deletion protection. The group keeps its positions, and its members
-    /// keep running.
+    /// Make a regional group global, or set its deletion protection or majority lease. The group keeps its positions,
+    /// and its members keep running.
     Update(UpdateGroupArgs),
     /// Move a group to another position in the stream. Fails if the group has members.
     Reset(ResetGroupArgs),
@@ -67,6 +67,10 @@ pub struct CreateGroupArgs {
     /// --deletion-protection=false`.
     #[arg(long)]
     deletion_protection: bool,
+    /// Stop the global group in a region that is cut off from the majority, so that it does not run on both sides of a
+    /// network partition. Requires three regions or witnesses.
+    #[arg(long)]
+    majority_lease: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -120,6 +124,10 @@ async fn create_group(args: CreateGroupArgs) -> CommandOutcome {
     let GroupSelector { stream, group, .. } = &args.selector;
     let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
     let (mut created_group, is_new) = suggest::with_stream_suggestions(&admin, stream, result).await?;
+    if args.majority_lease {
+        args.selector.set_majority_lease(&admin, GroupKind::ConsumerGroup, Some(true), is_new).await?;
+        created_group.majority_lease = true;
+    }
     if args.deletion_protection {
         args.selector.enable_protection_or_roll_back(&admin, GroupKind::ConsumerGroup, is_new).await?;
         created_group.deletion_protection = true;

@@ -81,6 +81,28 @@ impl GroupSelector {
         Ok(())
     }
 
+    /// Turns the majority lease on or off and prints the new state. Does nothing if `enabled` is `None`. On failure, a
+    /// newly created group or queue (`was_created`) is deleted again.
+    pub async fn set_majority_lease(
+        &self,
+        admin: &Admin,
+        kind: GroupKind,
+        enabled: Option<bool>,
+        was_created: bool,
+    ) -> Result<(), CommandFailure> {
+        let Some(enabled) = enabled else { return Ok(()) };
+        let Self { stream, group, .. } = self;
+        let result = Box::pin(admin.set_group_majority_lease(stream, group, enabled)).await;
+        if result.is_err() && was_created {
+            // Ignore a failed deletion, because the first error is the one to report.
+            let _ = admin.delete_group(stream, group).await;
+        }
+        suggest::with_group_suggestions(admin, stream, group, result).await?;
+        let label = if enabled { "on" } else { "off" };
+        eprintln!("the majority lease of {kind} {group} of stream {stream} is {label}");
+        Ok(())
+    }
+
     /// Turns deletion protection on for a group or queue. On failure, a newly created one (`was_created`) is deleted
     /// again, so that it is not mistaken for a protected one.
     pub async fn enable_protection_or_roll_back(

@@ -1,4 +1,4 @@
-//! `meridian group update`: makes a regional group global, and sets its deletion protection.
+//! `meridian group update`: makes a regional group global, and sets its deletion protection and majority lease.
 
 use clap::Args;
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
@@ -14,14 +14,18 @@ pub struct UpdateGroupArgs {
     selector: GroupSelector,
     /// Pass `global` to convert this region's group into a global group, which all regions share. The group keeps its
     /// positions. A global group cannot become regional again.
-    #[arg(long, value_enum, required_unless_present = "deletion_protection")]
+    #[arg(long, value_enum, required_unless_present_any = ["deletion_protection", "majority_lease"])]
     scope: Option<GroupScopeArg>,
     /// Prevent deletion of the group and its stream over any protocol. Pass `=false` to turn protection off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     deletion_protection: Option<bool>,
+    /// Stop the global group in a region that is cut off from the majority, so that it does not run on both sides of a
+    /// network partition. Requires three regions or witnesses. Pass `=false` to turn the lease off.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    majority_lease: Option<bool>,
 }
 
-/// Changes the scope or the deletion protection of a group or a queue.
+/// Changes the scope, the deletion protection or the majority lease of a group or a queue.
 pub async fn update_group(args: UpdateGroupArgs, kind: GroupKind) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
@@ -34,6 +38,7 @@ pub async fn update_group(args: UpdateGroupArgs, kind: GroupKind) -> CommandOutc
             eprintln!("{kind} {group} of stream {stream} already has the requested scope");
         }
     }
+    args.selector.set_majority_lease(&admin, kind, args.majority_lease, false).await?;
     args.selector.set_deletion_protection(&admin, kind, args.deletion_protection).await?;
     Ok(CommandExitCode::Ok)
 }

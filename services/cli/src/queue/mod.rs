@@ -77,6 +77,10 @@ pub struct CreateQueueArgs {
     /// --deletion-protection=false`.
     #[arg(long)]
     deletion_protection: bool,
+    /// Stop the global queue in a region that is cut off from the majority, so that it does not run on both sides of a
+    /// network partition. Requires three regions or witnesses.
+    #[arg(long)]
+    majority_lease: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -94,6 +98,10 @@ pub struct UpdateQueueArgs {
     /// Prevent deletion of the queue and its stream over any protocol. Pass `=false` to turn protection off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     deletion_protection: Option<bool>,
+    /// Stop the global queue in a region that is cut off from the majority, so that it does not run on both sides of a
+    /// network partition. Requires three regions or witnesses. Pass `=false` to turn the lease off.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    majority_lease: Option<bool>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -164,6 +172,9 @@ async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
         }
         suggest::with_group_suggestions(&admin, stream, queue, result).await?;
     }
+    if args.majority_lease {
+        args.selector.set_majority_lease(&admin, GroupKind::WorkQueue, Some(true), was_created).await?;
+    }
     if args.deletion_protection {
         args.selector.enable_protection_or_roll_back(&admin, GroupKind::WorkQueue, was_created).await?;
     }
@@ -186,6 +197,7 @@ async fn update_queue(args: UpdateQueueArgs) -> CommandOutcome {
             eprintln!("queue {queue} of stream {stream} is now global");
         }
     }
+    args.selector.set_majority_lease(&admin, GroupKind::WorkQueue, args.majority_lease, false).await?;
     args.selector.set_deletion_protection(&admin, GroupKind::WorkQueue, args.deletion_protection).await?;
     let mut settings = existing_queue.queue.unwrap_or_default();
     // Omit the dead-letter stream name if it is the default, because sending a name explicitly requires permission to

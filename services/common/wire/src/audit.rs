@@ -120,7 +120,8 @@ mod tests {
             [(v1::GroupScope::Global, json!("global")), (v1::GroupScope::Unspecified, Value::Null)]
         {
             let update_request = v1::UpdateGroupRequest { scope: scope.into(), ..Default::default() };
-            let expected_summary = json!({ "scope": name, "deletion_protection": null });
+            let expected_summary =
+                json!({ "scope": name, "deletion_protection": null, "majority_lease": null });
             assert_eq!(summarise_call("GroupService/UpdateGroup", &update_request).details, expected_summary);
         }
     }

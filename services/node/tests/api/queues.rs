@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 use crate::support::*;
 
 mod handover;
+mod majority_lease;
 mod order;
 mod regions;
 mod retention;

@@ -58,7 +58,7 @@ impl Admin {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
             scope: scope_to_wire(Some(scope)).into(),
-            deletion_protection: None,
+            ..v1::UpdateGroupRequest::default()
         };
         let response = self.update_group(request).await?;
         // If the call was retried, an interrupted earlier attempt may have changed the scope, so report a change.
@@ -83,6 +83,33 @@ impl Admin {
             ..v1::UpdateGroupRequest::default()
         };
         self.update_group(request).await.map(|_| ())
+    }
+
+    /// Enables or disables the majority lease of a global group or work queue. While it is enabled, a region that is cut
+    /// off from the majority of the regions and witnesses neither serves the group nor takes it over.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::InvalidArgument`] for a regional group or fewer than three regions and witnesses,
+    /// and with [`Reason::GroupInUse`] if the group is active in another region.
+    pub async fn set_group_majority_lease(
+        &self,
+        stream: &str,
+        group: &str,
+        enabled: bool,
+    ) -> Result<(), SdkError> {
+        let request = v1::UpdateGroupRequest {
+            stream: Some(self.client().stream_ref(stream).await?),
+            group: group.to_owned(),
+            majority_lease: Some(enabled),
+            ..v1::UpdateGroupRequest::default()
+        };
+        let changed = self.update_group(request).await?.value.changed;
+        // Nodes of earlier releases ignore the field.
+        if enabled && !changed && !self.get_group(stream, group).await?.majority_lease {
+            let message = "a majority lease requires feature level 14; upgrade all nodes, then run `meridian upgrade finalize`";
+            return Err(meridian_wire::ApiError::new(Reason::CatalogRefused, message).into());
+        }
+        Ok(())
     }
 
     async fn update_group(

@@ -69,7 +69,7 @@ pub struct RestoredGroups {
     /// The queues with dead letters that cannot be redriven because the backup lacks their events, with the number of
     /// such dead letters.
     pub orphaned_dead_letters_by_queue: BTreeMap<String, usize>,
-    /// A message for each group that was not restored, with the reason.
+    /// A message for each group that was not fully restored, with the reason.
     pub failure_messages: Vec<String>,
 }
 
@@ -144,8 +144,12 @@ impl GroupRestore<'_> {
             let result = match (self.region_clients.get(region), unavailable_regions.get(region)) {
                 // Restore a global group in this region, whichever region it came from, because the group moves
                 // automatically to the region where its members run.
-                _ if is_global => self.restore(self.client, group, progress, &restored_offsets).await,
-                (Some(client), None) => self.restore(client, group, progress, &restored_offsets).await,
+                _ if is_global => {
+                    self.restore(self.client, group, progress, &restored_offsets, outcome).await
+                }
+                (Some(client), None) => {
+                    self.restore(client, group, progress, &restored_offsets, outcome).await
+                }
                 (Some(_), Some(reason)) => Err(BackupError::InvalidInput(reason.clone())),
                 (None, _) => Err(BackupError::InvalidInput(
                     "the cluster has no nodes in the group's region".to_owned(),
@@ -189,6 +193,7 @@ impl GroupRestore<'_> {
         group: &GroupEntry,
         progress: &GroupProgressTranslator,
         offsets: &RestoredOffsets,
+        outcome: &mut RestoredGroups,
     ) -> Result<Option<u64>, BackupError> {
         self.wait_until_mirrored(client, &offsets.stream_end.cursor).await?;
         let (admin, stream, name, settings) =
@@ -213,7 +218,8 @@ impl GroupRestore<'_> {
         if group_exists {
             admin.reset_group(stream, name, start_position(), false).await?;
         }
-        if !group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite {
+        let restores_settings = !group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite;
+        if restores_settings {
             let scope = (settings.scope() == v1::GroupScope::Global).then_some(GroupScope::Global);
             if let Some(mut queue) = settings.queue.clone() {
                 if stream != self.stream_entry.name {
@@ -235,10 +241,17 @@ impl GroupRestore<'_> {
             Some(_) => self.restore_jobs(&admin, name, progress, offsets).await?,
             None => self.restore_positions(&admin, group, progress, offsets, &cursor).await?,
         };
-        // Enable deletion protection last, so that a group whose restore has failed can be deleted.
-        if settings.deletion_protection
-            && (!group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite)
+        // The new cluster may have too few regions, which must not cost the group its positions.
+        if settings.majority_lease
+            && restores_settings
+            && let Err(error) = Box::pin(admin.set_group_majority_lease(stream, name, true)).await
         {
+            outcome.failure_messages.push(format!(
+                "restored group {name} of stream {stream} without its majority lease: {error}"
+            ));
+        }
+        // Enable deletion protection last, so that a group whose restore has failed can be deleted.
+        if settings.deletion_protection && restores_settings {
             admin.set_group_deletion_protection(stream, name, true).await?;
         }
         Ok(Some(redelivered_count))

@@ -41,6 +41,9 @@ pub struct GroupSpec {
     /// Whether the cluster refuses to delete the group and its stream.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletion_protection: bool,
+    /// Whether a global group stops in a region without a majority.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub majority_lease: bool,
     /// Makes the group a work queue. `{}` selects the default settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<QueueSpec>,
@@ -150,6 +153,9 @@ impl GroupSpec {
         if settings.as_ref().is_some_and(|settings| settings.dead_letters == self.stream) {
             return Err(Error::invalid_field("queue.deadLetters", "must not be the queue's own stream"));
         }
+        if self.majority_lease && self.scope != Some(GroupScopeSpec::Global) {
+            return Err(Error::invalid_field("majorityLease", "requires `scope: global`"));
+        }
         Ok(Self {
             name: Some(name.to_owned()),
             tenant: None,
@@ -169,6 +175,7 @@ impl GroupSpec {
             stream,
             scope,
             deletion_protection: group.deletion_protection,
+            majority_lease: group.majority_lease,
             ..Self::default()
         }
     }
@@ -204,6 +211,9 @@ impl GroupSpec {
         }
         if must_become_global {
             admin.set_group_scope(stream, name, GroupScope::Global).await?;
+        }
+        if self.majority_lease != current.is_some_and(|group| group.majority_lease) {
+            Box::pin(admin.set_group_majority_lease(stream, name, self.majority_lease)).await?;
         }
         if self.deletion_protection != current.is_some_and(|group| group.deletion_protection) {
             admin.set_group_deletion_protection(stream, name, self.deletion_protection).await?;

@@ -80,6 +80,7 @@ func groupCases(name string, more ...attributeCase) []attributeCase {
 		{name: "stream", config: always("meridian_stream.it.name"), cluster: always("orders")},
 		{name: "name", field: "group", config: always(strconv.Quote(name)), cluster: always(name)},
 		{name: "scope", config: stages{`"region"`, `"global"`}, cluster: stages{"GROUP_SCOPE_REGION", "GROUP_SCOPE_GLOBAL", "GROUP_SCOPE_REGION"}},
+		{name: "majority_lease", config: stages{"false", "true"}, cluster: stages{"", "true"}},
 		{name: "start", config: stages{`"start"`, `"end"`}, local: true},
 		{name: "deletion_protection", config: stages{"true", "false"}, cluster: stages{"true", "", "true"}},
 	}...)

@@ -74,6 +74,7 @@ func (r *groupResource) Create(ctx context.Context, req resource.CreateRequest, 
 		return
 	}
 	plan.setScopeFrom(created)
+	r.applyMajorityLease(ctx, false, &plan.GroupFields, &resp.Diagnostics)
 	r.applyProtection(ctx, false, &plan.GroupFields, resp.Private, &resp.Diagnostics)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, plan.identity())...)
@@ -101,12 +102,13 @@ func (r *groupResource) Read(ctx context.Context, req resource.ReadRequest, resp
 		return
 	}
 	r.refreshScope(ctx, &state.GroupFields, group, &resp.Diagnostics)
+	state.setMajorityLeaseFrom(group)
 	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
 	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// Update can make the group global, and change its protection. No other attribute changes an existing group.
+// Update can make the group global, and change its protection and majority lease. No other attribute changes an existing group.
 func (r *groupResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var state, plan groupModel
 	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) ||
@@ -116,7 +118,8 @@ func (r *groupResource) Update(ctx context.Context, req resource.UpdateRequest, 
 	if plan.Scope.ValueString() == "global" && !plan.Scope.Equal(state.Scope) && !r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics) {
 		return
 	}
-	if !r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupFields, resp.Private, &resp.Diagnostics) {
+	if !r.applyMajorityLease(ctx, state.MajorityLease.ValueBool(), &plan.GroupFields, &resp.Diagnostics) ||
+		!r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupFields, resp.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)

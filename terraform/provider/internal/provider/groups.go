@@ -38,6 +38,7 @@ type GroupFields struct {
 	Start               types.String `tfsdk:"start"`
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
 	EffectiveProtection types.Bool   `tfsdk:"effective_deletion_protection"`
+	MajorityLease       types.Bool   `tfsdk:"majority_lease"`
 }
 
 // setScopeFrom copies the scope and the region from the cluster's response. A group that is global only because of its tenant's `survive`
@@ -105,6 +106,8 @@ func groupAttributes(kind string, attributes map[string]schema.Attribute) map[st
 			"For one that already exists, the cluster enforces protection only after you set this explicitly."}
 	attributes["effective_deletion_protection"] = schema.BoolAttribute{Computed: true,
 		MarkdownDescription: "Whether the cluster refuses to delete the group or queue, and its stream. Always `false` while any node runs version 0.2.0 or older."}
+	attributes["majority_lease"] = schema.BoolAttribute{Optional: true,
+		MarkdownDescription: "Whether the " + kind + " stops in a region that is cut off from the majority. Requires the scope `global`, and three regions or witnesses. Defaults to `false`."}
 	return attributes
 }
 
@@ -173,6 +176,33 @@ func (c *clusterClient) makeGlobal(ctx context.Context, fields *GroupFields, dia
 	}
 	fields.Scope, fields.Region = types.StringValue("global"), types.StringNull()
 	return true
+}
+
+// setMajorityLeaseFrom copies the setting from the cluster's response. An unset attribute stays unset while the lease is off.
+func (p *GroupFields) setMajorityLeaseFrom(group *v1.Group) {
+	if p.MajorityLease.ValueBool() != group.GetMajorityLease() {
+		p.MajorityLease = types.BoolValue(group.GetMajorityLease())
+	}
+}
+
+// applyMajorityLease turns the majority lease on or off, if the plan changes it.
+func (c *clusterClient) applyMajorityLease(ctx context.Context, wasEnabled bool, plan *GroupFields, diags *diag.Diagnostics) bool {
+	enabled := plan.MajorityLease.ValueBool()
+	if enabled == wasEnabled {
+		return true
+	}
+	response, err := c.groups.UpdateGroup(ctx, &v1.UpdateGroupRequest{Stream: plan.ref(), Group: plan.Name.ValueString(), MajorityLease: &enabled})
+	if err == nil && enabled && !response.GetChanged() {
+		// Nodes of earlier releases ignore the field.
+		var group *v1.Group
+		if group, err = c.group(ctx, plan); err == nil && !group.GetMajorityLease() {
+			err = errors.New("a majority lease requires feature level 14; upgrade all nodes, then run `meridian upgrade finalize`")
+		}
+	}
+	if err != nil {
+		report(diags, "The majority lease of "+plan.title()+" was not changed", err, groupErrorPaths)
+	}
+	return err == nil
 }
 
 // removeGroup deletes a group or queue, if it still exists.

@@ -162,6 +162,7 @@ func (r *queueResource) Create(ctx context.Context, req resource.CreateRequest, 
 		// If this fails, the state records a tainted regional queue.
 		r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics)
 	}
+	r.applyMajorityLease(ctx, false, &plan.GroupFields, &resp.Diagnostics)
 	r.applyProtection(ctx, false, &plan.GroupFields, resp.Private, &resp.Diagnostics)
 	plan.setFrom(created.GetQueue())
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -184,6 +185,7 @@ func (r *queueResource) Read(ctx context.Context, req resource.ReadRequest, resp
 		return
 	}
 	r.refreshScope(ctx, &state.GroupFields, group, &resp.Diagnostics)
+	state.setMajorityLeaseFrom(group)
 	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
 	isImported := state.LeaseMs.IsNull()
 	state.setFrom(group.GetQueue())
@@ -233,7 +235,8 @@ func (r *queueResource) Update(ctx context.Context, req resource.UpdateRequest, 
 		!r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics) {
 		return
 	}
-	if !r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupFields, resp.Private, &resp.Diagnostics) {
+	if !r.applyMajorityLease(ctx, state.MajorityLease.ValueBool(), &plan.GroupFields, &resp.Diagnostics) ||
+		!r.applyProtection(ctx, state.EffectiveProtection.ValueBool(), &plan.GroupFields, resp.Private, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::leases::Lease;
 use super::{MAX_ATTEMPTS, always_fails};
+use crate::violation::Invariant;
 use crate::workloads::group::deployment::{CALL_TIMEOUT, Deployment, Instance};
 use crate::workloads::writer::{POLL_INTERVAL, Position};
 
@@ -24,6 +25,8 @@ const EXTENSION_MS: u64 = 3000;
 const EXPIRY_MARGIN_MS: u64 = 20;
 /// The share of leases and acknowledgements that release waiting steps, about as many as there are dead letters.
 const STEP_TRIGGER_PROBABILITY: f64 = 0.3;
+/// The majority lease of 3 s, and a margin.
+const MAJORITY_LEASE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 /// Works through one random node of the instance's region, and stops at the first failed call.
 pub async fn run(
@@ -55,6 +58,7 @@ pub async fn run(
             let Some(number) = writer.identify(event.key.as_deref(), event.value.as_deref()) else {
                 continue;
             };
+            check_not_isolated(queue, region, requested_at, "leased");
             queue.record_delivery(region, number, position, requested_at);
             let (what, outcome) = choose_outcome(number, instance);
             writer.trace(what, format_args!("event {number}, attempt {}", job.tries));
@@ -108,6 +112,21 @@ pub async fn run(
     Ok(())
 }
 
+/// Call this when a request that was sent at `sent_at` has just succeeded.
+fn check_not_isolated(queue: &Deployment<'_>, region: &str, sent_at: Instant, action: &str) {
+    let cluster = &queue.writer.context.cluster;
+    if !queue.is_global || !cluster.plan.majority_lease {
+        return;
+    }
+    for (isolated, period) in &*cluster.isolations.borrow() {
+        let delay = sent_at.saturating_duration_since(period.start);
+        if isolated == region && delay >= MAJORITY_LEASE_GRACE_PERIOD && Instant::now() < period.end {
+            let detail = format!("{region} {action} a job at least {delay:?} after it was isolated");
+            queue.writer.report(Invariant::IsolatedQueuesStop.violated(detail));
+        }
+    }
+}
+
 fn earliest_expiry(requested_at: Instant, lease_ms: u64) -> Instant {
     requested_at + Duration::from_millis(lease_ms.saturating_sub(EXPIRY_MARGIN_MS))
 }
@@ -129,6 +148,7 @@ fn record_acceptance(
     outcome: &Outcome,
     sent_at: Instant,
 ) {
+    check_not_isolated(queue, region, sent_at, "settled");
     match outcome {
         Outcome::Done(_) => queue.record_confirmation(region, lease.position),
         Outcome::ExtendMs(lease_ms) => lease.held_until = earliest_expiry(sent_at, *lease_ms),

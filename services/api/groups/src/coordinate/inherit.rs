@@ -53,6 +53,7 @@ impl GroupRequestContext<'_> {
             return Ok(());
         }
         let (group, _) = self.get_or_create_group(&mut state, previous_group.scope(), Reason::GroupExists)?;
+        group.majority_lease = previous_group.majority_lease;
         group.queue_settings = previous_group.queue.as_ref().map(QueueSettings::from_message);
         let queue = group
             .queue_settings

@@ -22,6 +22,7 @@ use super::failover::TAKEOVER_TIMEOUT;
 use crate::coordinate::journalled_commits::align_with_cuts;
 use crate::errors::{group_not_found_error, not_leader_error};
 use crate::lookup::{GroupRecord, RowSource, check_outside_domain};
+use crate::majority_lease::are_other_regions_inactive;
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::{ActiveRegion, GroupState};
 
@@ -61,6 +62,8 @@ enum Obstacle {
     Joining,
     /// Only the cut of their output streams decides which of the group's transactions count.
     UndecidedCommits,
+    /// The group needs a majority's lease, which this region lacks or another region may still hold.
+    MajorityLease,
     Failed(ApiError),
 }
 
@@ -124,6 +127,10 @@ impl GroupRequestContext<'_> {
             Err(Obstacle::StillActive) => format!("it is still active in region {name}; try again"),
             Err(Obstacle::UndecidedCommits) => format!(
                 "its transactions write to a stream whose home is still region {name}; move that home first"
+            ),
+            Err(Obstacle::MajorityLease) => format!(
+                "it requires a majority lease, so the new region must reach a majority, and region {name} must \
+                 hand it over or be cut off from that majority; check `meridian lag`"
             ),
             Err(Obstacle::Joining) => {
                 "the new region is still joining the cluster; try again later".to_owned()
@@ -216,6 +223,10 @@ impl GroupRequestContext<'_> {
         {
             return Err(Obstacle::StillActive);
         }
+        let needs_lease = record.stored_group.majority_lease;
+        if needs_lease && self.manager.catalog().home_lease_held_since().is_none() {
+            return Err(Obstacle::MajorityLease);
+        }
         if !self.skips_handover(&record, from) {
             let handover = if is_reachable && self.manager.supports_handovers() {
                 Box::pin(self.request_handover(&record, from)).await
@@ -226,6 +237,17 @@ impl GroupRequestContext<'_> {
                 Ok((record, source)) => return Box::pin(self.activate(&record, source, from, true)).await,
                 Err(Obstacle::Unavailable) if self.follows_home(&record, from) => {}
                 Err(obstacle) => self.check_may_be_inexact(trigger, obstacle)?,
+            }
+        }
+        if needs_lease {
+            let lease_duration = self.manager.catalog().home_lease_duration();
+            if !are_other_regions_inactive(self.manager, &self.id, lease_duration).await {
+                return Err(Obstacle::MajorityLease);
+            }
+            // Another standby may have taken over during the wait.
+            let latest = self.manager.find_group(&self.id).await?;
+            if latest.is_none_or(|latest| latest.precedence() != record.precedence()) {
+                return Err(Obstacle::StillActive);
             }
         }
         let (record, source) = Box::pin(self.catch_up_with_third_regions(record, from)).await?;

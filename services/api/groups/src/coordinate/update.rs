@@ -1,5 +1,5 @@
-//! Updates the scope and the deletion protection of a group or queue. One that becomes global keeps its positions and
-//! members.
+//! Updates the scope, the deletion protection and the majority lease of a group or queue. One that becomes global keeps
+//! its positions and members.
 
 use meridian_coordination::group::Group;
 use meridian_types::RegionId;
@@ -18,8 +18,8 @@ impl GroupRequestContext<'_> {
         request: &v1::UpdateGroupRequest,
     ) -> Result<v1::UpdateGroupResponse, ApiError> {
         let mut was_changed = self.set_scope(request.scope()).await?;
-        if let Some(enabled) = request.deletion_protection {
-            was_changed |= self.set_deletion_protection(enabled).await?;
+        if request.deletion_protection.is_some() || request.majority_lease.is_some() {
+            was_changed |= self.set_options(request).await?;
         }
         Ok(v1::UpdateGroupResponse { changed: was_changed })
     }
@@ -76,17 +76,25 @@ impl GroupRequestContext<'_> {
         Ok(())
     }
 
-    /// Turns deletion protection on or off. Returns whether the setting changed.
-    async fn set_deletion_protection(&self, enabled: bool) -> Result<bool, ApiError> {
+    /// Turns deletion protection and the majority lease on or off. Returns whether either changed.
+    async fn set_options(&self, request: &v1::UpdateGroupRequest) -> Result<bool, ApiError> {
         let (changed, ticket) = {
             let mut state = self.state()?;
             if let Some(region) = self.remote_active_region_name(&state) {
                 return Err(active_in_other_region_error(&region));
             }
             let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
-            let changed = group.deletion_protection != enabled;
+            let protection = request.deletion_protection.unwrap_or(group.deletion_protection);
+            let lease = request.majority_lease.unwrap_or(group.majority_lease);
+            if lease && !group.is_global {
+                return Err(invalid_argument(format!(
+                    "group or queue {} is regional, so it cannot use a majority lease; set its scope to global",
+                    self.id.name
+                )));
+            }
+            let changed = (group.deletion_protection, group.majority_lease) != (protection, lease);
             if changed {
-                group.deletion_protection = enabled;
+                (group.deletion_protection, group.majority_lease) = (protection, lease);
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             (changed, state.last_write_ticket)

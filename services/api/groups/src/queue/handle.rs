@@ -16,6 +16,7 @@ use v1::settlement::Outcome as WireOutcome;
 
 use super::super::errors::{commit_error_to_api, group_not_found_error, invalid_argument, not_leader_error};
 use crate::domain::confirm_queued_rows;
+use crate::majority_lease::check_majority_lease;
 use crate::manager::GroupManager;
 use crate::queue::transactions::explain_if_withheld_by_transaction;
 use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
@@ -63,8 +64,10 @@ impl QueueHandle {
     }
 
     /// Like [`Self::wait_persisted`], but in a failover domain also waits until the changes survive a failover.
+    /// Fails if the queue has lost its majority lease.
     pub(super) async fn wait_confirmed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
         self.wait_persisted(ticket).await?;
+        check_majority_lease(&self.manager, &self.id, &self.group_cell)?;
         confirm_queued_rows(&self.manager, &self.coordinator, &self.id, self.group_cell.domain_term).await
     }
 

@@ -86,6 +86,8 @@ pub struct GroupState {
     pub offered_seq: Option<(WriteTicket, Seq)>,
     /// The times of the first and the latest attempt at a handover that this region's clients are waiting for.
     pub handover_blocked: Option<(Instant, Instant)>,
+    /// The group's term and the start of the node's home lease, when no other region was last found to be active.
+    pub verified_lease: Option<(u64, Instant)>,
     /// The stream's last known partition count.
     pub partition_count: u32,
     /// Set by [`Coordinator::retire_group`].
@@ -109,6 +111,7 @@ impl GroupState {
             last_write_ticket,
             offered_seq: None,
             handover_blocked: None,
+            verified_lease: None,
             partition_count: 0,
             is_retired: false,
             last_used_at: now,
@@ -134,7 +137,7 @@ pub struct GroupCell {
     pub waiting_worker_count: AtomicUsize,
     /// Held while the coordinator handles another region's request for the group.
     pub handover_lock: tokio::sync::Mutex<()>,
-    /// Held during an attempt to activate the group in this region.
+    /// Held during an attempt to activate the group in this region, or to verify its majority lease.
     pub takeover_lock: Arc<tokio::sync::Mutex<()>>,
 }
 

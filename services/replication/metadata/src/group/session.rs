@@ -2,6 +2,7 @@
 //! while Raft is stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -39,6 +40,8 @@ pub(super) struct SharedGroupState<M: StateMachine> {
     pub read_lease: parking_lot::Mutex<ReadLease>,
     /// Each remote node's latest grant. Only the catalog's group has any.
     pub home_lease_grants: parking_lot::Mutex<BTreeMap<NodeId, HomeLeaseGrant>>,
+    /// The latest period in which the home lease had no gap. `None` until a global group needs the lease.
+    pub home_lease_period: parking_lot::Mutex<Option<Range<tokio::time::Instant>>>,
     pub accepts_leadership: AtomicBool,
     on_fatal: FatalErrorHandler,
     running_raft: ArcSwapOption<RunningRaft<M>>,
@@ -90,6 +93,7 @@ impl<M: StateMachine> SharedGroupState<M> {
             last_leader_contact: parking_lot::Mutex::new(None),
             read_lease: parking_lot::Mutex::default(),
             home_lease_grants: parking_lot::Mutex::default(),
+            home_lease_period: parking_lot::Mutex::default(),
             accepts_leadership: AtomicBool::new(true),
             on_fatal,
             running_raft: ArcSwapOption::empty(),

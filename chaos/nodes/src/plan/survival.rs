@@ -23,6 +23,11 @@ const OUTAGES: [Action; 5] = [Kill, PowerLoss, Pause, Isolate, Isolate];
 /// Long enough for an automatic failover.
 const LONG_OUTAGE_MS: Range<u64> = 6000..10_000;
 
+/// The setting covers no ordinary streams, and no transactions on ordered ones.
+fn needs_home_stream(workload: &(Workload, StreamKind)) -> bool {
+    matches!(workload, (_, StreamKind::Regional) | (Workload::Bank, StreamKind::Ordered))
+}
+
 impl Plan {
     /// Whether the cluster can lose a region, and no workload needs an ordinary stream.
     pub(super) fn can_survive(&self) -> bool {
@@ -70,8 +75,10 @@ impl Plan {
                 false => Ok(()),
             };
         }
-        if !self.can_survive() || self.workloads.iter().any(|(_, kind)| *kind == StreamKind::Regional) {
-            return Err("`survives` requires three regions or two and a witness, and no Regional stream");
+        if !self.can_survive() || self.workloads.iter().any(needs_home_stream) {
+            return Err(
+                "`survives` requires three regions or two and a witness, no Regional stream and no Bank on Ordered",
+            );
         }
         let is_preferred = |name: &&str| self.preferred_regions.iter().any(|other| other == name);
         if self.preferred_regions.len() != self.regions || !self.region_names().iter().all(is_preferred) {
@@ -89,7 +96,7 @@ impl Plan {
         // The tenant's setting must be enough by itself.
         (self.survives, self.min_regions, self.automatic_failover, self.lagging_shard) =
             (true, 1, false, false);
-        for (_, kind) in self.workloads.iter_mut().filter(|(_, kind)| *kind == StreamKind::Regional) {
+        for (_, kind) in self.workloads.iter_mut().filter(|workload| needs_home_stream(workload)) {
             *kind = StreamKind::Home;
         }
         self.preferred_regions = self.region_names().iter().map(|&name| name.to_owned()).collect();

@@ -448,9 +448,6 @@ impl<'a> Bank<'a> {
 
     /// Writes an end marker behind all transfers, and reads every region up to the markers.
     async fn read_ledgers(&self, mut home: &'static str, input_end: i64) -> Vec<Ledger> {
-        if !self.is_home() && self.context.cluster.plan.survives {
-            return Box::pin(self.read_ordered_ledgers()).await;
-        }
         if !self.is_home() {
             let origins: BTreeSet<&'static str> =
                 self.history.borrow().transfers.iter().map(|transfer| transfer.region).collect();

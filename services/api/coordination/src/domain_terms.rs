@@ -56,6 +56,7 @@ pub fn adoption_rows(
         taken_from: 0,
         handover: None,
         home_term: 0,
+        transaction_leader_epoch: 0,
         ..group
     };
     rows.push(encode_row(id.group_key(), &group));
@@ -81,12 +82,13 @@ mod tests {
     fn adoption_replaces_stale_rows_and_keeps_the_term_of_the_positions() {
         let id = GroupId { tenant: TenantId(1), name: "billing".into(), stream: StreamId(1) };
         let row = |key: u8, value: &'static str| StateRow { key: vec![3, key].into(), value: value.into() };
-        let group = v1::StoredGroup { term: 4, taken_from: 2, ..Default::default() };
+        let group =
+            v1::StoredGroup { term: 4, taken_from: 2, transaction_leader_epoch: 3, ..Default::default() };
         assert_eq!(stored_domain_term(&group), 0);
         let mut rows = adoption_rows(&id, group, 9, vec![row(2, "new")], vec![row(1, "old"), row(2, "old")]);
         let adopted = decode_group(&rows.pop().unwrap().value).unwrap();
         assert_eq!(rows, [row(1, ""), row(2, "new")]);
         assert_eq!((adopted.term, stored_domain_term(&adopted), adopted.taken_from), (4, 9, 0));
-        assert_eq!(adopted.scope(), v1::GroupScope::Global);
+        assert_eq!((adopted.scope(), adopted.transaction_leader_epoch), (v1::GroupScope::Global, 0));
     }
 }

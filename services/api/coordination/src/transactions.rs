@@ -7,6 +7,7 @@
 //! A row's key is the concatenation of the kind byte 5, the tenant id as a `u32` and the transactional id.
 
 pub mod adoption;
+mod stamps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ use v1::transaction_response::Refusal;
 use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
 
 use self::adoption::{CompletionStage, version_key};
+use self::stamps::{accept_stamp, current_token};
 use crate::commit_journal::{CommitJournal, JOURNAL_KEY_PREFIX, PendingCommit, Verdict, written_parts};
 use crate::group::CurrentTime;
 use crate::stored::encode_row;
@@ -228,6 +230,7 @@ impl TransactionTable {
         now: CurrentTime,
     ) -> TransactionResponse {
         let (key, mut response) = ((tenant, request.id.clone()), TransactionResponse::default());
+        response.token = request.stamp.and_then(|_| self.get(&key)).map_or(0, current_token);
         let result = match &request.ask {
             Some(Ask::Init(init)) => {
                 self.init_producer(key, request, init, now).map(|producer| response.producer = Some(producer))
@@ -287,6 +290,7 @@ impl TransactionTable {
             {
                 return Err(Refusal::Fenced);
             }
+            let existing_transaction = accept_stamp(existing_transaction, request)?;
             let current_producer = existing_transaction.producer.unwrap_or_default();
             match existing_transaction.state() {
                 // The producer missed the response and is retrying.
@@ -333,7 +337,7 @@ impl TransactionTable {
             before: request.producer,
             timeout_ms: init.timeout_ms,
             number: existing_transaction.as_ref().map_or(0, |existing| existing.number),
-            fenced_lanes: existing_transaction.map(|existing| existing.fenced_lanes).unwrap_or_default(),
+            stamp: request.stamp,
             ..StoredTransaction::default()
         };
         self.update(key, stored_transaction, now);
@@ -357,7 +361,7 @@ impl TransactionTable {
             Some(existing) if existing.producer != request.producer || existing.fences => {
                 Err(Refusal::Fenced)
             }
-            Some(existing) => Ok(existing.clone()),
+            Some(existing) => accept_stamp(existing.clone(), request),
         }
     }
 
@@ -550,7 +554,6 @@ impl TransactionTable {
                 home_terms: BTreeMap::new(),
                 journalled_streams: Vec::new(),
                 aborted_lanes: Vec::new(),
-                fenced_lanes: Vec::new(),
                 id: stored.id.clone(),
                 ..*stored
             }

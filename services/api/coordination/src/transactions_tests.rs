@@ -12,6 +12,7 @@ struct TestCoordinator {
     log: BTreeMap<Bytes, Bytes>,
     now: CurrentTime,
     last_producer_id: i64,
+    stamp: Option<v1::TransactionStamp>,
 }
 
 fn transaction_key() -> TransactionKey {
@@ -37,7 +38,19 @@ fn add_lane_request(partition: u32) -> Ask {
 impl TestCoordinator {
     fn new() -> Self {
         let now = CurrentTime { instant: Instant::now(), wall_time: Timestamp(1_000) };
-        Self { transactions: TransactionTable::default(), log: BTreeMap::new(), now, last_producer_id: 0 }
+        Self {
+            transactions: TransactionTable::default(),
+            log: BTreeMap::new(),
+            now,
+            last_producer_id: 0,
+            stamp: None,
+        }
+    }
+
+    /// Sets the stamp of the following requests.
+    fn stamped(&mut self, process_id: u64, sequence: u64, token: u64) -> &mut Self {
+        self.stamp = Some(v1::TransactionStamp { process_id, sequence, token });
+        self
     }
 
     fn persist(&mut self) {
@@ -51,7 +64,14 @@ impl TestCoordinator {
         operation: Ask,
     ) -> TransactionResponse {
         let (id, principal, is_privileged) = (transaction_key().1, principal.to_owned(), principal == "root");
-        let request = TransactionRequest { id, principal, is_privileged, producer, ask: Some(operation) };
+        let request = TransactionRequest {
+            id,
+            principal,
+            is_privileged,
+            producer,
+            ask: Some(operation),
+            stamp: self.stamp,
+        };
         let response = self.transactions.handle_request(TENANT, &request, self.now);
         self.persist();
         response
@@ -103,7 +123,7 @@ impl TestCoordinator {
     }
 
     fn adopt(&mut self, rows: Vec<StoredTransaction>, revision: u64) {
-        let version = v1::TransactionTableVersion { revision, is_sealed: false };
+        let version = v1::TransactionTableVersion { revision, ..Default::default() };
         self.transactions.replace(TENANT, rows, version, self.now);
         self.persist();
     }
@@ -395,4 +415,43 @@ fn next_epoch_fences_the_lanes_of_a_transaction_that_had_to_abort() {
     let producer = coordinator.init_producer(Some(producer)).unwrap();
     coordinator.request(producer, add_lane_request(0));
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Unspecified);
+}
+
+#[test]
+fn delayed_requests_do_not_reach_the_next_transaction() {
+    let (mut coordinator, us, eu) = (TestCoordinator::new(), 1, 2);
+    let producer = coordinator.stamped(us, 1, 0).init_producer(None).unwrap();
+    assert_eq!(coordinator.stamped(us, 2, 0).request(producer, add_lane_request(0)), Refusal::Unspecified);
+    let refused = coordinator.stamped(eu, 1, 0).request_as("me", Some(producer), Ask::Commit(true));
+    assert_eq!(refused.refusal(), Refusal::PossiblyDelayed);
+    let token = refused.token;
+    assert_eq!(coordinator.stamped(eu, 2, token).request(producer, Ask::Commit(true)), Refusal::Unspecified);
+    coordinator.complete_decided_transaction();
+    assert_eq!(coordinator.stamped(us, 3, 0).request(producer, Ask::Commit(true)), Refusal::Unspecified);
+    assert_eq!(coordinator.stamped(eu, 3, 0).request(producer, add_lane_request(0)), Refusal::Unspecified);
+
+    coordinator.fail_over();
+    for (process, sequence) in [(us, 4), (eu, 1)] {
+        for delayed in [Ask::Commit(true), Ask::Commit(false), add_lane_request(1), add_position(0, 5)] {
+            let refusal = coordinator.stamped(process, sequence, token).request(producer, delayed);
+            assert_eq!(refusal, Refusal::PossiblyDelayed);
+        }
+    }
+    assert_eq!(coordinator.stamped(us, 5, 0).init_producer(None), Err(Refusal::PossiblyDelayed));
+    assert_eq!(coordinator.stamped(us, 5, token).init_producer(None), Err(Refusal::Ending));
+    assert_eq!(coordinator.stamped(eu, 4, 0).request(producer, Ask::Commit(true)), Refusal::Fenced);
+}
+
+#[test]
+fn closing_waits_for_committed_positions_and_outlives_the_coordinator() {
+    let mut coordinator = TestCoordinator::new();
+    let producer = coordinator.init_producer(None).unwrap();
+    for request in [add_lane_request(0), add_position(0, 5), Ask::Commit(true)] {
+        coordinator.request(producer, request);
+    }
+    assert!(!coordinator.transactions.close(TENANT, 7));
+    coordinator.complete_decided_transaction();
+    coordinator.fail_over();
+    assert_eq!(coordinator.transactions.version(TENANT).closing_revision, 7);
+    assert!(coordinator.transactions.close(TENANT, 7));
 }

@@ -93,7 +93,7 @@ impl GroupManager {
         {
             return Err(ApiError { reason: Reason::NotReady, ..home_unavailable_error() });
         }
-        if domain_term.unwrap_or(0) < request.min_domain_term {
+        if request.domain_term != 0 && domain_term != Some(request.domain_term) {
             return Err(home_unavailable_error());
         }
         let LeaderLocation::Local(leader) = self.region().leader_location(self.shard_of_group(&id)) else {
@@ -218,7 +218,9 @@ impl GroupManager {
         match operation {
             Ask::Heartbeat(heartbeat) => call.heartbeat(heartbeat).await.map(Answer::Heartbeat),
             Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
-            Ask::CommitOfTransaction(commit) => call.commit_transactional(&commit).await.map(Answer::Commit),
+            Ask::CommitOfTransaction(commit) => {
+                call.commit_transactional(&commit, request.transaction_leader_epoch).await.map(Answer::Commit)
+            }
             Ask::JournalledCommit(commit) => {
                 apply_journalled_commit(&call, commit).await.map(Answer::GroupTerm)
             }

@@ -28,7 +28,7 @@ pub async fn handle_peer_group_request(
         }
         _ if is_same_region => manager.handle_as_coordinator(id, request).await,
         // The coordinator rejects this request unless it is in the home of the group's failover domain.
-        _ if request.min_domain_term > 0 => manager.send_to_coordinator(&id, request).await,
+        _ if request.domain_term > 0 => manager.send_to_coordinator(&id, request).await,
         Some(Ask::Get(_) | Ask::HandOver(_)) => manager.send_to_coordinator(&id, request).await,
         Some(Ask::MoveGroup(request)) => {
             Ok(Answer::GroupMove(Box::pin(attempt_move_here(manager, &id, *request)).await))

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
+use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use meridian_coordination::stored::{GroupId, all_groups_key_prefix, tenant_groups_key_prefix};
 use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX};
 use meridian_reads::residency::stores_tenant;
@@ -55,8 +56,7 @@ pub async fn list_stored_groups(
     Ok(groups)
 }
 
-/// Names ("STREAM/GROUP") the tenant's groups and queues that exist independently in several regions, as far as this
-/// region has mirrored them. A failover domain would adopt only one of each.
+/// Describes the tenant's groups and queues that a failover domain cannot adopt, as far as this region has mirrored them.
 ///
 /// # Errors
 /// This region does not store the tenant, or a shard that may store a group cannot be read.
@@ -76,16 +76,27 @@ pub async fn conflicting_groups(
     for (id, record) in try_join_all(scans).await?.into_iter().flatten() {
         groups.entry(id).or_default().push(record);
     }
-    let conflicts = groups.iter().filter_map(|(id, records)| {
-        let stream = catalog.stream(id.stream).filter(|row| !excluded.contains(&row.id))?;
+    let (mut conflicts, mut kafka_groups) = (Vec::new(), BTreeSet::new());
+    for (id, records) in &groups {
+        let Some(stream) = catalog.stream(id.stream) else { continue };
+        let (is_excluded, name) = (excluded.contains(&id.stream), id.name.as_str());
         let live = records.iter().filter(|record| {
             !record.stored_group.deleted
                 && record.is_served(&catalog, id.stream)
                 && !is_group_record_superseded(record, records)
         });
-        (live.count() > 1).then(|| format!("{}/{}", stream.name, id.name))
-    });
-    Ok(conflicts.collect())
+        if !is_excluded && live.clone().count() > 1 {
+            conflicts.push(format!("{}/{name} exists separately in several regions", stream.name));
+        }
+        let mut members = live.flat_map(|record| &record.stored_group.members);
+        if members.any(|member| member.instance == PROXY_MEMBER_INSTANCE_ID)
+            && kafka_groups.insert((name, is_excluded))
+            && kafka_groups.contains(&(name, !is_excluded))
+        {
+            conflicts.push(format!("Kafka group {name} reads both excluded and covered streams"));
+        }
+    }
+    Ok(conflicts)
 }
 
 /// Returns the transactions of `origin` that are open, or whose outcome has not reached all their lanes and groups.

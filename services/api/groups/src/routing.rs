@@ -37,6 +37,12 @@ const FORWARDED_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 /// before release 0.3.0 omit it.
 pub(super) const DELETED_TERM_KEY: &str = "deleted_term";
 
+tokio::task_local! {
+    /// If set, requests fail instead of following their failover domain into another term. It is task-local so that it
+    /// passes through in-process gRPC calls.
+    pub static BOUND_DOMAIN_TERM: Option<u64>;
+}
+
 /// A group's status, as another region reports it.
 pub(crate) struct RemoteGroupStatus {
     /// Whether the group is active in the reporting region.
@@ -81,12 +87,15 @@ impl GroupManager {
             }
             _ => false,
         };
+        let bound_term = BOUND_DOMAIN_TERM.try_with(|term| *term).ok().flatten();
         loop {
             self.check_stores_tenant(id.tenant)?;
-            let domain = domain_of_group(&self.catalog().state(), id)
-                .filter(|_| request.min_domain_term == 0)
-                .cloned();
+            let domain =
+                domain_of_group(&self.catalog().state(), id).filter(|_| request.domain_term == 0).cloned();
             let response = match domain {
+                Some(domain) if bound_term.is_some_and(|term| term != domain.term) => {
+                    return Err(home_unavailable_error());
+                }
                 Some(domain) => Box::pin(self.send_to_home(&domain, id, request.clone())).await,
                 None => self.send_to_shard_leader(id, &request).await,
             };
@@ -132,7 +141,7 @@ impl GroupManager {
         if domain.pending_move.is_some() {
             return Err(home_unavailable_error());
         }
-        request.min_domain_term = domain.term;
+        request.domain_term = domain.term;
         if domain.home.region == self.shard_host().local_origin().region {
             return self.send_to_shard_leader(id, &request).await;
         }

@@ -90,7 +90,7 @@ impl TransactionFailureLogger {
 
 fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
     Some(match refusal {
-        Refusal::Unspecified | Refusal::Ending => return None,
+        Refusal::Unspecified | Refusal::Ending | Refusal::PossiblyDelayed => return None,
         Refusal::Fenced => {
             "the producer is fenced: a newer producer uses the transactional id, or the coordinator \
              aborted the transaction"
@@ -107,8 +107,7 @@ fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
         }
         Refusal::TimeoutTooLong => "transaction.timeout.ms is not between 1 ms and 15 minutes",
         Refusal::MustAbort => {
-            "the transaction cannot commit: the tenant's home moved after it had added an ordered stream, or a \
-             forced move had cut off its events; abort it and repeat it"
+            "the transaction cannot commit: a forced move has cut off its events; abort it and repeat it"
         }
         Refusal::TooMuch => {
             "the limit on partitions and committed offsets was exceeded, either by this transaction or \

@@ -19,7 +19,8 @@ use crate::dispatch::{self, DispatchError, Request};
 use crate::groups::routing::{SingleGroupRequest, keep_or_release_group, split_by_group};
 use crate::messages::{LENGTH_PREFIX_BYTES, codec_error};
 use crate::session::Session;
-use crate::{group_ids, versions};
+use crate::stamps::Stamps;
+use crate::{group_ids, transactions, versions};
 
 /// How long a request waits for a home. Most moves end sooner, and some clients retry an error only a few times.
 const HOME_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +62,7 @@ impl<C: Caller> GroupCoordinator<C> {
             })?;
         let session =
             Session::new(caller.bind_to_term(forwarded.domain_term), client_address, self.0.clone())
+                .with_stamps(Stamps::Forwarded(forwarded.stamp))
                 .for_request(Some(StrBytes::from_string(forwarded.client_id)));
         let request = Request { api_key, version, correlation_id: forwarded.correlation_id, body };
         answer_here(&session, request).await.map_err(|error| invalid_error(error.to_string()))
@@ -121,17 +123,34 @@ async fn answer_for_group<C: Caller>(
     deadline: Instant,
 ) -> Result<Bytes, DispatchError> {
     let request = Request { body: part.body.clone(), ..*whole_request };
+    let transactional_id = if request.api_key == ApiKey::TxnOffsetCommit {
+        let mut copy = Request { body: part.body.clone(), ..request };
+        Some(copy.decode::<messages::TxnOffsetCommitRequest>()?.transactional_id)
+    } else {
+        None
+    };
+    let stamp = transactional_id.as_ref().and_then(|id| session.stamps().stamp(id));
     let is_regional = Box::pin(keep_or_release_group(session, domain, &part)).await;
     if is_regional == Ok(true) {
         return answer_here(session, request).await;
     }
     if is_regional.is_ok()
         && let Ok(group) = group_ids::parse_group_name(&part.group_id)
-        && let Some(frame) = send_to_home(session, group.as_str(), &request, deadline).await.pop()
+        && let Some(frame) = send_to_home(session, group.as_str(), &request, stamp, deadline).await.pop()
     {
+        if let Some(id) = &transactional_id
+            && may_need_token(&decode_response(&request, &frame)?)
+        {
+            transactions::refresh_token(session, id).await;
+        }
         return Ok(frame);
     }
     answer_here(&session.bind_to_term(INACTIVE_TERM), request).await
+}
+
+fn may_need_token(response: &messages::TxnOffsetCommitResponse) -> bool {
+    let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+    partitions.any(|partition| partition.error_code == ResponseError::CoordinatorLoadInProgress.code())
 }
 
 /// Returns the responses of the home's coordinators, or none if the home is unavailable until `deadline`. The request may
@@ -140,6 +159,7 @@ async fn send_to_home<C: Caller>(
     session: &Session<C>,
     group: &str,
     request: &Request,
+    stamp: Option<v1::TransactionStamp>,
     deadline: Instant,
 ) -> Vec<Bytes> {
     while let Some(domain_term) = session.caller().domain_term() {
@@ -151,6 +171,7 @@ async fn send_to_home<C: Caller>(
             api_version: request.version.into(),
             correlation_id: request.correlation_id,
             body: request.body.clone(),
+            stamp,
             ..Default::default()
         };
         match session.caller().forward_to_home(forwarded).await {
@@ -175,7 +196,7 @@ async fn list_groups<C: Caller>(
 ) -> Result<BytesMut, DispatchError> {
     let regional_frame = answer_here(session, Request { body: request.body.clone(), ..*request }).await?;
     let mut response: ListGroupsResponse = decode_response(request, &regional_frame)?;
-    let frames = send_to_home(session, "", request, deadline).await;
+    let frames = send_to_home(session, "", request, None, deadline).await;
     if frames.is_empty() {
         response.error_code = ResponseError::CoordinatorLoadInProgress.code();
     }

@@ -20,6 +20,7 @@ mod produce;
 mod produce_request;
 mod session;
 mod share_v2;
+mod stamps;
 mod topic;
 mod topics;
 mod transactions;

@@ -16,6 +16,7 @@ use crate::coordinator::GroupRegistry;
 use crate::coordinator::share::ConnectionSessions;
 use crate::fetch_sessions::FetchSessions;
 use crate::gap_notices::GapNotices;
+use crate::stamps::Stamps;
 
 /// The context passed to a handler. Each request has its own.
 pub(crate) struct Session<C: Caller> {
@@ -26,6 +27,7 @@ pub(crate) struct Session<C: Caller> {
     share_sessions: Arc<ConnectionSessions<C>>,
     groups: Arc<GroupRegistry<C>>,
     gap_notices: GapNotices,
+    stamps: Arc<Stamps>,
     memory_guards: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
 }
 
@@ -35,6 +37,8 @@ impl<C: Caller> Session<C> {
     pub fn new(caller: C, client_address: IpAddr, groups: Arc<GroupRegistry<C>>) -> Self {
         let (client_id, fetch_sessions, memory_guards) = (StrBytes::new(), Arc::default(), Mutex::default());
         let share_sessions = Arc::new(ConnectionSessions::new(groups.share_groups.clone()));
+        let stamps =
+            Arc::new(Stamps::Connection { counter: groups.stamp_counter.clone(), tokens: Mutex::default() });
         Self {
             caller,
             client_id,
@@ -43,6 +47,7 @@ impl<C: Caller> Session<C> {
             share_sessions,
             groups,
             gap_notices: GapNotices::default(),
+            stamps,
             memory_guards,
         }
     }
@@ -50,6 +55,14 @@ impl<C: Caller> Session<C> {
     /// Shares gap notices with the node's other connections.
     pub fn with_gap_notices(self, gap_notices: GapNotices) -> Self {
         Self { gap_notices, ..self }
+    }
+
+    pub fn with_stamps(self, stamps: Stamps) -> Self {
+        Self { stamps: Arc::new(stamps), ..self }
+    }
+
+    pub fn stamps(&self) -> &Stamps {
+        &self.stamps
     }
 
     /// Creates the session for another request on this connection, with the client id from its header.
@@ -65,6 +78,7 @@ impl<C: Caller> Session<C> {
             share_sessions: self.share_sessions.clone(),
             groups: self.groups.clone(),
             gap_notices: self.gap_notices.clone(),
+            stamps: self.stamps.clone(),
             memory_guards: Mutex::default(),
         }
     }

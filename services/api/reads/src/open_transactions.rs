@@ -10,13 +10,12 @@ use meridian_wire::v1;
 /// Whether a failover domain ends the lane's open transactions even if its origin never returns. Readers then wait,
 /// because a skip would split a transaction.
 pub fn awaits_domain(catalog: &Catalog, lane: Lane) -> bool {
-    let Some(domain) = catalog.domain_of(lane.stream) else { return false };
+    let Some(domain) = catalog.domain_of_home_stream(lane.stream) else { return false };
     let cuts = catalog.homes().cut_lanes();
     domain.home == lane.origin
         || cuts.get(lane).is_some_and(|row| !row.undecided.is_empty())
-        // Readers of a home stream stop at the cut, and the survivors have the markers that it did not list as missing.
-        || (catalog.homes().get(lane.stream).is_some()
-            && cuts.last_cut(domain.tenant).is_some_and(|cut| cut.listed_origins.contains(&lane.origin)))
+        // Readers stop at the cut, and the survivors have the markers that it did not list as missing.
+        || cuts.last_cut(domain.tenant).is_some_and(|cut| cut.listed_origins.contains(&lane.origin))
 }
 
 /// Returns a tenant's open transactions in this node's replica of a shard. Blocks on disk I/O.

@@ -87,12 +87,8 @@ impl OrderedStreamState {
         let extents =
             self.read_router.reachable_lane_extents(self.stream, shards, None, Duration::ZERO).await?;
         let lanes = extents.responses.iter().flatten();
-        // This node may learn of a transaction's outcome before the node that stores the lane.
-        let stable = |extent| self.read_router.transaction_blocking_offset(extent);
         Ok(lanes
-            .map(|extent| {
-                (extent.lane.origin, extent.lane.partition, stable(extent).unwrap_or(extent.end_offset))
-            })
+            .map(|extent| (extent.lane.origin, extent.lane.partition, extent.last_stable_offset))
             .collect())
     }
 

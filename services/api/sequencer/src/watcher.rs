@@ -108,8 +108,6 @@ impl OrderWatcher {
         let previous = std::mem::replace(&mut self.catalog, self.sequencer.read_router.catalog().state());
         self.shards = ordered_stream_shards(&self.sequencer, &self.catalog);
         self.update_read_sources();
-        // An outcome in the catalog advances a lane's stable offset without an append.
-        self.has_missed_appends |= previous.homes().cut_lanes() != self.catalog.homes().cut_lanes();
         for (stream, home) in self.catalog.homes().iter_ordered_streams() {
             // Wake the stream if it is new, its home changed or it gained partitions, because it may have received
             // events before this node knew of the change.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use meridian_access::{ScramProof, ScramServerSignature};
+use meridian_groups::routing::BOUND_DOMAIN_TERM;
 use meridian_kafka::{
     Backend, Broker, Caller, ClusterInfo, Credentials, DomainView, GroupCoordinator, LaneOffsets, Peer,
     PublishRequest, PublishResult, QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey,
@@ -222,7 +223,7 @@ impl Caller for AuthenticatedNodeBackend {
         if self.bound_term.is_some() && self.bound_term != self.domain_term() {
             return Err(no_coordinator_error());
         }
-        self.session.call(request).await
+        BOUND_DOMAIN_TERM.scope(self.bound_term, self.session.call(request)).await
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
@@ -284,7 +285,9 @@ impl Caller for AuthenticatedNodeBackend {
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        Box::pin(self.session.send_transaction_request(request)).await
+        BOUND_DOMAIN_TERM
+            .scope(self.bound_term, Box::pin(self.session.send_transaction_request(request)))
+            .await
     }
 
     async fn lane_offsets(

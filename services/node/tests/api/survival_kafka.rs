@@ -2,9 +2,10 @@
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, CreateTopicsRequest, DeleteGroupsRequest, FindCoordinatorRequest, GroupId,
-    JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, MetadataRequest,
+    JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, MetadataRequest, OffsetFetchRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_sdk::{Client, ClientOptions};
@@ -66,6 +67,18 @@ async fn join_alone(client: &mut KafkaClient, topic: &'static str) -> JoinGroupR
     member
 }
 
+async fn stable_offset(client: &mut KafkaClient, topic: &'static str) -> i64 {
+    let topic =
+        OffsetFetchRequestTopic::default().with_name(to_topic_name(topic)).with_partition_indexes(vec![0]);
+    let request = OffsetFetchRequest::default()
+        .with_group_id(app_group())
+        .with_require_stable(true)
+        .with_topics(Some(vec![topic]));
+    let response = client.call(7, request).await;
+    assert_eq!((response.error_code, response.topics[0].partitions[0].error_code), (0, 0));
+    response.topics[0].partitions[0].committed_offset
+}
+
 async fn heartbeat(client: &mut KafkaClient, member: &JoinGroupResponse) -> i16 {
     retry_while_not_coordinator(async || send_heartbeat(client, member).await).await
 }
@@ -77,6 +90,7 @@ async fn member_keeps_its_generation_in_a_move_and_does_not_return_with_the_old_
     let address = nodes[0].config.listen.client.to_string();
     let member = join_alone(&mut ap, "orders").await;
     let (id, generation) = (&member.member_id, member.generation_id);
+    assert_eq!(stable_offset(&mut ap, "orders").await, -1, "`auto.offset.reset` applies");
 
     survive(&address, "eu").await;
     for client in [&mut eu, &mut us, &mut ap] {
@@ -126,12 +140,23 @@ async fn members_in_all_regions_form_one_group() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_on_an_excluded_stream_stays_in_its_region() {
     simulate!();
-    let (_nodes, mut clients) = Box::pin(start_domain(Some("logs"))).await;
+    let (mut nodes, mut clients) = Box::pin(start_domain(Some("logs"))).await;
     for client in &mut clients {
         let member = join_alone(client, "logs").await;
         assert_eq!(commit(client, "logs", &member.member_id, member.generation_id).await, 0);
         assert_eq!(visible_members(client).await, 1);
+        assert_eq!(
+            join_group(client, "orders").await.error_code,
+            ResponseError::InconsistentGroupProtocol.code()
+        );
     }
+    for index in [0, 2] {
+        nodes[index].request_stop();
+    }
+    for index in [0, 2] {
+        nodes[index].wait_stopped().await;
+    }
+    assert!(stable_offset(&mut clients[1], "logs").await >= 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

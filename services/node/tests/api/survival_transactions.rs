@@ -156,12 +156,16 @@ impl<'a> Producer<'a> {
         retry(self.node, commit).await.unwrap();
     }
 
-    async fn end(&self, commits: bool) -> Result<(), ResponseError> {
-        let request = EndTxnRequest::default()
+    fn end_request(&self, commits: bool) -> EndTxnRequest {
+        EndTxnRequest::default()
             .with_transactional_id(self.name.clone())
             .with_producer_id(self.id)
             .with_producer_epoch(self.epoch)
-            .with_committed(commits);
+            .with_committed(commits)
+    }
+
+    async fn end(&self, commits: bool) -> Result<(), ResponseError> {
+        let request = self.end_request(commits);
         retry(self.node, async |client: &mut KafkaClient| client.call(3, request.clone()).await.error_code)
             .await
     }
@@ -269,21 +273,39 @@ async fn id_fences_across_regions_and_moves_and_excluded_streams_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn open_transaction_of_an_ordered_stream_must_abort_after_a_move() {
+async fn transaction_can_read_an_ordered_stream_but_not_write_to_it() {
     simulate!();
     let nodes = start(true).await;
+    let (us, ap) = (&nodes[0], &nodes[2]);
+    make_home(us).await;
+    us.create_stream("output", 1).await;
+    let producer = Producer::init(ap, "processor").await;
+    assert_eq!(producer.add(STREAM).await, Err(ResponseError::PolicyViolation));
+    producer.add("output").await.unwrap();
+    producer.send_offset(0).await;
+    producer.end(true).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_request_from_another_region_does_not_end_the_next_transaction() {
+    simulate!();
+    let nodes = start(false).await;
     let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
     make_home(us).await;
-    let mut zombie = Producer::init(ap, "processor").await;
-    zombie.send(90).await;
     let mut producer = Producer::init(ap, "processor").await;
-    producer.commit(1).await;
-    Box::pin(assert_committed(&nodes, &[1])).await;
-    producer.send(91).await;
-    make_home(eu).await;
-    assert_eq!(producer.end(true).await, Err(ResponseError::UnknownProducerId));
-    assert!(zombie.produce(92).await.is_err());
+    producer.send(90).await;
+    producer.send_offset(0).await;
+    producer.node = eu;
+    producer.send_offset(1).await;
     producer.end(false).await.unwrap();
-    Producer::init(ap, "processor").await.commit(2).await;
+    producer.send(1).await;
+    producer.send_offset(2).await;
+    for _ in 0..2 {
+        let delayed = KafkaClient::connect(ap).await.call(3, producer.end_request(false)).await;
+        assert_eq!(delayed.error_code, ResponseError::CoordinatorLoadInProgress.code());
+    }
+    producer.commit(2).await;
+    set_survival(eu, None).await.unwrap();
+    assert_eq!(stable_offset(us).await, 2);
     Box::pin(assert_committed(&nodes, &[1, 2])).await;
 }

@@ -1,19 +1,14 @@
 //! The bank's additional steps and rules under `--survive region`.
 
-use std::time::Duration;
-
 use kafka_protocol::ResponseError::{
     FencedInstanceId, IllegalGeneration, RebalanceInProgress, UnknownMemberId,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::history::{Ledger, Outcome};
-use super::{Bank, END_MARKER_PREFIX};
+use super::Bank;
+use super::history::Outcome;
 use crate::kafka::{Error, Producer, TopicPartition};
 use crate::violation::Invariant;
-
-const ORDERING_TIMEOUT: Duration = Duration::from_secs(30);
-const REREAD_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Bank<'_> {
     pub(super) fn report(&self, invariant: Invariant, detail: String) {
@@ -35,7 +30,7 @@ impl Bank<'_> {
             && !error.is_retriable()
     }
 
-    /// A transaction on home streams may fail only if it times out, or if its consumer loses its membership.
+    /// A transaction may fail only if it times out, or if its consumer loses its membership.
     pub(super) fn check_error(&self, producer: &Producer<'_>, started_at: Instant, error: &Error) {
         let is_excused = self.context.has_clock_jumps()
             || started_at.elapsed() >= producer.transaction_timeout()
@@ -43,7 +38,7 @@ impl Bank<'_> {
                 error,
                 Error::Broker(FencedInstanceId | IllegalGeneration | RebalanceInProgress | UnknownMemberId)
             );
-        if self.is_home() && self.is_final_refusal(producer, error) && !is_excused {
+        if self.is_final_refusal(producer, error) && !is_excused {
             let (region, age) = (producer.region(), started_at.elapsed());
             let detail =
                 format!("a transaction of {} in {region} failed after {age:.1?}: {error}", producer.name);
@@ -65,25 +60,5 @@ impl Bank<'_> {
             self.report(Invariant::ReplacedProducersAreFenced, detail);
         }
         Ok(Outcome::Abandoned)
-    }
-
-    /// No marker can follow the transfers in a lost region's lanes, so they get some time to be ordered.
-    pub(super) async fn read_ordered_ledgers(&self) -> Vec<Ledger> {
-        let (deadline, mut attempt) = (Instant::now() + ORDERING_TIMEOUT, 0);
-        loop {
-            attempt += 1;
-            let mut markers = Vec::new();
-            // The producers share an id, so they would fence each other if they ran at once.
-            for region in self.context.live_regions() {
-                let marker = format!("{END_MARKER_PREFIX}{region} {attempt}");
-                markers.push((self.write_marker(region, &marker).await, marker));
-            }
-            let ledgers = self.read_regions(&markers).await;
-            if Instant::now() >= deadline || self.history.borrow().check(&ledgers).is_empty() {
-                return ledgers;
-            }
-            self.context.count("bank: end marker written again");
-            sleep(REREAD_INTERVAL).await;
-        }
     }
 }

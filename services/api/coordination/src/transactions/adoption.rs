@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::TenantId;
 use meridian_wire::v1::stored_transaction::State;
-use meridian_wire::v1::{Lane, StoredTransaction, TransactionTableVersion};
+use meridian_wire::v1::{StoredTransaction, TransactionTableVersion};
 
 use super::{TRANSACTION_KEY_PREFIX, TransactionKey, TransactionTable, transaction_row_key};
 use crate::group::CurrentTime;
@@ -93,13 +93,15 @@ impl TransactionTable {
         self.unwritten_rows.push(row);
     }
 
-    /// Remembers the selected lanes of a transaction that fences its producer. Its completion writes the row.
-    pub fn remember_fenced_lanes(&mut self, key: &TransactionKey, is_selected: impl Fn(&Lane) -> bool) {
-        if let Some(row) = self.transactions_by_key.get_mut(key).filter(|row| row.fences) {
-            row.fenced_lanes.extend(row.lanes.iter().copied().filter(is_selected));
-            row.fenced_lanes.sort_by_key(|lane| (lane.stream_id, lane.partition));
-            row.fenced_lanes.dedup_by_key(|lane| (lane.stream_id, lane.partition));
+    /// Stores the tenant's `closing_revision`. Returns whether the groups have the positions of all its commits.
+    pub fn close(&mut self, tenant: TenantId, revision: u64) -> bool {
+        let version = self.versions.entry(tenant).or_default();
+        if version.closing_revision < revision {
+            version.closing_revision = revision;
+            self.rewrite_version(tenant);
         }
+        self.tenant_transactions(tenant)
+            .all(|row| row.state() != State::Committing || row.positions.is_empty())
     }
 
     pub fn stage(&self, key: &TransactionKey) -> Option<CompletionStage> {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_reads::confirmation::{Unconfirmed, confirm_batch, confirm_rows, needs_confirmation};
+use meridian_reads::confirmation::{Unconfirmed, confirm_batch, needs_confirmation};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_by_region};
 use meridian_shard::{PublishAck, PublishRejection};
 use meridian_types::StreamId;
@@ -44,16 +44,7 @@ pub(crate) async fn confirm_reply(
         return Ok(Vec::new());
     };
     let frame = gateway.frame_position(ack);
-    let domain = gateway.catalog().state().domain_of(sent.stream).cloned();
-    let is_ordered = gateway.catalog().state().homes().home_of_ordered_stream(sent.stream).is_some();
-    match domain.filter(|_| is_ordered && sent.is_transactional) {
-        // The batch would survive in any region's lane, but only the home's lane gets the transaction's marker.
-        Some(domain) => {
-            confirm_rows(gateway.reads(), domain.tenant, domain.term, (frame.shard, frame.seq), deadline)
-                .await?;
-        }
-        None => confirm_batch(gateway.reads(), ack.lane, ack.base_offset, ack.seq, deadline).await?,
-    }
+    confirm_batch(gateway.reads(), ack.lane, ack.base_offset, ack.seq, deadline).await?;
     let (mut known_regions, min_regions) = (gateway.regions_with_receipt(frame), sent.min_regions);
     let mut regions = gateway.regions_storing_frame_with(frame, &known_regions);
     if regions.len() < min_regions as usize {

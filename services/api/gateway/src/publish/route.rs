@@ -21,8 +21,6 @@ pub(crate) enum HomeRoute {
     LeaseExpired,
 }
 
-/// Returns the route of any batch of a home stream, or of a transactional batch of another stream. In a failover domain,
-/// the latter goes to the domain's home, because only a lane's own region can write its markers.
 pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
     let catalog = gateway.catalog().state();
     let has_fence = !NodeMutant::NoWriteFence.is_enabled();
@@ -34,16 +32,7 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
             HomeRoute::Remote(home.origin.region)
         }
         Some(home) if has_lease_expired(gateway, stream, home) => HomeRoute::LeaseExpired,
-        Some(_) => HomeRoute::Local,
-        None => match catalog.domain_of(stream) {
-            Some(domain) if domain.pending_move.is_some() || catalog.origin_has_ended(domain.home) => {
-                HomeRoute::PausedForMove
-            }
-            Some(domain) if domain.home != gateway.shard_host().local_origin() => {
-                HomeRoute::Remote(domain.home.region)
-            }
-            _ => HomeRoute::Local,
-        },
+        _ => HomeRoute::Local,
     }
 }
 
@@ -73,9 +62,6 @@ fn stream_and_region_names(gateway: &Gateway, stream: StreamId, region: RegionId
 /// Rewords a NOT_LEADER error if the cause is a moving or unreachable home region, rather than an election in this
 /// region.
 pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error: ApiError) -> ApiError {
-    if gateway.catalog().state().homes().get(stream).is_none() {
-        return error;
-    }
     let message = match home_route(gateway, stream) {
         HomeRoute::Local => return error,
         HomeRoute::PausedForMove => {

@@ -23,8 +23,6 @@ pub struct SentBatchInfo {
     pub batch_bytes: usize,
     /// Number of regions that must store the batch before it is acknowledged.
     pub min_regions: u32,
-    /// Whether the batch has events of a transaction. False for a marker.
-    pub is_transactional: bool,
     received_at: Instant,
     /// The batch's encoded bytes, kept only if tracing is enabled.
     batch_for_tracing: Option<Bytes>,
@@ -44,7 +42,6 @@ impl SentBatchInfo {
             event_count: info.event_count,
             batch_bytes: batch.len(),
             min_regions: 1,
-            is_transactional: has_transactional_events(batch),
             received_at,
             batch_for_tracing: traces.map(|_| batch.clone()),
         }

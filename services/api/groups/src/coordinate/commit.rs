@@ -70,6 +70,7 @@ impl GroupRequestContext<'_> {
     pub(super) async fn commit_transactional(
         &self,
         request: &v1::CommitRequest,
+        leader_epoch: u32,
     ) -> Result<v1::CommitResponse, ApiError> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
@@ -82,6 +83,16 @@ impl GroupRequestContext<'_> {
             }
             let (group, existed) =
                 self.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
+            if self.is_covered() && leader_epoch < group.transaction_leader_epoch {
+                return Err(ApiError::new(
+                    Reason::NotReady,
+                    "the transaction's coordinator has been replaced",
+                ));
+            }
+            let raises_epoch = self.is_covered() && leader_epoch > group.transaction_leader_epoch;
+            if raises_epoch {
+                group.transaction_leader_epoch = leader_epoch;
+            }
             if check_offset_metadata_size(group, &metadata).is_err() {
                 metadata.clear();
             }
@@ -96,7 +107,7 @@ impl GroupRequestContext<'_> {
                 .iter()
                 .filter_map(|partition| group.positions_row(&self.id, *partition))
                 .collect();
-            if !existed {
+            if !existed || raises_epoch {
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);

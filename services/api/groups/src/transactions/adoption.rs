@@ -4,15 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use meridian_batch::TransactionMarker;
 use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix};
 use meridian_coordination::transactions::adoption::{merge_tables, tenant_key_prefix, version_key};
 use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TransactionTable};
 use meridian_metadata::catalog::{Catalog, CatalogChange, DomainChange, FailoverDomain};
 use meridian_reads::log_ends::{replicas_at, scan_rows_on};
-use meridian_types::{
-    Lane, NodeId, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, ShardId, StreamId, TenantId,
-};
+use meridian_types::{Lane, NodeId, Offset, Origin, ProducerId, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 use parking_lot::Mutex;
 use v1::stored_transaction::State;
@@ -21,7 +18,7 @@ use v1::{StoredTransaction, TransactionTableVersion};
 use super::journal::is_excluded;
 use super::markers::{bounded_marker, write_markers};
 use super::role::{Role, coordinator_id};
-use super::{check_not_aborted_by_home_move, home_terms, is_ordered};
+use super::{check_not_aborted_by_home_move, home_terms};
 use crate::domain::earlier_logs;
 use crate::errors::commit_error_to_api;
 use crate::lookup::wait_until_commits_applied;
@@ -47,18 +44,18 @@ pub(super) async fn follow_domain(
         let rows = if current.is_active_in(local) {
             let rows = Box::pin(read_latest_table(manager, coordinator, &catalog, current)).await?;
             Box::pin(abort_hanging_transactions(manager, &catalog, current, &rows)).await?;
-            write_markers(manager, fencing_markers(&rows, local)).await?;
             rows
         } else if started.is_none() && has_home_adopted(manager, &catalog, last).await? {
             Vec::new()
         } else {
             return Ok(());
         };
-        let version = TransactionTableVersion { revision: last.term, is_sealed: false };
+        let version = TransactionTableVersion { revision: last.term, ..Default::default() };
         manager
             .update_transactions(coordinator, table, |table, now| table.replace(tenant, rows, version, now));
     } else if let Some(domain) = domain.filter(|domain| !domain.has_started() && revision < domain.revision) {
-        let version = TransactionTableVersion { revision: domain.revision, is_sealed: true };
+        let version =
+            TransactionTableVersion { revision: domain.revision, is_sealed: true, closing_revision: 0 };
         manager.update_transactions(coordinator, table, |table, now| {
             let rows = table.rows(tenant);
             table.replace(tenant, rows, version, now);
@@ -66,8 +63,31 @@ pub(super) async fn follow_domain(
     } else if let Some(domain) = domain {
         let outcomes = outcomes_to_record(manager, table, domain);
         record_outcomes(manager, &catalog, domain, |_, producer| outcomes.get(&producer).copied()).await?;
+        if domain.is_closing && catalog.homes().cut_lanes().undecided(tenant).next().is_none() {
+            delete_domain_if_drained(manager, coordinator, table, domain).await?;
+        }
     }
     Ok(())
+}
+
+/// The journal lacks the offsets of a domain's commits, so they must be confirmed before a forced move can rely on it.
+async fn delete_domain_if_drained(
+    manager: &GroupManager,
+    coordinator: &Arc<Coordinator>,
+    table: &Mutex<TransactionTable>,
+    domain: &FailoverDomain,
+) -> Result<(), ApiError> {
+    let (tenant, writer) = (domain.tenant, &coordinator.row_writer);
+    let (is_drained, _) = manager.update_transactions(coordinator, table, |table, _| {
+        Role::of(manager, table, tenant) == Role::Home(domain.term) && table.close(tenant, domain.revision)
+    });
+    if !is_drained {
+        return Ok(());
+    }
+    // The row stops this region's next coordinator. Any other region's needs a move, which changes the revision.
+    writer.wait_committed(writer.last_queued_ticket()).await.map_err(commit_error_to_api)?;
+    let change = CatalogChange::from_domain_change(tenant, Some(domain.revision), DomainChange::Delete(true));
+    Box::pin(manager.gateway().propose_change(change)).await.map(drop)
 }
 
 fn outcomes_to_record(
@@ -133,31 +153,6 @@ async fn abort_hanging_transactions(
     write_markers(manager, markers).await
 }
 
-/// Returns the markers that fence earlier epochs in the home's lanes of ordered streams. Unlike the lanes of a home
-/// stream, these know nothing of their predecessors.
-fn fencing_markers(rows: &[StoredTransaction], origin: Origin) -> Vec<(Lane, TransactionMarker)> {
-    let mut markers = Vec::new();
-    for row in rows {
-        let producer = row.producer.unwrap_or_default();
-        // Stay below the epoch that a client holds.
-        let Ok(epoch @ 1..) = i16::try_from(producer.epoch - i32::from(!row.fences)) else { continue };
-        let marker = TransactionMarker {
-            producer: ProducerId(producer.id),
-            epoch: ProducerEpoch(epoch),
-            is_committed: false,
-            transaction_number: 0,
-            fences_previous_epoch: true,
-        };
-        for lane in &row.fenced_lanes {
-            markers.push((
-                Lane { stream: StreamId(lane.stream_id), partition: Partition(lane.partition), origin },
-                marker,
-            ));
-        }
-    }
-    markers
-}
-
 /// Reads the table of the latest term, or merges the sealed tables of all regions. Each row is valid by itself, so a
 /// mirror may grow during the scan.
 async fn read_latest_table(
@@ -210,9 +205,8 @@ async fn read_sealed_table(
             }
         }
         row.must_abort |= row.state() == State::Open && check_not_aborted_by_home_move(catalog, row).is_err();
-        row.positions.retain_mut(|positions| {
-            positions.commit.take().is_none_or(|id| !catalog.homes().excludes_commit(&id))
-        });
+        row.positions
+            .retain(|positions| positions.commit.is_none_or(|id| !catalog.homes().excludes_commit(&id)));
     }
     Ok(rows)
 }
@@ -222,8 +216,6 @@ fn move_to_home(catalog: &Catalog, row: &mut StoredTransaction, home: Origin) {
         lane.origin = Some(home.into());
     }
     row.home_terms = home_terms(catalog, &row.lanes);
-    // The new home cannot recognise the retry of a batch that is in another region's lane of an ordered stream.
-    row.must_abort |= row.state() == State::Open && row.lanes.iter().any(|lane| is_ordered(catalog, lane));
 }
 
 /// Whether the last home of a deleted domain no longer needs this region's rows.

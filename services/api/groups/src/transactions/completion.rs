@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_batch::TransactionMarker;
 use meridian_coordination::group::CurrentTime;
@@ -26,7 +26,6 @@ use tokio::time::{Instant, sleep, timeout};
 use v1::ask_group_request::Ask;
 use v1::stored_transaction::State;
 
-use super::is_ordered;
 use super::journal::required_regions;
 use super::markers::{MARKER_WRITE_TIMEOUT, MAX_CONCURRENT_WRITES, write_marker};
 use super::role::{Role, coordinator_id};
@@ -96,11 +95,7 @@ impl Completion<'_> {
         let (markers, offsets) = tokio::join!(self.end_in_lanes(&ends), self.commit_offsets());
         markers.and(offsets)?;
         self.update_table(|table, now| {
-            let is_in_domain = self.role != Role::Regional;
-            table.remember_fenced_lanes(self.key, |lane| {
-                is_in_domain && is_ordered(&self.manager.catalog().state(), lane)
-            });
-            table.on_completed(self.key.clone(), is_in_domain, now);
+            table.on_completed(self.key.clone(), self.role != Role::Regional, now)
         });
         Ok(())
     }
@@ -121,10 +116,8 @@ impl Completion<'_> {
             .collect()
     }
 
-    /// Waits until no other coordinator can decide differently. Returns the ends that bound a commit's markers.
-    ///
-    /// An ordered stream's lane stays readable past a cut, where the producer's next transaction can precede this
-    /// marker. Such a commit therefore covers only what the lane had before the term ended.
+    /// Waits until no other coordinator can decide differently. In a domain, returns the ends that bound the markers,
+    /// because a lane cannot recognise a delayed marker of a transaction that another home has completed.
     async fn wait_until_decision_is_final(&self) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let (manager, tenant, mut ends) = (self.manager, self.key.0, BTreeMap::new());
         if self.role == Role::Regional {
@@ -133,22 +126,24 @@ impl Completion<'_> {
             return Ok(ends);
         }
         let catalog = manager.catalog().state();
-        let mut ordered_shards: BTreeMap<StreamId, BTreeSet<ShardId>> = BTreeMap::new();
+        let mut shards: BTreeMap<StreamId, BTreeSet<ShardId>> = BTreeMap::new();
         for lane in self.local_lanes() {
             manager.check_knows_stream(&catalog, lane.stream)?;
-            if self.is_commit() && catalog.homes().home_of_ordered_stream(lane.stream).is_some() {
-                ordered_shards.entry(lane.stream).or_default().extend(catalog.shard_of(lane));
-                ends.insert(lane, Offset::ZERO);
+            let Some(row) = catalog.stream(lane.stream) else { continue };
+            if lane.partition.0 >= row.settings.partitions {
+                return Err(manager.not_ready_error());
             }
+            shards.entry(lane.stream).or_default().extend(catalog.shard_of(lane));
+            ends.insert(lane, Offset::ZERO);
         }
-        for (stream, shards) in ordered_shards {
-            let extents = Box::pin(manager.reads().leader_confirmed_extents(stream, shards)).await?;
-            ends.extend(extents.iter().map(|extent| (extent.lane, extent.end_offset)));
+        let mut queries = Vec::new();
+        for (stream, shards) in shards {
+            queries.push(manager.reads().leader_confirmed_extents(stream, shards));
         }
-        // The abort of a transaction without an id has written no row that could be confirmed.
-        if !ends.is_empty() || self.key.1.is_empty() {
-            self.update_table(|table, _| table.rewrite_version(tenant));
-        }
+        let extents = try_join_all(queries).await?;
+        ends.extend(extents.iter().flatten().map(|extent| (extent.lane, extent.end_offset)));
+        // This proves that no successor had begun the producer's next transaction before these ends.
+        self.update_table(|table, _| table.rewrite_version(tenant));
         confirm_queued_rows(manager, self.coordinator, &coordinator_id(tenant), self.role.term()).await?;
         Ok(ends)
     }
@@ -224,7 +219,14 @@ impl Completion<'_> {
     async fn commit_offsets(&self) -> Result<(), Interrupted> {
         let mut writes = Vec::new();
         for positions in self.transaction.positions.iter().filter(|_| self.is_commit()) {
-            let commit = move || self.manager.commit_group_positions(self.key.0, positions, self.role.term());
+            let commit = move || {
+                self.manager.commit_group_positions(
+                    self.key.0,
+                    positions,
+                    self.role.term(),
+                    self.coordinator.epoch.0,
+                )
+            };
             writes.push(self.retry(commit).boxed());
         }
         run_all(writes).await.map(drop)
@@ -294,6 +296,7 @@ impl GroupManager {
         tenant: TenantId,
         positions: &v1::TransactionPositions,
         term: Option<u64>,
+        transaction_leader_epoch: u32,
     ) -> Result<(), ApiError> {
         let Some(stream) = positions.lanes.first().and_then(|first| Some(StreamId(first.lane?.stream_id)))
         else {
@@ -305,8 +308,11 @@ impl GroupManager {
             return self.check_knows_stream(&catalog, stream);
         }
         let send = |operation| {
-            let request =
-                v1::AskGroupRequest { transaction_term: term, ..build_coordinator_request(&id, operation) };
+            let request = v1::AskGroupRequest {
+                transaction_term: term,
+                transaction_leader_epoch,
+                ..build_coordinator_request(&id, operation)
+            };
             Box::pin(self.send_to_coordinator(&id, request))
         };
         if positions.commit.is_some() {

@@ -15,7 +15,7 @@ use crate::manager::GroupManager;
 /// Whether `origin` has sealed its transactions for the domain's first move.
 ///
 /// # Errors
-/// PLACEMENT_REFUSED if an unfinished transaction uses an excluded stream, in which the home could not complete it.
+/// PLACEMENT_REFUSED if an unfinished transaction uses a stream in which the home could not complete it.
 pub async fn is_sealed(
     manager: &GroupManager,
     catalog: &Catalog,
@@ -32,12 +32,12 @@ pub async fn is_sealed(
         return Ok(false);
     }
     for row in read_transactions(manager, domain.tenant, log).await? {
-        check_no_excluded_stream(catalog, domain, &row.id, &row.lanes, &row.positions)?;
+        check_streams_move_with_domain(catalog, domain, &row.id, &row.lanes, &row.positions)?;
     }
     Ok(true)
 }
 
-pub(super) fn check_no_excluded_stream(
+pub(super) fn check_streams_move_with_domain(
     catalog: &Catalog,
     domain: &FailoverDomain,
     transactional_id: &str,
@@ -45,19 +45,25 @@ pub(super) fn check_no_excluded_stream(
     positions: &[v1::TransactionPositions],
 ) -> Result<(), ApiError> {
     let inputs = positions.iter().filter_map(|positions| positions.lanes.first()?.lane);
-    let streams = lanes.iter().copied().chain(inputs).map(|lane| StreamId(lane.stream_id));
-    let excluded =
-        streams.filter(|id| domain.excluded_streams.contains(id)).find_map(|id| catalog.stream(id));
-    let Some(stream) = excluded else { return Ok(()) };
+    let stream_of = |lane: v1::Lane| catalog.stream(StreamId(lane.stream_id));
+    let mut outputs = lanes.iter().copied().filter_map(stream_of);
+    let mut streams = outputs.clone().chain(inputs.filter_map(stream_of));
+    let problem = if let Some(row) = streams.find(|row| domain.excluded_streams.contains(&row.id)) {
+        format!("uses the excluded stream {}", row.name)
+    } else if let Some(row) = outputs.find(|row| catalog.homes().home_of_ordered_stream(row.id).is_some()) {
+        format!("writes to the ordered stream {}", row.name)
+    } else {
+        return Ok(());
+    };
     let message = format!(
-        "the transaction of {transactional_id:?} uses stream {}, which is excluded from its tenant's `--survive region`, \
-         so a failover could split it; use a covered stream, or move the application to another tenant",
-        stream.name
+        "the transaction of {transactional_id:?} {problem}, so `--survive region` cannot keep it whole; use a covered \
+         home stream, or move the application to another tenant"
     );
     Err(ApiError::new(Reason::PlacementRefused, message))
 }
 
-/// Returns the open transactions in the covered lanes of `origins`, each with an end up to which the list is complete.
+/// Returns the open transactions in the home streams' lanes of `origins`, each with an end up to which the list is
+/// complete.
 async fn open_transactions(
     manager: &GroupManager,
     catalog: &Catalog,
@@ -66,7 +72,7 @@ async fn open_transactions(
     replicas: &BTreeMap<ShardId, NodeId>,
 ) -> Result<Vec<(OpenInLane, u64)>, ApiError> {
     let mut lane_by_shard: BTreeMap<ShardId, Lane> = BTreeMap::new();
-    for row in catalog.streams_of(tenant, None).filter(|row| catalog.domain_of(row.id).is_some()) {
+    for (row, _) in catalog.home_streams_of_domain(tenant) {
         for partition in (0..row.settings.partitions).map(Partition) {
             let lanes = origins.iter().map(|&origin| Lane { stream: row.id, partition, origin });
             lane_by_shard.extend(lanes.filter_map(|lane| Some((catalog.shard_of(lane)?, lane))));
@@ -84,7 +90,7 @@ async fn open_transactions(
         };
         for open in response.open_transactions {
             let lane = Lane::try_from(&open.lane.unwrap_or_default())?;
-            if catalog.domain_of(lane.stream).is_some() {
+            if catalog.domain_of_home_stream(lane.stream).is_some() {
                 transactions.push(((lane, ProducerId(open.producer_id), Offset(open.first)), open.lane_end));
             }
         }

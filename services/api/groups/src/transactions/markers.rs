@@ -34,6 +34,11 @@ pub(super) async fn write_marker(
     };
     let is_covered = catalog.domain_of(lane.stream).is_some();
     let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + MARKER_WRITE_TIMEOUT };
+    let number = marker.transaction_number;
+    // A fencing marker must end every batch before it. It needs no bound, because a lane rejects it once it is outdated.
+    if marker.fences_previous_epoch {
+        marker.transaction_number = number.max(0);
+    }
     loop {
         let batch = gateway.build_transaction_marker_batch(row, lane.partition, marker, ack_policy)?;
         let mut queued = gateway.enqueue_batch(batch).await?;
@@ -48,17 +53,13 @@ pub(super) async fn write_marker(
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) => {}
             written => return written.map(|_| frame),
         }
-        // A marker without a number was meant for earlier epochs only, and would end the current transaction.
-        if marker.transaction_number == 0 {
-            return Ok(None);
-        }
         // The lane already has this producer epoch or a later one, so it did not store the marker that fences the
         // previous epoch. End the lane's open transaction with a non-fencing marker instead.
-        marker.fences_previous_epoch = false;
+        (marker.fences_previous_epoch, marker.transaction_number) = (false, number);
     }
 }
 
-/// Returns a marker for the producer's batches before `end`. It never affects a later transaction, however late it is.
+/// Returns a marker for the producer's transaction that starts before `end`. It never affects a later one.
 pub(super) fn bounded_marker(producer: ProducerId, is_committed: bool, end: Offset) -> TransactionMarker {
     TransactionMarker {
         producer,
@@ -88,7 +89,7 @@ fn missing_marker(
         None => {
             let tenant = catalog.stream(lane.stream)?.tenant;
             let domain = catalog.homes().domain(tenant).filter(|domain| domain.has_started())?;
-            if domain.home == lane.origin && !domain.excluded_streams.contains(&lane.stream) {
+            if domain.home == lane.origin && catalog.domain_of_home_stream(lane.stream).is_some() {
                 return None;
             }
             // The batches are past the cut, or in a stream that no transaction may add.

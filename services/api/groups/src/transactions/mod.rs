@@ -33,7 +33,7 @@ use v1::transaction_request::Ask as Operation;
 use v1::transaction_response::Refusal;
 
 use self::completion::{complete_transaction, unconfirmed_commit_error};
-use self::cut::check_no_excluded_stream;
+use self::cut::check_streams_move_with_domain;
 use self::journal::{describe_commit, required_regions, settle_waiting_commit};
 use self::role::{Role, coordinator_id};
 use super::errors::{commit_error_to_api, home_unavailable_error};
@@ -77,10 +77,6 @@ fn check_not_aborted_by_home_move(
         stream.name
     );
     Err(ApiError::new(Reason::PlacementRefused, message))
-}
-
-fn is_ordered(catalog: &Catalog, lane: &v1::Lane) -> bool {
-    catalog.homes().home_of_ordered_stream(StreamId(lane.stream_id)).is_some()
 }
 
 /// Returns the current terms of the home streams among `lanes`.
@@ -130,10 +126,11 @@ impl GroupManager {
         }
         let (catalog, mut request) = (self.catalog().state(), request.clone());
         let local: Option<v1::Origin> = Some(self.shard_host().local_origin().into());
+        request.stamp = request.stamp.filter(|_| role != Role::Regional);
         match &mut request.ask {
             Some(Operation::Add(add)) => {
                 if let Some(domain) = catalog.homes().domain(tenant) {
-                    check_no_excluded_stream(&catalog, domain, &key.1, &add.lanes, &add.positions)?;
+                    check_streams_move_with_domain(&catalog, domain, &key.1, &add.lanes, &add.positions)?;
                     add.lanes.iter_mut().for_each(|lane| lane.origin = local);
                 }
                 add.home_terms = home_terms(&catalog, &add.lanes);
@@ -175,6 +172,13 @@ impl GroupManager {
                         "the transaction changed during its commit; repeat the commit",
                     ));
                 }
+                if decided.is_some_and(|stored| !stored.positions.is_empty())
+                    && let Some(domain) = catalog.homes().domain(tenant)
+                    && domain.revision <= table.version(tenant).closing_revision
+                {
+                    let message = "`--survive region` is being switched off; repeat the commit";
+                    return Err(ApiError::new(Reason::NotReady, message));
+                }
                 let record = decided.and(record.take());
                 let response = table.handle_request(tenant, &request, now);
                 if let Some(record) = record.filter(|_| response.refusal() == Refusal::Unspecified) {
@@ -202,7 +206,8 @@ impl GroupManager {
             };
             let _ = tokio::time::timeout_at(deadline, completion).await;
             if is_readable() {
-                return Ok(v1::TransactionResponse { is_confirmed: true, ..response });
+                // To a replaced coordinator, the end of a later transaction looks like a retry.
+                return Ok(v1::TransactionResponse { is_confirmed: write_ticket.is_some(), ..response });
             }
             if !is_end_accepted {
                 let (repeated, ticket) = apply_request();

@@ -3,7 +3,7 @@
 //!
 //! A proxy member sends each heartbeat with the credentials of a Kafka member that is allowed to read the stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -452,6 +452,16 @@ impl<C: Caller> Group<C> {
     /// Whether any member reads the stream.
     pub fn reads_stream(&self, stream: StreamId) -> bool {
         self.state.lock().member_contexts.values().any(|context| context.streams.contains_key(&stream))
+    }
+
+    /// Whether no member reads any other stream.
+    pub fn reads_only(&self, streams: &BTreeSet<StreamId>) -> bool {
+        let state = self.state.lock();
+        state
+            .member_contexts
+            .values()
+            .flat_map(|context| context.streams.keys())
+            .all(|id| streams.contains(id))
     }
 
     /// Returns the streams that a member reads, or `None` if the member is unknown.

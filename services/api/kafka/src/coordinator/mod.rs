@@ -23,6 +23,7 @@ use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
+use crate::stamps::StampCounter;
 use crate::{error_codes, group_ids};
 use group::{Group, ProtocolMembership};
 use membership::GroupsSharingId;
@@ -80,6 +81,7 @@ pub(crate) struct GroupRegistry<C: Caller> {
     /// The topics that match members' subscription patterns.
     pub pattern_cache: PatternCache,
     pub share_groups: Arc<ShareGroups<C>>,
+    pub stamp_counter: Arc<StampCounter>,
 }
 
 impl<C: Caller> Default for GroupRegistry<C> {
@@ -94,6 +96,7 @@ impl<C: Caller> Default for GroupRegistry<C> {
             memory_used_bytes,
             pattern_cache: PatternCache::default(),
             share_groups,
+            stamp_counter: Arc::default(),
         }
     }
 }

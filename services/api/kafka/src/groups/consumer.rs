@@ -22,7 +22,7 @@ use meridian_coordination::kafka::modern::{
 use uuid::Uuid;
 
 use super::aliases::RedundantAliases;
-use super::{copy_to_arc_str, partitions_by_topic, permissions, str_bytes};
+use super::{copy_to_arc_str, partitions_by_topic, permissions, routing, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::ProtocolMembership;
@@ -133,6 +133,10 @@ async fn handle_heartbeat<C: Caller>(
         topic_names.iter().chain(pattern_match.iter().flat_map(|pattern_match| &*pattern_match.topic_names));
     let all_topics: Vec<&str> = all_topics.map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, member, &all_topics).await?;
+    routing::check_member_streams(session, &name, &context).map_err(|error| match error {
+        ResponseError::InconsistentGroupProtocol => invalid_request_error(routing::MIXED_GROUP_MESSAGE),
+        error => error.into(),
+    })?;
     let caller = session.caller();
     let (mut topics, mut readable_topics) = (Vec::new(), HashSet::new());
     for name in all_topics {

@@ -25,7 +25,7 @@ use super::str_bytes;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::ProtocolMembership;
 use crate::session::Session;
-use crate::topic::names::Topic;
+use crate::topic::names::{self, Topic};
 use crate::topic::{find, internal};
 use crate::{Caller, StreamView, error_codes, transactions};
 
@@ -182,7 +182,7 @@ async fn fetch_offsets<C: Caller>(
     }
     // Look for pending transactions before reading the offsets, so that the offsets reflect any transaction that ends
     // between the two steps.
-    let unstable_lanes = match require_stable {
+    let unstable_lanes = match require_stable && !are_all_excluded(caller, requested_topics.as_deref()) {
         true => transactions::lanes_with_pending_commits(caller, name.name.as_str())
             .await
             .map_err(|error| error_codes::to_kafka_group_error(&error))?,
@@ -246,6 +246,19 @@ async fn fetch_offsets<C: Caller>(
     Ok(offsets.collect())
 }
 
+/// Whether a started failover domain excludes all the topics. No transaction can then hold their offsets, and their
+/// consumers must not depend on the domain's home.
+fn are_all_excluded<C: Caller>(caller: &C, topics: Option<&[RequestedTopic]>) -> bool {
+    let domain = caller.failover_domain().filter(|_| caller.domain_term() > Some(0));
+    domain.zip(topics).is_some_and(|(domain, topics)| {
+        topics.iter().all(|topic| {
+            names::resolve_topic_name(&topic.name, |stream| caller.cached_stream(stream)).is_some_and(
+                |topic| topic.is_internal() || domain.excluded_streams.contains(&topic.stream().id),
+            )
+        })
+    })
+}
+
 /// Whether an open transaction is about to change a group's offset in a topic's lane.
 fn has_pending_offset_commit(topic: &Topic, lane: Lane, unstable_lanes: &[Lane]) -> bool {
     !unstable_lanes.is_empty()
@@ -256,14 +269,19 @@ fn has_pending_offset_commit(topic: &Topic, lane: Lane, unstable_lanes: &[Lane])
 /// `auto.offset.reset`.
 ///
 /// No lane is omitted for a global group. Otherwise, if a lane was empty until a failover, a client with
-/// `auto.offset.reset=latest` would skip that lane's first events.
+/// `auto.offset.reset=latest` would skip that lane's first events. This does not apply in a failover domain, whose
+/// groups are all global, and whose topics are the same in all regions.
 async fn resume_offsets<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
     name: &GroupName,
 ) -> Result<BTreeMap<Lane, v1::CommittedLane>, ApiError> {
     let group = get_consumer_group(caller, stream.name.as_str(), &name.name).await?;
-    let Some(global_group) = group.as_ref().filter(|group| group.scope() == v1::GroupScope::Global) else {
+    let is_covered =
+        caller.failover_domain().is_some_and(|domain| !domain.excluded_streams.contains(&stream.id));
+    let Some(global_group) =
+        group.as_ref().filter(|group| !is_covered && group.scope() == v1::GroupScope::Global)
+    else {
         return stream.topic_positions(caller, resume_positions(group)).await;
     };
     if global_group.cursor.is_empty() {

@@ -20,7 +20,7 @@ use meridian_coordination::kafka::member_attributes::MemberAttribute;
 use uuid::Uuid;
 
 use super::aliases::{RedundantAliases, topics_in_subscription};
-use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str, error_code, permissions, str_bytes};
+use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str, error_code, permissions, routing, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::{Group, ProtocolMembership};
@@ -151,6 +151,7 @@ async fn handle_join<C: Caller>(
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut context =
         permissions::authorize_member(session, &name, &join_request.identity.member_id, &topics).await?;
+    routing::check_member_streams(session, &name, &context)?;
     if *join_request.protocol_type != *CONSUMER_PROTOCOL_TYPE {
         context.attributes.insert(MemberAttribute::Protocol(join_request.protocol_type.clone()));
     }

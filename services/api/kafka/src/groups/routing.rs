@@ -1,7 +1,7 @@
 //! Decides where a group request of a tenant with a failover domain runs.
 //!
 //! The domain's home coordinates a group, unless the group reads an excluded stream. The topics and offsets of such a
-//! stream differ between regions, so its groups stay in their members' region.
+//! stream differ between regions, so its groups stay in their members' region, and must not read covered streams.
 
 use std::mem::take;
 use std::time::Instant;
@@ -16,6 +16,7 @@ use super::native_groups::{is_on_excluded_stream, list_groups_and_queues};
 use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str};
 use crate::backend::{Caller, DomainView};
 use crate::coordinator::GroupName;
+use crate::coordinator::group::MemberContext;
 use crate::error_codes;
 use crate::messages::{CodecError, codec_error, decode_message};
 use crate::session::Session;
@@ -135,8 +136,40 @@ fn topics_of_join(request: &messages::JoinGroupRequest) -> Vec<StrBytes> {
     protocol.map(|protocol| topics_in_subscription(protocol.metadata.clone())).unwrap_or_default()
 }
 
-/// Returns whether the group runs in this region. If not, removes the members that it has here from before the domain,
-/// so that they rejoin in the home.
+pub(super) const MIXED_GROUP_MESSAGE: &str = "a group cannot read both streams that `--survive region` covers and \
+     streams that it excludes; use a separate group ID for the excluded streams";
+
+/// Checks that a consumer's streams belong where its group runs, so that no two regions read a covered stream.
+///
+/// # Errors
+/// INCONSISTENT_GROUP_PROTOCOL if the group would read both excluded and covered streams.
+pub(super) fn check_member_streams<C: Caller>(
+    session: &Session<C>,
+    name: &GroupName,
+    member: &MemberContext<C>,
+) -> Result<(), ResponseError> {
+    let Some(domain) = session.caller().failover_domain() else { return Ok(()) };
+    let excluded = &domain.excluded_streams;
+    let misplaced =
+        member.streams.iter().find(|(id, _)| excluded.contains(*id) == name.domain_term.is_some());
+    let Some((_, stream)) = misplaced else { return Ok(()) };
+    // The domain was created after this request was routed.
+    if !member.streams.keys().any(|id| excluded.contains(id))
+        && !reads_excluded_stream(session, &domain, name)
+    {
+        return Err(ResponseError::NotCoordinator);
+    }
+    tracing::warn!(group = %name.name, %stream, "rejected a Kafka consumer: {MIXED_GROUP_MESSAGE}");
+    Err(ResponseError::InconsistentGroupProtocol)
+}
+
+fn reads_excluded_stream<C: Caller>(session: &Session<C>, domain: &DomainView, name: &GroupName) -> bool {
+    let groups = session.groups().active_groups(name);
+    groups.iter().any(|group| domain.excluded_streams.iter().any(|stream| group.reads_stream(*stream)))
+}
+
+/// Returns whether the group runs in this region. Removes the members from before the domain that must not stay here, so
+/// that they rejoin.
 ///
 /// # Errors
 /// This node cannot tell, so the client must look up the coordinator again.
@@ -152,17 +185,18 @@ pub(crate) async fn keep_or_release_group<C: Caller>(
         name => name?,
     };
     let membership = session.groups().load(caller, &name).await?;
-    let groups = session.groups().active_groups(&name);
-    let has_reader = groups.iter().any(|group| excluded.iter().any(|stream| group.reads_stream(*stream)));
-    if has_reader
-        || (domain.sees_excluded_streams && concerns_excluded_stream(session, domain, &name, request).await?)
-    {
-        return Ok(true);
+    let is_regional = reads_excluded_stream(session, domain, &name)
+        || (domain.sees_excluded_streams
+            && concerns_excluded_stream(session, domain, &name, request).await?);
+    for group in session.groups().active_groups(&name) {
+        if !is_regional || !group.reads_only(excluded) {
+            group.force_members_to_rejoin();
+        }
     }
-    for group in groups {
-        group.force_members_to_rejoin();
+    if !is_regional {
+        membership.save(caller).await?;
     }
-    membership.save(caller).await.map(|()| false)
+    Ok(is_regional)
 }
 
 async fn concerns_excluded_stream<C: Caller>(

@@ -59,9 +59,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
                 }
                 let positions =
                     streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
-                producer
-                    .send_operation(session.caller(), Ask::Add(Add { positions, ..Add::default() }))
-                    .await?;
+                producer.send_operation(session, Ask::Add(Add { positions, ..Add::default() })).await?;
                 if name.domain_term.is_none() {
                     return Ok(());
                 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures::FutureExt as _;
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::OwnedSemaphorePermit;
@@ -32,6 +33,8 @@ const READ_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 const CLOSE_LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum buffer space reserved for each socket read, enough for most requests.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
+/// How far to read past a request to find the end of its connection.
+const MAX_READ_AHEAD_BYTES: usize = 32 * 1024;
 /// Size of the length prefix of each request.
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// Size of the Kafka API key, the first field of a request.
@@ -138,7 +141,17 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
             let read_result = timeout(time_limit, self.read_into_new_buffer(request_len)).await;
             read_result.map_err(|_| ConnectionError::ReadTimeout(time_limit))??
         };
-        Ok(Some(RequestFrame { bytes: bytes.freeze(), memory_permit }))
+        Ok((!self.is_abandoned(&bytes)).then(|| RequestFrame { bytes: bytes.freeze(), memory_permit }))
+    }
+
+    /// Whether the request could undo what its client has done in another region since it disconnected. A node that was
+    /// frozen finds such requests in its sockets.
+    fn is_abandoned(&mut self, mut request: &[u8]) -> bool {
+        use ApiKey::{EndTxn, InitProducerId, OffsetCommit, TxnOffsetCommit};
+        let api_key = request.try_get_i16().ok().and_then(|key| ApiKey::try_from(key).ok());
+        matches!(api_key, Some(EndTxn | InitProducerId | OffsetCommit | TxnOffsetCommit))
+            && self.auth.caller().is_some_and(|caller| caller.domain_term().is_some())
+            && matches!(self.fill_buffer(MAX_READ_AHEAD_BYTES).now_or_never(), Some(Ok(false) | Err(_)))
     }
 
     /// Returns the next `len` bytes in a buffer that holds nothing else.

@@ -14,20 +14,12 @@ pub(crate) async fn init_producer_id<C: Caller>(
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    allocate_producer_id(session.caller(), version, request).await
-}
-
-pub(super) async fn allocate_producer_id<C: Caller>(
-    caller: &C,
-    version: i16,
-    request: InitProducerIdRequest,
-) -> InitProducerIdResponse {
-    let allocation = caller.call_rpc(v1::InitProducerRequest::default()).await;
+    let allocation = session.caller().call_rpc(v1::InitProducerRequest::default()).await;
     let producer = match (allocation, &request.transactional_id) {
         (Err(error), _) => Err(to_kafka_error(&error)),
         (Ok(new_producer), None) => Ok(v1::TransactionProducer { id: new_producer.id, epoch: 0 }),
         (Ok(new_producer), Some(id)) => {
-            transactions::init_transactional_producer(caller, version, (id, &request), new_producer.id).await
+            transactions::init_transactional_producer(session, version, (id, &request), new_producer.id).await
         }
     };
     let response = InitProducerIdResponse::default();

@@ -280,7 +280,8 @@ fn too_few_regions_are_reported_as_too_few_replicas() {
 async fn init_producer(backend: &FakeBackend, transactional_id: Option<&'static str>) -> (i16, i64, i16) {
     let transactional_id = transactional_id.map(|id| TransactionalId(StrBytes::from_static_str(id)));
     let request = InitProducerIdRequest::default().with_transactional_id(transactional_id);
-    let response = producer_id::allocate_producer_id(&backend.caller(), 4, request).await;
+    let session = Session::new(backend.caller(), [127, 0, 0, 1].into(), Arc::default());
+    let response = init_producer_id(&session, 4, request).await;
     (response.error_code, response.producer_id.0, response.producer_epoch)
 }
 

@@ -19,7 +19,7 @@ use kafka_protocol::messages::{
 };
 use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
-use v1::transaction_request::{Add, Ask, Init};
+use v1::transaction_request::{Add, Ask, Init, List};
 use v1::transaction_response::Refusal;
 
 pub(crate) use self::lists::{describe_transactions, list_transactions};
@@ -51,7 +51,7 @@ impl TransactionalProducer<'_> {
     /// The Kafka error to return to the client.
     pub async fn send_operation<C: Caller>(
         &self,
-        caller: &C,
+        session: &Session<C>,
         operation: Ask,
     ) -> Result<v1::TransactionResponse, ResponseError> {
         let producer = v1::TransactionProducer { id: self.id.0, epoch: self.epoch.into() };
@@ -59,15 +59,28 @@ impl TransactionalProducer<'_> {
             id: self.transactional_id.to_owned(),
             producer: Some(producer).filter(|producer| producer.id >= 0),
             ask: Some(operation),
+            stamp: session.stamps().stamp(self.transactional_id),
             ..v1::TransactionRequest::default()
         };
-        let response = caller.send_transaction_request(request).await.map_err(|error| kafka_error(&error))?;
+        let init = matches!(request.ask, Some(Ask::Init(_))).then(|| request.clone());
+        let caller = session.caller();
+        let mut response =
+            caller.send_transaction_request(request).await.map_err(|error| kafka_error(&error))?;
+        // Repeat it here, because sarama retries InitProducerId on a new connection, which has no token.
+        if let Some(mut init) = init.filter(|_| response.refusal() == Refusal::PossiblyDelayed) {
+            init.stamp.get_or_insert_default().token = response.token;
+            response = caller.send_transaction_request(init).await.map_err(|error| kafka_error(&error))?;
+        }
         Err(match response.refusal() {
             Refusal::Unspecified => return Ok(response),
             Refusal::Fenced if self.supports_fenced_error => ResponseError::ProducerFenced,
             Refusal::Fenced => ResponseError::InvalidProducerEpoch,
             Refusal::UnknownProducer => ResponseError::InvalidProducerIdMapping,
             Refusal::Ending => ResponseError::ConcurrentTransactions,
+            Refusal::PossiblyDelayed => {
+                session.stamps().store_token(self.transactional_id, response.token);
+                ResponseError::CoordinatorLoadInProgress
+            }
             Refusal::WrongState => ResponseError::InvalidTxnState,
             Refusal::NotOwner => ResponseError::TransactionalIdAuthorizationFailed,
             Refusal::TimeoutTooLong => ResponseError::InvalidTransactionTimeout,
@@ -75,6 +88,19 @@ impl TransactionalProducer<'_> {
             Refusal::MustAbort => ResponseError::UnknownProducerId,
             Refusal::TooMuch => ResponseError::PolicyViolation,
         })
+    }
+}
+
+/// Gives the connection a current token, after the home may have refused its forwarded request as possibly delayed.
+pub(crate) async fn refresh_token<C: Caller>(session: &Session<C>, transactional_id: &str) {
+    let request = v1::TransactionRequest {
+        id: transactional_id.to_owned(),
+        ask: Some(Ask::List(List { ids: vec![transactional_id.to_owned()] })),
+        stamp: session.stamps().stamp(transactional_id),
+        ..v1::TransactionRequest::default()
+    };
+    if let Ok(response) = session.caller().send_transaction_request(request).await {
+        session.stamps().store_token(transactional_id, response.token);
     }
 }
 
@@ -97,7 +123,7 @@ fn error_code<T>(result: &Result<T, ResponseError>) -> i16 {
 /// # Errors
 /// The Kafka error to return to the client.
 pub(crate) async fn init_transactional_producer<C: Caller>(
-    caller: &C,
+    session: &Session<C>,
     version: i16,
     (transactional_id, request): (&str, &InitProducerIdRequest),
     unused_producer_id: i64,
@@ -112,10 +138,10 @@ pub(crate) async fn init_transactional_producer<C: Caller>(
     let init_operation = Init {
         timeout_ms: u32::try_from(request.transaction_timeout_ms).unwrap_or(0),
         unused_producer: unused_producer_id,
-        max_timeout_ms: caller.cluster_info().max_transaction_timeout_ms,
+        max_timeout_ms: session.caller().cluster_info().max_transaction_timeout_ms,
     };
     producer
-        .send_operation(caller, Ask::Init(init_operation))
+        .send_operation(session, Ask::Init(init_operation))
         .await?
         .producer
         .ok_or(ResponseError::UnknownServerError)
@@ -141,7 +167,7 @@ pub(crate) async fn add_partitions_to_txn<C: Caller>(
     };
     let add_result = match resolved_lanes {
         Ok(lanes) => {
-            producer.send_operation(caller, Ask::Add(Add { lanes, ..Add::default() })).await.map(drop)
+            producer.send_operation(session, Ask::Add(Add { lanes, ..Add::default() })).await.map(drop)
         }
         Err(_) => Err(ResponseError::OperationNotAttempted),
     };
@@ -206,7 +232,7 @@ pub(crate) async fn add_offsets_to_txn<C: Caller>(
         supports_fenced_error,
     };
     let add_result = match group_ids::parse_group_name(&request.group_id) {
-        Ok(_) => producer.send_operation(session.caller(), Ask::Add(Add::default())).await,
+        Ok(_) => producer.send_operation(session, Ask::Add(Add::default())).await,
         Err(_) => Err(ResponseError::InvalidGroupId),
     };
     AddOffsetsToTxnResponse::default().with_error_code(error_code(&add_result))
@@ -226,7 +252,7 @@ pub(crate) async fn end_txn<C: Caller>(
         epoch,
         supports_fenced_error,
     };
-    let result = match producer.send_operation(session.caller(), Ask::Commit(request.committed)).await {
+    let result = match producer.send_operation(session, Ask::Commit(request.committed)).await {
         // After a failover, Flink retries the commit of its checkpoint's transaction, which began in another region.
         // Report the producer as fenced, because Flink continues only after that error.
         Err(ResponseError::InvalidProducerIdMapping)

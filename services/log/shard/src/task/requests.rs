@@ -147,11 +147,7 @@ impl ShardTaskState {
         if let Some(producer) = publish.producer {
             let is_transactional = BatchView::new(&publish.batch)
                 .is_ok_and(|batch| batch.is_transactional() || batch.is_control());
-            let domain_term = if home.is_some() || is_transactional {
-                self.task.placement.domain_term(publish.stream)
-            } else {
-                None
-            };
+            let domain_term = home.as_ref().and_then(|_| self.task.placement.domain_term(publish.stream));
             let context = LookupContext {
                 home_term: home.as_ref().map_or(0, |home| home.term),
                 is_in_domain: domain_term.is_some(),
@@ -159,7 +155,7 @@ impl ShardTaskState {
                 producer_epoch: producer.epoch,
             };
             // A new leader with a stale catalog may have missed that the home left and returned.
-            if home.is_some() && context.is_in_domain && context.leader_epoch > self.catalog_synced_epoch {
+            if context.is_in_domain && context.leader_epoch > self.catalog_synced_epoch {
                 return reply.complete(Err(PublishRejection::NotLeader));
             }
             let load = ProducerLoad {

@@ -228,14 +228,14 @@ mod tests {
     }
 
     #[test]
-    fn bounded_marker_commits_only_the_batches_before_its_bound() {
+    fn bounded_marker_ends_only_a_transaction_that_starts_before_its_bound() {
         for start in [0, (1 << 31) - 2, 5 << 32] {
             let (index, events) = (new_index(), events_step(1));
             let commit = end_step(1, bounded_transaction_number(Offset(start + 1)), true);
             apply_transaction_steps(&index, start, &[events, events, commit, events, commit]);
             assert_eq!(
                 [0, 1, 3].map(|offset| status(&index, 1, start + offset)),
-                [TransactionStatus::Committed, TransactionStatus::Aborted, TransactionStatus::Open]
+                [TransactionStatus::Committed, TransactionStatus::Committed, TransactionStatus::Open]
             );
             let abort = end_step(1, bounded_transaction_number(Offset(start + 4)), false);
             apply_transaction_steps(&index, start + 5, &[events, abort]);

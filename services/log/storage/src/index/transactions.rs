@@ -18,8 +18,8 @@ const MAX_RECENTLY_ENDED_TRANSACTIONS: usize = 64;
 /// The bits of an offset that fit into a negative transaction number.
 const BOUND_MASK: u64 = (1 << 31) - 1;
 
-/// Returns the number of a *bounded marker*, which ends a transaction only if it starts before `end`, and aborts its
-/// batches from `end` on. The marker must be stored less than 2³¹ offsets after `end`. Requires feature level 14.
+/// Returns the number of a *bounded marker*, which ends a transaction only if it starts before `end`. The marker must
+/// be stored less than 2³¹ offsets after `end`. Requires feature level 14.
 pub fn bounded_transaction_number(end: Offset) -> i32 {
     !((end.0 & BOUND_MASK) as i32)
 }
@@ -148,15 +148,8 @@ impl TransactionUpdates {
                 let end = marker_bound(transaction_number, offset);
                 let position = find_open_transaction(row, producer);
                 match position.filter(|position| row.open_transactions[*position].first_offset < end) {
-                    Some(position) if is_committed && end == offset => {
-                        row.open_transactions.remove(position);
-                    }
-                    Some(position) => {
-                        if is_committed {
-                            row.open_transactions[position].first_offset = end;
-                        }
-                        row.abort(position, (lane, offset), false, batch);
-                    }
+                    Some(position) if is_committed => drop(row.open_transactions.remove(position)),
+                    Some(position) => row.abort(position, (lane, offset), false, batch),
                     None => {}
                 }
             }

@@ -204,6 +204,8 @@ pub struct Group {
     pub min_term: u64,
     /// The term of the stream's home when this global group became active in its region, or 0 if unknown.
     pub home_term: u32,
+    /// Fences the replaced transaction coordinators of a failover domain's current term.
+    pub transaction_leader_epoch: u32,
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
@@ -241,6 +243,7 @@ impl Group {
             term,
             min_term: 0,
             home_term: 0,
+            transaction_leader_epoch: 0,
             deletion_protection: false,
             majority_lease: false,
             is_global,

@@ -169,6 +169,7 @@ impl Group {
             min_term: self.min_term,
             handover,
             home_term: self.home_term,
+            transaction_leader_epoch: self.transaction_leader_epoch,
             oldest_partition_count: self.partition_colocation.partition_count_before_increases(),
         };
         encode_row(id.group_key(), &stored)
@@ -204,6 +205,7 @@ impl Group {
         group.deletion_protection = stored.deletion_protection;
         group.majority_lease = stored.majority_lease;
         group.home_term = stored.home_term;
+        group.transaction_leader_epoch = stored.transaction_leader_epoch;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
         group.previous_active_region =
             u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);

@@ -43,6 +43,7 @@ use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
+use crate::majority_lease::{check_majority_lease, needs_majority_lease};
 use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
@@ -203,6 +204,9 @@ impl GroupManager {
                 call.query_regions_before_activation(create.scope() == v1::GroupScope::Global).await?;
             }
             _ => {}
+        }
+        if needs_majority_lease(&operation) {
+            check_majority_lease(self, &call.id, &call.group_cell)?;
         }
         if call.state()?.queue_state.is_some() {
             // After a restart, the queue's tasks may not be running yet.
@@ -503,6 +507,7 @@ impl GroupRequestContext<'_> {
             committed_ms: stored.last_commit_time().0,
             committed: commit::committed_positions(&stored),
             deletion_protection: stored.deletion_protection,
+            majority_lease: stored.majority_lease,
             ..group
         };
         match self.load_queue(&stored, group_record.shard.into()).await {
@@ -618,6 +623,7 @@ impl GroupRequestContext<'_> {
             committed_ms: group.last_commit_time().0,
             committed: commit::committed_positions(group),
             deletion_protection: group.deletion_protection,
+            majority_lease: group.majority_lease,
             ..v1::Group::default()
         };
         Some(match &state.queue_state {

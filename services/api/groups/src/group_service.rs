@@ -9,8 +9,7 @@ use meridian_access::Resource;
 use meridian_coordination::stored::{
     GroupId, decode_group, group_name_key_prefix, positions_commit_time_ms, tenant_groups_key_prefix,
 };
-use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{FeatureLevel, StreamRow, survives_region_loss};
 use meridian_types::{
     Cursor, NodeId, Partition, Principal, RegionId, ShardId, StreamId, StreamName, TenantId, Timestamp,
 };
@@ -237,8 +236,19 @@ impl GroupApi {
         let changes_scope = ![v1::GroupScope::Unspecified, current_group.scope()].contains(&request.scope());
         let new_protection =
             request.deletion_protection.filter(|requested| *requested != current_group.deletion_protection);
-        if !changes_scope && new_protection.is_none() {
+        if !changes_scope && new_protection.is_none() && request.majority_lease.is_none() {
             return Ok(v1::UpdateGroupResponse { changed: false });
+        }
+        if request.majority_lease == Some(true) && !current_group.majority_lease {
+            if !survives_region_loss(&self.0.catalog().state()) {
+                return Err(invalid_argument(format!(
+                    "group or queue {} cannot use a majority lease: the cluster has fewer than three regions and \
+                     witnesses; add a region or a witness with `meridian region add`",
+                    id.name
+                )));
+            }
+            // This only checks the level, which stays below 14 until the upgrade is finalised.
+            self.0.gateway().raise_feature_level(FeatureLevel::V0_4).await?;
         }
         if new_protection == Some(true) {
             self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;

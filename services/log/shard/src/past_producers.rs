@@ -50,33 +50,16 @@ impl ProducerLoad<'_> {
             );
         }
         let Some(producers) = replica.producers_mut() else { return Ok(Vec::new()) };
-        match (home, self.domain_term) {
-            (Some(home), _)
-                if home.term > 1 && !producers.is_loaded_for(key, home.term, self.producer.epoch) =>
-            {
-                let queries: Vec<_> =
-                    home.origins().into_iter().map(|origin| self.query(home, origin)).collect();
-                // Quarantined ranges outlive their domain.
-                return if self.domain_term.is_some()
-                    || queries.iter().any(|(.., filter)| !filter.excluded.is_empty())
-                {
-                    self.load_at_cuts(producers, home, queries)
-                } else {
-                    self.load_from_earlier_homes(producers, home, queries)
-                };
-            }
-            // A transactional producer of an ordered stream follows its domain's home from lane to lane.
-            (None, Some(term)) if !producers.is_loaded_for(key, term as u16, self.producer.epoch) => {
-                let earlier = EarlierHomeProducerState {
-                    term: term as u16,
-                    state: None,
-                    may_have_unseen_batches: true,
-                };
-                producers.load_earlier_home_state(key, earlier);
-            }
-            _ => {}
+        let home = home
+            .filter(|home| home.term > 1 && !producers.is_loaded_for(key, home.term, self.producer.epoch));
+        let Some(home) = home else { return Ok(Vec::new()) };
+        let queries: Vec<_> = home.origins().into_iter().map(|origin| self.query(home, origin)).collect();
+        // Quarantined ranges outlive their domain.
+        if self.domain_term.is_some() || queries.iter().any(|(.., filter)| !filter.excluded.is_empty()) {
+            self.load_at_cuts(producers, home, queries)
+        } else {
+            self.load_from_earlier_homes(producers, home, queries)
         }
-        Ok(Vec::new())
     }
 
     fn key(&self) -> ProducerKey {

@@ -15,7 +15,9 @@ use meridian_wire::v1::survival::Goal;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
-use crate::homes::domain_mover::{check_domain_move, move_domain, nodes_unaware_of_domain, wait_for_domain};
+use crate::homes::domain_mover::{
+    check_domain_move, lagging_nodes, move_domain, nodes_unaware_of_domain, wait_for_domain,
+};
 use crate::homes::mover::move_together;
 use crate::homes::probes::is_region_reachable;
 use crate::stream_message::region_name;
@@ -78,7 +80,7 @@ pub(super) async fn set_survival(
                 let problem = "the only goal is --survive region, and a home, preferred regions and excluded streams require it";
                 return Err(update.error(Reason::InvalidArgument, problem));
             }
-            let changed = has_domain && update.commit(DomainChange::Delete(true)).await?;
+            let changed = Box::pin(update.switch_off()).await?;
             return Ok(v1::SetSurvivalResponse { changed, status: None });
         }
     };
@@ -132,7 +134,7 @@ impl SurvivalUpdate<'_> {
 
     fn not_started_error(&self) -> ApiError {
         let problem = "--survive region is off, because the home did not mirror the other regions in time, a Kafka \
-                       transaction uses an excluded stream, or another \
+                       transaction uses an excluded stream or writes to an ordered one, or another \
                        request removed the setting; check `meridian lag` and `meridian link list`, and try again";
         self.error(Reason::DeadlineExceeded, problem)
     }
@@ -163,6 +165,25 @@ impl SurvivalUpdate<'_> {
     async fn commit(&self, change: DomainChange) -> Result<bool, ApiError> {
         let change = CatalogChange::from_domain_change(self.tenant, None, change);
         Ok(Box::pin(self.admin.gateway().commit_change(change)).await? == CommandOutcome::HomesChanged(true))
+    }
+
+    /// Lets the home delete the domain, unless no home can. Returns whether anything changed.
+    async fn switch_off(&self) -> Result<bool, ApiError> {
+        let Some(domain) = self.catalog.homes().domain(self.tenant) else { return Ok(false) };
+        let has_home = domain.is_in_sync() || is_region_reachable(self.admin, domain.home.region).await;
+        if !has_home || !domain.has_started() {
+            return self.commit(DomainChange::Delete(true)).await;
+        }
+        self.commit(DomainChange::Close(true)).await?;
+        if wait_for_domain(self.admin, self.tenant, |_, domain| !domain.is_closing).await.is_some() {
+            let problem = "--survive region stays on until the home has mirrored the offsets of its Kafka \
+                           transactions; check `meridian lag` and `meridian link list`, and try again";
+            return Err(self.error(Reason::DeadlineExceeded, problem));
+        }
+        // The revision is outdated, so this only waits until all reachable nodes know of the deletion.
+        let repeated =
+            CatalogChange::from_domain_change(self.tenant, Some(domain.revision), DomainChange::Delete(true));
+        Box::pin(self.admin.gateway().commit_change(repeated)).await.map(|_| true)
     }
 
     /// Creates the domain or changes its settings. Returns whether anything changed.
@@ -216,6 +237,12 @@ impl SurvivalUpdate<'_> {
         for region in regions_of_domain(self.catalog, self.tenant) {
             self.check_reachable(region).await?;
         }
+        let nodes = lagging_nodes(self.admin, self.tenant).await;
+        if !nodes.is_empty() {
+            let problem =
+                format!("these nodes are unreachable: {}; start or remove them first", listed(nodes));
+            return Err(self.error(Reason::CatalogRefused, &problem));
+        }
         if self.catalog.stream_count(self.tenant) == 0 {
             return Ok(());
         }
@@ -224,8 +251,8 @@ impl SurvivalUpdate<'_> {
             return Ok(());
         }
         let problem = format!(
-            "these groups or queues exist separately in several regions: {}{}. Delete each in all regions but one, or \
-             leave its stream out with --exclude-streams",
+            "these groups or queues cannot fail over: {}{}. Keep each in only one region, use other group IDs for \
+             excluded streams, or change --exclude-streams",
             listed(groups.iter().take(MAX_GROUPS_IN_MESSAGE)),
             if groups.len() > MAX_GROUPS_IN_MESSAGE { ", and more" } else { "" }
         );

@@ -52,9 +52,14 @@ pub(crate) fn check_domain_move(
     let obstacle = if !regions_of_domain(catalog, domain.tenant).contains(&requested.to) {
         "the target is not one of its active regions; choose another region".to_owned()
     } else if !is_home_reachable && !domain.is_in_sync() {
+        // The setting cannot be switched off while only the home may know a transaction's outcome.
+        let command = match catalog.homes().cut_lanes().undecided(domain.tenant).next() {
+            Some(_) => "region remove --force".to_owned(),
+            None => format!("tenant update {tenant} --survive none"),
+        };
         format!(
-            "region {home} is unreachable, and no other region is in sync. Restart it, or run `meridian tenant update \
-             {tenant} --survive none` to fail over without the acknowledged writes that only {home} has"
+            "region {home} is unreachable, and no other region is in sync. Restart it. To continue without the \
+             acknowledged writes that only {home} has, restore it, or use `meridian {command}`"
         )
     } else if !is_home_reachable && !requested.is_forced {
         format!(
@@ -168,6 +173,14 @@ async fn next_change(
 ) -> Result<Option<DomainChange>, ApiError> {
     let (catalog, local) = (admin.catalog().state(), admin.shard_host().local_origin());
     if let Some(requested) = domain.pending_move {
+        // A node that does not know the domain could be elected, and acknowledge groups' writes past the first cut.
+        if !domain.has_started()
+            && requested.to == local.region
+            && Instant::now() < move_deadline
+            && !lagging_nodes(admin, domain.tenant).await.is_empty()
+        {
+            return Ok(None);
+        }
         if requested.to == local.region
             && Instant::now() < move_deadline
             && let Ok(cut) = timeout_at(move_deadline, find_domain_cut(admin, &catalog, domain)).await
@@ -230,7 +243,12 @@ pub(crate) async fn nodes_unaware_of_domain(admin: &Admin, domain: &FailoverDoma
     if domain.has_been_in_sync {
         return BTreeSet::new();
     }
-    let regions = regions_of_domain(&admin.catalog().state(), domain.tenant);
+    lagging_nodes(admin, domain.tenant).await
+}
+
+/// Returns the nodes of the tenant's regions that do not catch up with this node's catalog in time.
+pub(crate) async fn lagging_nodes(admin: &Admin, tenant: TenantId) -> BTreeSet<NodeId> {
+    let regions = regions_of_domain(&admin.catalog().state(), tenant);
     let nodes = admin.reads().nodes_in(|region| regions.contains(&region)).into_iter().collect();
     let entry_count = admin.catalog().status().applied_index.map_or(0, |index| index + 1);
     let deadline = (Instant::now() + REGION_UNREACHABLE_TIMEOUT).into_std();

@@ -401,8 +401,6 @@ impl Gateway {
             .with("partitions", stream.settings.partitions));
         }
         let (batch, batch_info) = validated_batch.map_err(batch_error_to_api)?;
-        let routes_to_current_home =
-            self.catalog().state().homes().get(stream.id).is_some() || has_transactional_events(&batch);
         let publish_request = ShardPublishRequest {
             // A placeholder, because the shard's task assigns the request id.
             request_id: RequestId(0),
@@ -426,7 +424,7 @@ impl Gateway {
             memory,
             min_regions,
             is_from_client: false,
-            routes_to_current_home,
+            routes_to_current_home: self.catalog().state().homes().get(stream.id).is_some(),
         })
     }
 
@@ -505,7 +503,7 @@ impl Gateway {
         let sent_batch = batch.to_sent_batch_info(self);
         let ValidatedBatch { publish_request, deadline, memory, min_regions, is_from_client, .. } = batch;
         let domain_home = self.catalog().state().domain_of(publish_request.stream).map(|_| home);
-        if sent_batch.is_transactional && domain_home.is_none() {
+        if domain_home.is_none() && has_transactional_events(&publish_request.batch) {
             return Err(transaction_outside_home_error(self, publish_request.stream, home));
         }
         let permit = domain_home

@@ -168,7 +168,7 @@ impl GroupCell {
 /// Coordinates the groups of one shard for one leader epoch.
 pub struct Coordinator {
     pub shard_leader: ShardHandle,
-    epoch: LeaderEpoch,
+    pub epoch: LeaderEpoch,
     pub row_writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
     pub memory_budget: Arc<GroupMemoryBudget>,

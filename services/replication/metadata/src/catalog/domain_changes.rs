@@ -41,8 +41,12 @@ pub(super) fn change_domain(
         (DomainChange::Put(settings), None) => create_domain(&mut next, tenant, &settings)?,
         (_, None) => {}
         (DomainChange::Put(settings), Some(domain)) => update_domain(&mut next, domain, &settings)?,
+        (DomainChange::Close(_), Some(domain)) => {
+            check_no_undecided_transactions(catalog, &domain)?;
+            store_domain(&mut next, FailoverDomain { is_closing: true, ..domain });
+        }
         (DomainChange::Delete(_), Some(domain)) => {
-            check_no_undecided_transactions(catalog, tenant)?;
+            check_no_undecided_transactions(catalog, &domain)?;
             end_move(&mut next, domain, None, now)?;
             delete_domain(&mut next, tenant);
         }
@@ -138,6 +142,7 @@ fn create_domain(
         revision: 0,
         created_revision: catalog.revision + 1,
         pending_move: None,
+        is_closing: false,
         preferred_regions: regions_from_wire(&settings.preferred_regions)?,
         excluded_streams,
         required_copies: majority_of_domain(catalog, tenant),
@@ -172,20 +177,23 @@ fn update_domain(
         )));
     }
     let preferred_regions = regions_from_wire(&settings.preferred_regions)?;
-    if preferred_regions != domain.preferred_regions {
-        store_domain(catalog, FailoverDomain { preferred_regions, ..domain });
+    if preferred_regions != domain.preferred_regions || domain.is_closing {
+        store_domain(catalog, FailoverDomain { preferred_regions, is_closing: false, ..domain });
     }
     Ok(())
 }
 
 /// Only a domain can end a transaction that has batches in the lanes of several homes.
-fn check_no_undecided_transactions(catalog: &Catalog, tenant: TenantId) -> Result<(), CatalogError> {
-    let stream = catalog.homes.cut_lanes.undecided(tenant).find_map(|(lane, _)| catalog.stream(lane.stream));
+fn check_no_undecided_transactions(catalog: &Catalog, domain: &FailoverDomain) -> Result<(), CatalogError> {
+    let stream =
+        catalog.homes.cut_lanes.undecided(domain.tenant).find_map(|(lane, _)| catalog.stream(lane.stream));
     let Some(stream) = stream else { return Ok(()) };
     Err(stream_home_error(format!(
         "cannot switch off `--survive region` yet: a transaction in stream {} has been open since before the last move \
-         of the tenant's home; try again when it has ended or timed out",
-        stream.name
+         of the tenant's home; try again when it has ended or timed out. If region {} is down and the tenant cannot \
+         fail over, restart the region, restore it, or remove it with `meridian region remove --force`",
+        stream.name,
+        catalog.origin_name(domain.home)
     )))
 }
 

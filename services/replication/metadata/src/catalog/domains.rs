@@ -23,6 +23,8 @@ pub struct FailoverDomain {
     pub created_revision: u64,
     /// The move in progress, during which nothing is confirmed.
     pub pending_move: Option<Move>,
+    /// Whether the home's transaction coordinator should delete the domain.
+    pub is_closing: bool,
     pub preferred_regions: Vec<RegionId>,
     pub excluded_streams: BTreeSet<StreamId>,
     /// How many regions must store a new write, including the home.
@@ -60,6 +62,7 @@ impl FailoverDomain {
             term: self.term,
             revision: self.revision,
             created_revision: self.created_revision,
+            is_closing: self.is_closing,
             pending_move: self.pending_move.map(domain_move_to_wire),
             preferred_regions: self.preferred_regions.iter().map(|region| region.0.into()).collect(),
             excluded_streams: self.excluded_streams.iter().map(|stream| stream.0).collect(),
@@ -81,6 +84,7 @@ impl FailoverDomain {
             term: row.term,
             revision: row.revision,
             created_revision: row.created_revision,
+            is_closing: row.is_closing,
             pending_move: row.pending_move.map(domain_move_from_wire).transpose()?,
             preferred_regions: regions_from_wire(&row.preferred_regions)?,
             excluded_streams: row.excluded_streams.iter().copied().map(StreamId).collect(),

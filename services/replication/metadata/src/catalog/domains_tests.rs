@@ -194,6 +194,18 @@ fn lost_home_leaves_a_hole_only_if_it_was_out_of_sync() {
 }
 
 #[test]
+fn closing_outlives_a_move_and_is_cancelled_by_the_setting() {
+    let mut test = TestDomain::started();
+    test.change(DomainChange::Close(true)).unwrap();
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[7]);
+    assert!(test.domain().is_closing);
+    test.change(DomainChange::Put(v1::CatalogDomainSettings::default())).unwrap();
+    assert!(!test.domain().is_closing);
+    assert!(test.change(DomainChange::Close(true)).unwrap_err().contains("region remove --force"));
+}
+
+#[test]
 fn deletion_restores_manual_failover() {
     let mut test = TestDomain::started();
     assert!(test.catalog.homes().iter().all(|(_, home)| home.automatic_failover));

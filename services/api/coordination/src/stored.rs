@@ -157,6 +157,7 @@ impl Group {
             term: self.term,
             deleted: false,
             deletion_protection: self.deletion_protection,
+            majority_lease: self.majority_lease,
             scope: group_scope_to_wire(self.is_global).into(),
             created_ms: self.created_at.0,
             start: self.start_cursor.to_bytes().into(),
@@ -168,6 +169,7 @@ impl Group {
             min_term: self.min_term,
             handover,
             home_term: self.home_term,
+            transaction_leader_epoch: self.transaction_leader_epoch,
             oldest_partition_count: self.partition_colocation.partition_count_before_increases(),
         };
         encode_row(id.group_key(), &stored)
@@ -201,7 +203,9 @@ impl Group {
         let start = Cursor::from_bytes(&stored.start).ok()?;
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
+        group.majority_lease = stored.majority_lease;
         group.home_term = stored.home_term;
+        group.transaction_leader_epoch = stored.transaction_leader_epoch;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
         group.previous_active_region =
             u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);

@@ -43,6 +43,7 @@ use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
+use crate::majority_lease::{check_majority_lease, needs_majority_lease};
 use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
@@ -93,7 +94,7 @@ impl GroupManager {
         {
             return Err(ApiError { reason: Reason::NotReady, ..home_unavailable_error() });
         }
-        if domain_term.unwrap_or(0) < request.min_domain_term {
+        if request.domain_term != 0 && domain_term != Some(request.domain_term) {
             return Err(home_unavailable_error());
         }
         let LeaderLocation::Local(leader) = self.region().leader_location(self.shard_of_group(&id)) else {
@@ -204,6 +205,9 @@ impl GroupManager {
             }
             _ => {}
         }
+        if needs_majority_lease(&operation) {
+            check_majority_lease(self, &call.id, &call.group_cell)?;
+        }
         if call.state()?.queue_state.is_some() {
             // After a restart, the queue's tasks may not be running yet.
             call.queue_handle()?.start_background_tasks(false)?;
@@ -218,7 +222,9 @@ impl GroupManager {
         match operation {
             Ask::Heartbeat(heartbeat) => call.heartbeat(heartbeat).await.map(Answer::Heartbeat),
             Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
-            Ask::CommitOfTransaction(commit) => call.commit_transactional(&commit).await.map(Answer::Commit),
+            Ask::CommitOfTransaction(commit) => {
+                call.commit_transactional(&commit, request.transaction_leader_epoch).await.map(Answer::Commit)
+            }
             Ask::JournalledCommit(commit) => {
                 apply_journalled_commit(&call, commit).await.map(Answer::GroupTerm)
             }
@@ -501,6 +507,7 @@ impl GroupRequestContext<'_> {
             committed_ms: stored.last_commit_time().0,
             committed: commit::committed_positions(&stored),
             deletion_protection: stored.deletion_protection,
+            majority_lease: stored.majority_lease,
             ..group
         };
         match self.load_queue(&stored, group_record.shard.into()).await {
@@ -616,6 +623,7 @@ impl GroupRequestContext<'_> {
             committed_ms: group.last_commit_time().0,
             committed: commit::committed_positions(group),
             deletion_protection: group.deletion_protection,
+            majority_lease: group.majority_lease,
             ..v1::Group::default()
         };
         Some(match &state.queue_state {

@@ -7,7 +7,7 @@
 
 use meridian_batch::IdempotentProducer;
 use meridian_storage::index::{Index, IndexError, ProducerState};
-use meridian_types::home::StreamHome;
+use meridian_types::home::{Segment, SegmentKind, StreamHome};
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, ProducerId};
 
 use crate::Replica;
@@ -50,33 +50,16 @@ impl ProducerLoad<'_> {
             );
         }
         let Some(producers) = replica.producers_mut() else { return Ok(Vec::new()) };
-        match (home, self.domain_term) {
-            (Some(home), _)
-                if home.term > 1 && !producers.is_loaded_for(key, home.term, self.producer.epoch) =>
-            {
-                let queries: Vec<_> =
-                    home.origins().into_iter().map(|origin| self.query(home, origin)).collect();
-                // Quarantined ranges outlive their domain.
-                return if self.domain_term.is_some()
-                    || queries.iter().any(|(.., filter)| !filter.excluded.is_empty())
-                {
-                    self.load_at_cuts(producers, home, queries)
-                } else {
-                    self.load_from_earlier_homes(producers, home, queries)
-                };
-            }
-            // A transactional producer of an ordered stream follows its domain's home from lane to lane.
-            (None, Some(term)) if !producers.is_loaded_for(key, term as u16, self.producer.epoch) => {
-                let earlier = EarlierHomeProducerState {
-                    term: term as u16,
-                    state: None,
-                    may_have_unseen_batches: true,
-                };
-                producers.load_earlier_home_state(key, earlier);
-            }
-            _ => {}
+        let home = home
+            .filter(|home| home.term > 1 && !producers.is_loaded_for(key, home.term, self.producer.epoch));
+        let Some(home) = home else { return Ok(Vec::new()) };
+        let queries: Vec<_> = home.origins().into_iter().map(|origin| self.query(home, origin)).collect();
+        // Quarantined ranges outlive their domain.
+        if self.domain_term.is_some() || queries.iter().any(|(.., filter)| !filter.excluded.is_empty()) {
+            self.load_at_cuts(producers, home, queries)
+        } else {
+            self.load_from_earlier_homes(producers, home, queries)
         }
-        Ok(Vec::new())
     }
 
     fn key(&self) -> ProducerKey {
@@ -86,7 +69,8 @@ impl ProducerLoad<'_> {
     fn query(&self, home: &StreamHome, origin: Origin) -> LaneQuery {
         let (lane, cut) = (Lane { origin, ..self.lane }, home.ordered_end(self.lane.partition, origin));
         let mut excluded = self.placement.quarantined_ranges(lane);
-        if self.domain_term.is_some() && origin != home.origin && origin != self.lane.origin {
+        let is_tail_hidden = self.domain_term.is_some() || self.placement.has_quarantined_tail(lane);
+        if is_tail_hidden && origin != home.origin && origin != self.lane.origin {
             excluded.push(cut..Offset(u64::MAX));
         }
         (lane, cut, ProducerBatchFilter { epoch: self.producer.epoch, excluded })
@@ -168,7 +152,8 @@ impl ProducerLoad<'_> {
             (state.epoch, segment_of_last_batch(home, self.lane.partition, *origin, state))
         });
         // A domain's cut contains every acknowledged batch, so accepting a gap would only lose the batch before it.
-        let may_have_unseen_batches = !is_complete || self.domain_term.is_none();
+        let may_have_unseen_batches =
+            !is_complete || self.domain_term.is_none() || may_last_cut_lose_events(home);
         producers.load_states_at_cuts(
             self.key(),
             (home.term, self.producer.epoch),
@@ -178,6 +163,12 @@ impl ProducerLoad<'_> {
         );
         Ok(Vec::new())
     }
+}
+
+/// Whether the previous term ended by force and left a hole, as it does if a domain loses its home while out of sync.
+fn may_last_cut_lose_events(home: &StreamHome) -> bool {
+    let mut segments = home.segments.iter().filter(|segment| segment.term + 1 == home.term);
+    segments.next().is_some_and(|cut| cut.kind == SegmentKind::Forced) && segments.any(Segment::is_hole)
 }
 
 /// Returns the index of the segment in whose term a state's last batch was written. Unlike sequences, it never wraps.

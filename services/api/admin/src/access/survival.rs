@@ -15,7 +15,9 @@ use meridian_wire::v1::survival::Goal;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
-use crate::homes::domain_mover::{check_domain_move, move_domain, wait_for_domain};
+use crate::homes::domain_mover::{
+    check_domain_move, lagging_nodes, move_domain, nodes_unaware_of_domain, wait_for_domain,
+};
 use crate::homes::mover::move_together;
 use crate::homes::probes::is_region_reachable;
 use crate::stream_message::region_name;
@@ -36,11 +38,22 @@ pub(super) fn survival_to_wire(catalog: &Catalog, domain: &FailoverDomain) -> v1
     }
 }
 
+/// Whether each covered ordered stream has a second voter, without which it cannot leave its home. The rest of the domain
+/// can fail over regardless.
+fn can_ordered_streams_fail_over(catalog: &Catalog, tenant: TenantId) -> bool {
+    catalog.homes().iter_ordered_streams().all(|(stream, home)| {
+        catalog.domain_of(stream).is_none_or(|domain| domain.tenant != tenant)
+            || home.voters.iter().filter(|voter| !catalog.origin_has_ended(**voter)).count() > 1
+    })
+}
+
 pub(crate) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1::SurvivalStatus {
     v1::SurvivalStatus {
         home: region_name(catalog, domain.home.region),
         moving_to: domain.pending_move.map(|pending| region_name(catalog, pending.to)).unwrap_or_default(),
-        in_sync: domain.is_in_sync() && survives_region_loss(catalog),
+        in_sync: domain.is_in_sync()
+            && survives_region_loss(catalog)
+            && can_ordered_streams_fail_over(catalog, domain.tenant),
     }
 }
 
@@ -67,11 +80,11 @@ pub(super) async fn set_survival(
                 let problem = "the only goal is --survive region, and a home, preferred regions and excluded streams require it";
                 return Err(update.error(Reason::InvalidArgument, problem));
             }
-            let changed = has_domain && update.commit(DomainChange::Delete(true)).await?;
+            let changed = Box::pin(update.switch_off()).await?;
             return Ok(v1::SetSurvivalResponse { changed, status: None });
         }
     };
-    let domain = wait_for_domain(admin, tenant, |domain| domain.pending_move.is_none()).await;
+    let domain = wait_for_domain(admin, tenant, |_, domain| domain.pending_move.is_none()).await;
     let domain = domain.ok_or_else(|| update.not_started_error())?;
     if let Some(to) = home.filter(|to| *to != domain.home.region) {
         let requested = Move { to, is_forced: false };
@@ -80,7 +93,10 @@ pub(super) async fn set_survival(
         Box::pin(move_domain(admin, tenant, requested)).await?;
         changed = true;
     }
-    let domain = wait_for_domain(admin, tenant, FailoverDomain::is_in_sync).await;
+    let domain = wait_for_domain(admin, tenant, |catalog, domain| {
+        survival_status(catalog, domain).in_sync || !survives_region_loss(catalog)
+    })
+    .await;
     let domain = domain.ok_or_else(|| update.not_started_error())?;
     if home.is_some() || !has_domain {
         // This also waits until all reachable nodes know the outcome.
@@ -91,9 +107,13 @@ pub(super) async fn set_survival(
     if status.in_sync {
         return Ok(v1::SetSurvivalResponse { changed, status: Some(status) });
     }
-    let cause = match domain.is_in_sync() {
-        true => "the cluster has three regions or witnesses; add one with `meridian region add`".to_owned(),
-        false => format!("another region has caught up with region {}; check `meridian lag`", status.home),
+    let unaware_nodes = nodes_unaware_of_domain(admin, &domain).await;
+    let cause = if !survives_region_loss(catalog) {
+        "the cluster has three regions or witnesses; add one with `meridian region add`".to_owned()
+    } else if unaware_nodes.is_empty() {
+        format!("another region has caught up with region {}; check `meridian lag`", status.home)
+    } else {
+        format!("all nodes have applied it; start or remove these nodes: {}", listed(unaware_nodes))
     };
     let message = format!("the setting is stored, but tenant {} cannot fail over until {cause}", update.name);
     Err(ApiError::new(Reason::DeadlineExceeded, message))
@@ -114,7 +134,7 @@ impl SurvivalUpdate<'_> {
 
     fn not_started_error(&self) -> ApiError {
         let problem = "--survive region is off, because the home did not mirror the other regions in time, a Kafka \
-                       transaction uses an excluded stream, or another \
+                       transaction uses an excluded stream or writes to an ordered one, or another \
                        request removed the setting; check `meridian lag` and `meridian link list`, and try again";
         self.error(Reason::DeadlineExceeded, problem)
     }
@@ -145,6 +165,25 @@ impl SurvivalUpdate<'_> {
     async fn commit(&self, change: DomainChange) -> Result<bool, ApiError> {
         let change = CatalogChange::from_domain_change(self.tenant, None, change);
         Ok(Box::pin(self.admin.gateway().commit_change(change)).await? == CommandOutcome::HomesChanged(true))
+    }
+
+    /// Lets the home delete the domain, unless no home can. Returns whether anything changed.
+    async fn switch_off(&self) -> Result<bool, ApiError> {
+        let Some(domain) = self.catalog.homes().domain(self.tenant) else { return Ok(false) };
+        let has_home = domain.is_in_sync() || is_region_reachable(self.admin, domain.home.region).await;
+        if !has_home || !domain.has_started() {
+            return self.commit(DomainChange::Delete(true)).await;
+        }
+        self.commit(DomainChange::Close(true)).await?;
+        if wait_for_domain(self.admin, self.tenant, |_, domain| !domain.is_closing).await.is_some() {
+            let problem = "--survive region stays on until the home has mirrored the offsets of its Kafka \
+                           transactions; check `meridian lag` and `meridian link list`, and try again";
+            return Err(self.error(Reason::DeadlineExceeded, problem));
+        }
+        // The revision is outdated, so this only waits until all reachable nodes know of the deletion.
+        let repeated =
+            CatalogChange::from_domain_change(self.tenant, Some(domain.revision), DomainChange::Delete(true));
+        Box::pin(self.admin.gateway().commit_change(repeated)).await.map(|_| true)
     }
 
     /// Creates the domain or changes its settings. Returns whether anything changed.
@@ -198,6 +237,12 @@ impl SurvivalUpdate<'_> {
         for region in regions_of_domain(self.catalog, self.tenant) {
             self.check_reachable(region).await?;
         }
+        let nodes = lagging_nodes(self.admin, self.tenant).await;
+        if !nodes.is_empty() {
+            let problem =
+                format!("these nodes are unreachable: {}; start or remove them first", listed(nodes));
+            return Err(self.error(Reason::CatalogRefused, &problem));
+        }
         if self.catalog.stream_count(self.tenant) == 0 {
             return Ok(());
         }
@@ -206,8 +251,8 @@ impl SurvivalUpdate<'_> {
             return Ok(());
         }
         let problem = format!(
-            "these groups or queues exist separately in several regions: {}{}. Delete each in all regions but one, or \
-             leave its stream out with --exclude-streams",
+            "these groups or queues cannot fail over: {}{}. Keep each in only one region, use other group IDs for \
+             excluded streams, or change --exclude-streams",
             listed(groups.iter().take(MAX_GROUPS_IN_MESSAGE)),
             if groups.len() > MAX_GROUPS_IN_MESSAGE { ", and more" } else { "" }
         );

@@ -41,8 +41,12 @@ pub(super) fn change_domain(
         (DomainChange::Put(settings), None) => create_domain(&mut next, tenant, &settings)?,
         (_, None) => {}
         (DomainChange::Put(settings), Some(domain)) => update_domain(&mut next, domain, &settings)?,
+        (DomainChange::Close(_), Some(domain)) => {
+            check_no_undecided_transactions(catalog, &domain)?;
+            store_domain(&mut next, FailoverDomain { is_closing: true, ..domain });
+        }
         (DomainChange::Delete(_), Some(domain)) => {
-            check_no_undecided_transactions(catalog, tenant)?;
+            check_no_undecided_transactions(catalog, &domain)?;
             end_move(&mut next, domain, None, now)?;
             delete_domain(&mut next, tenant);
         }
@@ -138,10 +142,13 @@ fn create_domain(
         revision: 0,
         created_revision: catalog.revision + 1,
         pending_move: None,
+        is_closing: false,
         preferred_regions: regions_from_wire(&settings.preferred_regions)?,
         excluded_streams,
         required_copies: majority_of_domain(catalog, tenant),
         guaranteed_copies: 1,
+        has_been_in_sync: false,
+        manual_failover_streams: Vec::new(),
         log_ends: BTreeMap::new(),
     };
     begin_domain_move(catalog, domain, Move { to: region, is_forced: false }).map(drop)
@@ -170,20 +177,23 @@ fn update_domain(
         )));
     }
     let preferred_regions = regions_from_wire(&settings.preferred_regions)?;
-    if preferred_regions != domain.preferred_regions {
-        store_domain(catalog, FailoverDomain { preferred_regions, ..domain });
+    if preferred_regions != domain.preferred_regions || domain.is_closing {
+        store_domain(catalog, FailoverDomain { preferred_regions, is_closing: false, ..domain });
     }
     Ok(())
 }
 
 /// Only a domain can end a transaction that has batches in the lanes of several homes.
-fn check_no_undecided_transactions(catalog: &Catalog, tenant: TenantId) -> Result<(), CatalogError> {
-    let stream = catalog.homes.cut_lanes.undecided(tenant).find_map(|(lane, _)| catalog.stream(lane.stream));
+fn check_no_undecided_transactions(catalog: &Catalog, domain: &FailoverDomain) -> Result<(), CatalogError> {
+    let stream =
+        catalog.homes.cut_lanes.undecided(domain.tenant).find_map(|(lane, _)| catalog.stream(lane.stream));
     let Some(stream) = stream else { return Ok(()) };
     Err(stream_home_error(format!(
         "cannot switch off `--survive region` yet: a transaction in stream {} has been open since before the last move \
-         of the tenant's home; try again when it has ended or timed out",
-        stream.name
+         of the tenant's home; try again when it has ended or timed out. If region {} is down and the tenant cannot \
+         fail over, restart the region, restore it, or remove it with `meridian region remove --force`",
+        stream.name,
+        catalog.origin_name(domain.home)
     )))
 }
 
@@ -220,9 +230,14 @@ fn store_cut_lanes(
 }
 
 pub(super) fn delete_domain(catalog: &mut Catalog, tenant: TenantId) {
-    if catalog.homes.domains.remove_mut(&tenant) {
-        catalog.homes.domain_revision = catalog.revision + 1;
+    let Some(domain) = catalog.homes.domain(tenant).cloned() else { return };
+    for &stream in &domain.manual_failover_streams {
+        if let Some(home) = catalog.homes.get(stream).map(|home| StreamHome::clone(home)) {
+            catalog.homes.insert(stream, StreamHome { automatic_failover: false, ..home });
+        }
     }
+    catalog.homes.domains.remove_mut(&tenant);
+    catalog.homes.domain_revision = catalog.revision + 1;
 }
 
 /// Finishes the pending move at `cut`, or cancels it. Cancelling the first move deletes the domain.
@@ -255,6 +270,7 @@ fn end_move(
             || v1::CatalogEndMove { ends: Cursor::start(row.id).to_bytes().into(), ..Default::default() };
         let end = ends.as_mut().map(|ends| ends.remove(&row.id).unwrap_or_else(no_new_events));
         if end.is_some() && !home.automatic_failover {
+            domain.manual_failover_streams.push(row.id);
             catalog.homes.insert(row.id, StreamHome { automatic_failover: true, ..StreamHome::clone(home) });
         }
         end_home_move(
@@ -292,7 +308,12 @@ fn set_copies(
     if domain.pending_move.is_none() {
         store_domain(
             catalog,
-            FailoverDomain { required_copies: required, guaranteed_copies: guaranteed, ..domain },
+            FailoverDomain {
+                required_copies: required,
+                guaranteed_copies: guaranteed,
+                has_been_in_sync: domain.has_been_in_sync || guaranteed > 1,
+                ..domain
+            },
         );
     }
     Ok(())

@@ -23,12 +23,18 @@ pub struct FailoverDomain {
     pub created_revision: u64,
     /// The move in progress, during which nothing is confirmed.
     pub pending_move: Option<Move>,
+    /// Whether the home's transaction coordinator should delete the domain.
+    pub is_closing: bool,
     pub preferred_regions: Vec<RegionId>,
     pub excluded_streams: BTreeSet<StreamId>,
     /// How many regions must store a new write, including the home.
     pub required_copies: u32,
     /// How many regions store every confirmed write. A cut must ask all regions but fewer than this many.
     pub guaranteed_copies: u32,
+    /// Implies that every node of the tenant's regions knows that the domain has started.
+    pub has_been_in_sync: bool,
+    /// The streams that had no automatic failover before the domain started.
+    pub manual_failover_streams: Vec<StreamId>,
     /// Positions that cover everything that earlier terms confirmed. The home has all of them.
     pub log_ends: BTreeMap<ShardId, Seq>,
 }
@@ -56,6 +62,7 @@ impl FailoverDomain {
             term: self.term,
             revision: self.revision,
             created_revision: self.created_revision,
+            is_closing: self.is_closing,
             pending_move: self.pending_move.map(domain_move_to_wire),
             preferred_regions: self.preferred_regions.iter().map(|region| region.0.into()).collect(),
             excluded_streams: self.excluded_streams.iter().map(|stream| stream.0).collect(),
@@ -63,6 +70,8 @@ impl FailoverDomain {
                 required: self.required_copies,
                 guaranteed: self.guaranteed_copies,
             }),
+            has_been_in_sync: self.has_been_in_sync,
+            manual_failover_streams: self.manual_failover_streams.iter().map(|stream| stream.0).collect(),
             log_ends: log_ends_to_wire(&self.log_ends),
         }
     }
@@ -75,11 +84,14 @@ impl FailoverDomain {
             term: row.term,
             revision: row.revision,
             created_revision: row.created_revision,
+            is_closing: row.is_closing,
             pending_move: row.pending_move.map(domain_move_from_wire).transpose()?,
             preferred_regions: regions_from_wire(&row.preferred_regions)?,
             excluded_streams: row.excluded_streams.iter().copied().map(StreamId).collect(),
             required_copies: copies.required,
             guaranteed_copies: copies.guaranteed,
+            has_been_in_sync: row.has_been_in_sync,
+            manual_failover_streams: row.manual_failover_streams.iter().copied().map(StreamId).collect(),
             log_ends: log_ends_from_wire(&row.log_ends)?,
         })
     }

@@ -155,9 +155,9 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Returns a lane's idempotent and transactional producers, including all with an open transaction.
     fn producers(&self, lane: Lane) -> impl Future<Output = Result<Vec<v1::LaneProducer>, ApiError>> + Send;
 
-    /// Converts `offset` in the Kafka topic's `lane` to a cursor: the next offset in each of the ordered stream's
-    /// stored lanes. Omitted lanes are at 0.
-    fn ordered_stream_cursor(
+    /// Converts `offset` in the Kafka topic's `lane` to a cursor: the next offset in each stored lane of a home
+    /// stream or an ordered stream. Omitted lanes are at 0.
+    fn cursor_at(
         &self,
         lane: Lane,
         _offset: Offset,
@@ -165,8 +165,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::ready(Ok(Cursor::start(lane.stream)))
     }
 
-    /// Converts `cursor`, a position in an ordered stream's stored lanes, to the next offset to read in the Kafka
-    /// topic's `lane`.
+    /// The inverse of [`Caller::cursor_at`].
     fn first_unread_offset(
         &self,
         _lane: Lane,
@@ -175,8 +174,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::ready(Ok(Offset::ZERO))
     }
 
-    /// Returns the topic offset of a stored event of an ordered stream, or `None` if this node does not know it yet.
-    fn offset_in_ordered_stream(
+    /// Returns the topic offset of a stored event of a home or ordered stream, if this node knows it.
+    fn stream_offset(
         &self,
         _stored_lane: Lane,
         _offset: Offset,

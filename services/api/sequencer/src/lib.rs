@@ -1,20 +1,24 @@
-//! The sequencer, which gives the events of an ordered stream the same order in every region. This crate runs the
-//! ordering protocol on a node, and looks up the order for readers. The protocol's logic is in `meridian-order`. See
-//! docs/internals/ordered-streams.md.
+//! Decides the order of events for all readers of home streams and ordered streams (docs/internals/stream-order.md).
+//! Also runs the ordering protocol of ordered streams on a node, whose logic is in `meridian-order`
+//! (docs/internals/ordered-streams.md).
 
 mod cut_log;
 mod follower;
-mod order;
+mod home_order;
+mod ordered_stream;
 mod records;
 mod retention;
 mod sequencer;
 mod stall;
 mod state;
+mod stream_order;
 mod watcher;
 mod writer;
 
-pub use order::StreamOrder;
+pub use home_order::{HomeOrder, OffsetBounds};
+pub use ordered_stream::OrderedStream;
 pub use retention::run_order_retention;
 pub use sequencer::Sequencer;
 pub use state::DecidedOrder;
+pub use stream_order::StreamOrder;
 pub use watcher::run_order_watcher;

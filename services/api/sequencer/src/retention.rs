@@ -57,7 +57,7 @@ async fn expire_order_records(
         .map(|extent| (extent.lane.origin, extent.lane.partition, extent.start_offset))
         .collect();
     let has_changed = starts.event_count() != deleted_counts[0];
-    let Some(order) = has_changed.then(|| sequencer.order_of(row.id)).flatten() else { return Ok(()) };
+    let Some(order) = has_changed.then(|| sequencer.ordered_stream(row.id)).flatten() else { return Ok(()) };
     let decided = order.decided_order().await?;
     let (window, stored_at) =
         order.cut_window_with_stored_time(&decided, |cut| !starts.has_reached(cut)).await?;

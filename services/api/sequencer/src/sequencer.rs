@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use meridian_reads::reads::ReadRouter;
 use meridian_types::StreamId;
+use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::follower::follow_order_lanes;
-use crate::order::StreamOrder;
-use crate::state::OrderedStreamState;
+use crate::home_order::HomeOrder;
+use crate::ordered_stream::OrderedStream;
+use crate::state::{DecidedOrder, OrderedStreamState};
+use crate::stream_order::StreamOrder;
 use crate::writer::run_order_writer;
 
 /// How long a stream's task keeps running after its last reader has left and its last event has arrived.
@@ -40,8 +43,28 @@ impl Sequencer {
         Self { read_router, active_streams: Arc::default() }
     }
 
-    /// Returns a handle to a stream's order, or `None` if it is not an ordered stream.
-    pub fn order_of(&self, stream: StreamId) -> Option<StreamOrder> {
+    /// Returns a stream's order, or `None` for an ordinary or deleted stream.
+    ///
+    /// # Errors
+    /// NOT_READY if the order cannot be read in this region.
+    pub async fn order_of(&self, stream: StreamId) -> Result<Option<StreamOrder>, ApiError> {
+        let Some(mut order) = self.order_without_cuts(stream) else { return Ok(None) };
+        order.load_decided_cuts().await?;
+        Ok(Some(order))
+    }
+
+    /// Like [`Sequencer::order_of`], but an ordered stream is empty until [`StreamOrder::load_decided_cuts`].
+    pub fn order_without_cuts(&self, stream: StreamId) -> Option<StreamOrder> {
+        let catalog = self.read_router.catalog().state();
+        let Some(home) = catalog.homes().home_of_ordered_stream(stream).cloned() else {
+            return HomeOrder::new(&catalog, stream).map(StreamOrder::Home);
+        };
+        let decided = DecidedOrder { end_cut: Arc::default(), last_cut_entry: None, home };
+        Some(StreamOrder::Ordered(self.ordered_stream(stream)?, decided))
+    }
+
+    /// Returns a handle to an ordered stream, or `None` for any other stream.
+    pub fn ordered_stream(&self, stream: StreamId) -> Option<OrderedStream> {
         self.read_router.catalog().state().homes().home_of_ordered_stream(stream)?;
         let mut active = self.active_streams.lock();
         let OrderedStreamTask { state, .. } = active.entry(stream).or_insert_with(|| {
@@ -56,7 +79,7 @@ impl Sequencer {
             OrderedStreamTask { state, task: task.abort_handle() }
         });
         state.mark_used();
-        Some(StreamOrder::new(state.clone()))
+        Some(OrderedStream::new(state.clone()))
     }
 
     pub(crate) fn active_state(&self, stream: StreamId) -> Option<Arc<OrderedStreamState>> {

@@ -216,7 +216,7 @@ impl OrderWatcher {
         let is_writer = shard
             .is_some_and(|shard| matches!(reads.region().leader_location(shard), LeaderLocation::Local(_)));
         let state = match is_writer {
-            true => self.sequencer.order_of(stream).map(|order| order.state),
+            true => self.sequencer.ordered_stream(stream).map(|order| order.state),
             false => self.sequencer.active_state(stream),
         };
         match state {

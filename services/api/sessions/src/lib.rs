@@ -5,16 +5,15 @@
 //! results.
 
 pub mod accept;
-mod home_reads;
-mod home_view;
 mod kafka_membership;
 mod lane_index;
-mod ordered_reads;
 pub mod publish;
 pub mod quotas;
 pub mod read;
 pub mod session;
 pub mod transactions;
+mod view_read;
+mod views;
 
 pub use accept::{AcceptedConnection, handshake_futures};
 pub use quotas::TrafficDirection;

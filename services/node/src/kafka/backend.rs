@@ -322,16 +322,21 @@ impl Caller for AuthenticatedNodeBackend {
         Box::pin(self.session.producers(lane)).await
     }
 
-    async fn ordered_stream_cursor(&self, lane: Lane, offset: Offset) -> Result<Cursor, ApiError> {
-        Box::pin(self.session.ordered_stream_cursor(lane, offset)).await
+    async fn cursor_at(&self, lane: Lane, offset: Offset) -> Result<Cursor, ApiError> {
+        let (order, mut cursor) = (self.session.view_order(lane).await?, Cursor::start(lane.stream));
+        let positions = Box::pin(order.lane_offsets_at(lane.partition, offset)).await?;
+        positions.lane_offsets().for_each(|(origin, partition, next)| cursor.set(origin, partition, next));
+        Ok(cursor)
     }
 
     async fn first_unread_offset(&self, lane: Lane, cursor: &Cursor) -> Result<Offset, ApiError> {
-        Box::pin(self.session.first_unread_offset(lane, cursor)).await
+        let (order, partition) = (self.session.stream_order(lane.stream).await?, lane.partition);
+        Box::pin(order.first_unread_offset(partition, |origin| cursor.next(origin, partition))).await
     }
 
-    async fn offset_in_ordered_stream(&self, stored_lane: Lane, offset: Offset) -> Option<Offset> {
-        Box::pin(self.session.offset_in_ordered_stream(stored_lane, offset)).await
+    async fn stream_offset(&self, lane: Lane, offset: Offset) -> Option<Offset> {
+        let order = self.session.stream_order(lane.stream).await.ok()?;
+        Box::pin(order.earliest_offset(lane.partition, &[(lane.origin, offset)].into())).await.ok()?
     }
 
     async fn read(&self, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {

@@ -41,7 +41,7 @@ pub(super) async fn find_cut_and_next_voters(
 ) -> Option<(Cursor, BTreeSet<Origin>)> {
     let (catalog, local) = (admin.catalog().state(), admin.shard_host().local_origin());
     let (order, regions) =
-        (admin.gateway().sequencer().order_of(stream.id)?, possible_home_origins(&catalog, stream));
+        (admin.gateway().sequencer().ordered_stream(stream.id)?, possible_home_origins(&catalog, stream));
     let is_other_available = match removable_other_voter(&catalog, &regions, local) {
         Some(other) => is_region_reachable(admin, other.region).await,
         None => false,
@@ -125,7 +125,7 @@ impl OutdatedVoterDetector {
 /// Returns whether `region` stores all of the stream's already ordered events within a short timeout. With only two
 /// voters, a lagging voter would stall the ordering of new events.
 async fn has_region_caught_up(admin: &Admin, stream: StreamId, region: Origin) -> bool {
-    let Some(order) = admin.gateway().sequencer().order_of(stream) else { return false };
+    let Some(order) = admin.gateway().sequencer().ordered_stream(stream) else { return false };
     let Ok(decided) = order.decided_order().await else { return false };
     let needed = decided.end_cut.lane_offsets().filter(|(origin, ..)| *origin != region).collect();
     let deadline = Instant::now() + VOTER_CATCH_UP_TIMEOUT;

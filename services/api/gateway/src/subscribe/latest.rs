@@ -76,7 +76,7 @@ async fn latest_extents_in_region(
 /// Advances a cursor of an ordered stream past all events that are already ordered, including those that this region
 /// has not mirrored yet.
 pub(crate) async fn advance_to_end_of_order(gateway: &Gateway, cursor: &mut Cursor) -> Result<(), ApiError> {
-    if let Some(order) = gateway.sequencer().order_of(cursor.stream) {
+    if let Some(order) = gateway.sequencer().ordered_stream(cursor.stream) {
         order
             .decided_order()
             .await?

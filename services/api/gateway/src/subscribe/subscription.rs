@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use meridian_metadata::catalog::StreamRow;
-use meridian_sequencer::StreamOrder;
+use meridian_sequencer::OrderedStream;
 use meridian_types::home::Span;
 use meridian_types::{Cursor, Lane, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
@@ -221,7 +221,7 @@ async fn spawn_subscription(
         }),
         order_state: gateway
             .sequencer()
-            .order_of(stream.id)
+            .ordered_stream(stream.id)
             .map(|stream_order| OrderedStreamReadState::new(stream_order, order)),
         current_order_range: None,
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
@@ -705,7 +705,7 @@ impl Subscription {
                     }
                 }
                 Ok(()) = placement_rx.changed() => self.update_read_sources(),
-                Some(()) = OptionFuture::from(order_watch.as_mut().map(StreamOrder::changed)) => {
+                Some(()) = OptionFuture::from(order_watch.as_mut().map(OrderedStream::changed)) => {
                     self.order_state.iter_mut().for_each(|state| state.may_have_more_ranges = true);
                 }
                 _ = source_retry_ticker.tick(), if needs_source || lacks_events => {

@@ -171,7 +171,7 @@ impl QueueHandle {
             return Ok(());
         }
         let mut lane_ends = Cursor::start(self.id.stream);
-        let decided = match self.manager.gateway().sequencer().order_of(self.id.stream) {
+        let decided = match self.manager.gateway().sequencer().ordered_stream(self.id.stream) {
             Some(order) => Some(order.decided_order().await?),
             None => None,
         };

@@ -21,16 +21,11 @@ impl StreamView {
         lane: Lane,
         offset: Offset,
     ) -> Result<Vec<(Lane, Offset)>, ApiError> {
-        let Some(home) = &self.home else { return Ok(vec![(lane, offset)]) };
-        if self.is_ordered() {
-            let cursor = caller.ordered_stream_cursor(lane, offset).await?;
-            return Ok(self
-                .stored_lanes(lane)
-                .map(|lane| (lane, cursor.next(lane.origin, lane.partition)))
-                .collect());
+        if self.home.is_none() {
+            return Ok(vec![(lane, offset)]);
         }
-        let positions = home.lane_positions(lane.partition, offset).into_iter();
-        Ok(positions.map(|(origin, position)| (Lane { origin, ..lane }, position)).collect())
+        let cursor = caller.cursor_at(lane, offset).await?;
+        Ok(self.stored_lanes(lane).map(|lane| (lane, cursor.next(lane.origin, lane.partition))).collect())
     }
 
     /// Returns the stored lanes that make up a topic's lane. A home stream or an ordered stream can have several.
@@ -49,10 +44,7 @@ impl StreamView {
         cursor: &Cursor,
     ) -> Result<Offset, ApiError> {
         match &self.home {
-            Some(_) if self.is_ordered() => caller.first_unread_offset(lane, cursor).await,
-            Some(home) => {
-                Ok(home.first_unread_offset(lane.partition, |span| cursor.next(span.origin, lane.partition)))
-            }
+            Some(_) => caller.first_unread_offset(lane, cursor).await,
             None => Ok(cursor.next(lane.origin, lane.partition)),
         }
     }
@@ -65,8 +57,7 @@ impl StreamView {
         offset: Offset,
     ) -> Option<Offset> {
         match &self.home {
-            Some(_) if self.is_ordered() => caller.offset_in_ordered_stream(stored_lane, offset).await,
-            Some(home) => home.stream_offset(stored_lane.partition, stored_lane.origin, offset),
+            Some(_) => caller.stream_offset(stored_lane, offset).await,
             None => Some(offset),
         }
     }
@@ -127,29 +118,9 @@ mod tests {
         (stream, lane)
     }
 
-    fn committed(positions: Vec<(Lane, Offset)>) -> BTreeMap<Lane, v1::CommittedLane> {
-        let to_committed =
-            |(lane, next): (Lane, Offset)| (lane, v1::CommittedLane { next: next.0, ..Default::default() });
-        positions.into_iter().map(to_committed).collect()
-    }
-
-    #[tokio::test]
-    async fn committed_offset_is_fetched_unchanged() {
-        let ((stream, lane), caller) = (moved_stream(), FakeBackend::default().caller());
-        for offset in [0, 9, 10, 11, 500] {
-            let stored = committed(stream.stored_lane_offsets(&caller, lane, Offset(offset)).await.unwrap());
-            assert_eq!(stream.topic_positions(&caller, stored).await.unwrap()[&lane].next, offset);
-        }
-    }
-
-    #[tokio::test]
-    async fn offset_past_a_forced_cut_resumes_at_the_cut() {
+    #[test]
+    fn offset_past_a_forced_cut_resumes_at_the_cut() {
         let (stream, lane) = moved_stream();
-        let stored = committed(vec![(Lane { origin: REMOTE_ORIGIN, ..lane }, Offset(14))]);
-        assert_eq!(
-            stream.topic_positions(&FakeBackend::default().caller(), stored).await.unwrap()[&lane].next,
-            10
-        );
         assert_eq!(
             [-1, 0, 1, 2].map(|epoch| stream.clamp_offset_to_epoch_end(lane, Offset(14), epoch).0),
             [14, 14, 10, 14]

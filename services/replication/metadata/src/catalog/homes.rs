@@ -93,6 +93,11 @@ impl StreamHomes {
         self.domain_revision
     }
 
+    /// Returns the terms whose late segments are [quarantined](Self::quarantined_ranges).
+    pub fn quarantined_terms(&self, stream: StreamId) -> Vec<u32> {
+        self.quarantined_terms.get(&stream).cloned().unwrap_or_default()
+    }
+
     /// Iterates over the offsets that an earlier home of a failover domain wrote past a cut, and that its return has
     /// placed in the stream's order. These events were never acknowledged, and no reader may receive them.
     pub fn quarantined_ranges(&self, lane: Lane) -> impl Iterator<Item = Range<Offset>> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_sequencer::StreamOrder;
+use meridian_sequencer::OrderedStream;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
@@ -126,7 +126,7 @@ impl Subscription {
 struct KeyScanner {
     gateway: Gateway,
     /// Set for an ordered stream. There, a key's newest event is decided by the stream's order, not by HLC.
-    order: Option<StreamOrder>,
+    order: Option<OrderedStream>,
     newest_by_key: Arc<Mutex<NewestEventByKey>>,
 }
 

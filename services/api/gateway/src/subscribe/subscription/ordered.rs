@@ -6,7 +6,7 @@ use std::sync::Arc;
 use meridian_order::Cut;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
-use meridian_sequencer::StreamOrder;
+use meridian_sequencer::OrderedStream;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::home::Span;
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, Timestamp};
@@ -18,7 +18,7 @@ use crate::subscribe::ordered_ranges::{ReadableRange, next_readable_ranges, unre
 
 /// A subscription's state for reading an ordered stream in order.
 pub(super) struct OrderedStreamReadState {
-    pub order: StreamOrder,
+    pub order: OrderedStream,
     /// Whether each partition's events are delivered in the stream's order. False for a work queue, which orders the
     /// events itself.
     delivers_in_order: bool,
@@ -35,7 +35,7 @@ pub(super) struct OrderedStreamReadState {
 }
 
 impl OrderedStreamReadState {
-    pub fn new(order: StreamOrder, delivery_order: DeliveryOrder) -> Self {
+    pub fn new(order: OrderedStream, delivery_order: DeliveryOrder) -> Self {
         Self {
             order,
             delivers_in_order: delivery_order == DeliveryOrder::ByKey,
@@ -66,7 +66,7 @@ pub(super) fn synthetic_hlc_for_cut(cut_index: usize) -> Hlc {
 
 /// Pairs each batch with its [`synthetic_hlc_for_cut`], and removes the batches that are not ordered yet.
 pub(super) async fn assign_synthetic_hlcs(
-    order: &StreamOrder,
+    order: &OrderedStream,
     lane: Lane,
     mut batches: Vec<LaneBatch>,
 ) -> Result<Vec<(Hlc, LaneBatch)>, ApiError> {

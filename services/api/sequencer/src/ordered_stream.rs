@@ -1,4 +1,4 @@
-//! Defines [`StreamOrder`], through which readers look up the order of events in one ordered stream.
+//! Defines [`OrderedStream`], through which readers look up the order of events in one ordered stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,12 +32,12 @@ const MAX_ORDERING_DELAY: Duration = Duration::from_secs(30);
 
 /// A handle to one ordered stream. The node follows the stream's order for as long as a handle exists.
 #[derive(Clone)]
-pub struct StreamOrder {
+pub struct OrderedStream {
     pub(crate) state: Arc<OrderedStreamState>,
     decided_order_rx: watch::Receiver<Option<DecidedOrder>>,
 }
 
-impl StreamOrder {
+impl OrderedStream {
     pub(crate) fn new(state: Arc<OrderedStreamState>) -> Self {
         Self { decided_order_rx: state.decided_order.subscribe(), state }
     }
@@ -50,10 +50,10 @@ impl StreamOrder {
         self.wait_for_cut_with_timeout(SHARD_QUERY_TIMEOUT, |_| true).await
     }
 
-    /// Like [`StreamOrder::decided_order`], but first waits up to `max_wait` for a cut for which `is_enough` holds.
+    /// Like [`OrderedStream::decided_order`], but first waits up to `max_wait` for a cut for which `is_enough` holds.
     ///
     /// # Errors
-    /// Same as [`StreamOrder::decided_order`].
+    /// Same as [`OrderedStream::decided_order`].
     pub async fn wait_for_cut_with_timeout(
         &self,
         max_wait: Duration,
@@ -113,7 +113,7 @@ impl StreamOrder {
         Ok(self.cut_window_with_stored_time(decided, is_after).await?.0)
     }
 
-    /// Like [`StreamOrder::cut_window`], but also returns when the window's first cut was stored. For an empty window,
+    /// Like [`OrderedStream::cut_window`], but also returns when the window's first cut was stored. For an empty window,
     /// returns when the last decided cut was stored.
     pub(crate) async fn cut_window_with_stored_time(
         &self,
@@ -251,7 +251,7 @@ impl StreamOrder {
         usize::try_from(bytes.saturating_add(bytes / 4)).unwrap_or(usize::MAX)
     }
 
-    /// Updates the estimate of [`StreamOrder::estimate_read_bytes`] with the result of a read.
+    /// Updates the estimate of [`OrderedStream::estimate_read_bytes`] with the result of a read.
     pub fn update_event_size_estimate(&self, event_count: u64, batch_count: usize, batch_bytes: usize) {
         if let Some(mean) = ((batch_bytes + batch_count * FRAME_HEADER_BYTES) as u64).checked_div(event_count)
         {

@@ -1,0 +1,229 @@
+//! Serves reads of home streams and ordered streams, by combining each partition's stored lanes into one lane, the
+//! *view*. Reads of other streams pass through unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use meridian_batch::BatchView;
+use meridian_order::Cut;
+use meridian_sequencer::{OffsetBounds, StreamOrder};
+use meridian_types::home::StreamHome;
+use meridian_types::{Lane, Offset, Origin, Partition, StreamId, Timestamp};
+use meridian_wire::{ApiError, Reason};
+
+use crate::read::{FetchedLane, LaneExtent, LaneFetch};
+use crate::session::ProtocolSession;
+use crate::view_read::ViewRead;
+
+/// How long a lookup of the end offsets waits until the events that this region has acknowledged are ordered.
+const LOCAL_EVENTS_ORDERING_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl ProtocolSession {
+    /// Returns the order of a home stream or an ordered stream.
+    ///
+    /// # Errors
+    /// STREAM_NOT_FOUND, NOT_READY.
+    pub async fn stream_order(&self, stream: StreamId) -> Result<StreamOrder, ApiError> {
+        self.0.read_call.gateway().sequencer().order_of(stream).await?.ok_or_else(|| deleted_error(stream))
+    }
+
+    /// Returns the order to which the offsets of `view` refer.
+    ///
+    /// # Errors
+    /// STREAM_NOT_FOUND, NOT_READY, or NOT_LEADER if the view is from an earlier term.
+    pub async fn view_order(&self, view: Lane) -> Result<StreamOrder, ApiError> {
+        let order = self.stream_order(view.stream).await?;
+        check_current_term(order.home(), view)?;
+        Ok(order)
+    }
+
+    /// Returns the stream's home if `lane` is the view of a home stream: the single lane that combines a partition's
+    /// stored lanes.
+    fn home_if_home_stream(&self, lane: Lane) -> Result<Option<Arc<StreamHome>>, ApiError> {
+        if !StreamHome::is_view_origin(lane.origin) {
+            return Ok(None);
+        }
+        let catalog = self.0.read_call.gateway().catalog().state();
+        if catalog.homes().home_of_ordered_stream(lane.stream).is_some() {
+            return Ok(None);
+        }
+        let home = catalog.homes().get(lane.stream).ok_or_else(|| deleted_error(lane.stream))?;
+        check_current_term(Some(home), lane).map(|()| Some(home.clone()))
+    }
+
+    /// Reads stored lanes, or views that combine them, without waiting for new events. Returns one result per fetch. A
+    /// result has no batches if there are no new events, the node lacks memory, or the session has greatly exceeded a
+    /// quota.
+    pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
+        if !fetches.iter().any(|fetch| StreamHome::is_view_origin(fetch.lane.origin)) {
+            return self.read_stored_lanes(fetches).await;
+        }
+        let mut stored_fetches = Vec::with_capacity(fetches.len());
+        let mut plans = Vec::with_capacity(fetches.len());
+        for fetch in fetches {
+            plans.push(self.plan_read(*fetch, &mut stored_fetches).await);
+        }
+        let mut stored_results = Box::pin(self.read_stored_lanes(&stored_fetches)).await.into_iter();
+        let mut results = Vec::with_capacity(fetches.len());
+        for (fetch, plan) in fetches.iter().zip(plans) {
+            let result = match plan {
+                Ok(None) => stored_results.next(),
+                Ok(Some(read)) => {
+                    let reads = stored_results.by_ref().take(read.stored_lane_fetches().len()).collect();
+                    Some(Box::pin(read.finish(self.0.read_call.gateway(), reads)).await)
+                }
+                Err(error) => Some(Err(error)),
+            };
+            // Discard the batches if a move of the home now pauses readers, because the move may have cut off the
+            // events that were read.
+            results.extend(result.map(|result| {
+                let (home, mut read) = (self.home_if_home_stream(fetch.lane)?, result?);
+                if home.as_ref().is_some_and(|home| home.pending_move.is_some()) {
+                    // The last transaction markers may lie past the cut, at the offsets of the new home's first events.
+                    let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|view| view.is_control());
+                    let last_data = read.batches.iter().rposition(|batch| !is_marker(&batch[..]));
+                    read.batches.truncate(last_data.map_or(0, |index| index + 1));
+                }
+                if home.is_some_and(|home| home.pauses_readers()) {
+                    read.batches.clear();
+                }
+                Ok(read)
+            }));
+        }
+        debug_assert_eq!(stored_results.len(), 0, "each read of a stored lane belongs to one fetch");
+        results
+    }
+
+    /// Adds the reads that `fetch` needs to `stored`. Returns `None` for a single read whose result needs no conversion.
+    async fn plan_read(
+        &self,
+        mut fetch: LaneFetch,
+        stored: &mut Vec<LaneFetch>,
+    ) -> Result<Option<ViewRead>, ApiError> {
+        if StreamHome::is_view_origin(fetch.lane.origin) {
+            let order = self.view_order(fetch.lane).await?;
+            if order.home().is_none_or(|home| !home.segments.is_empty()) {
+                let read = ViewRead::plan(order, fetch).await?;
+                stored.extend(read.stored_lane_fetches());
+                return Ok(Some(read));
+            }
+            fetch.lane.origin = order.writer();
+        }
+        stored.push(fetch);
+        Ok(None)
+    }
+
+    /// Waits until one of these stored lanes, or views that combine them, has new events since this session read it up
+    /// to the given offset. May return spuriously.
+    pub async fn wait_for_events(&self, positions: &[(Lane, Offset)]) {
+        let (mut stored, mut ordered) = (Vec::with_capacity(positions.len()), BTreeMap::new());
+        for &(lane, offset) in positions {
+            match self.home_if_home_stream(lane) {
+                Ok(Some(home)) => {
+                    stored.extend(home.origins().into_iter().map(|origin| Lane { origin, ..lane }))
+                }
+                Ok(None) if StreamHome::is_view_origin(lane.origin) => {
+                    let Some(order) = self.0.read_call.gateway().sequencer().ordered_stream(lane.stream)
+                    else {
+                        return;
+                    };
+                    ordered.entry(lane.stream).or_insert((order, Vec::new())).1.push((lane.partition, offset))
+                }
+                Ok(None) => stored.push(lane),
+                Err(_) => return,
+            }
+        }
+        let mut order_waits: FuturesUnordered<_> = ordered
+            .values()
+            .map(|(order, offsets)| {
+                order.wait_for_cut(move |cut| {
+                    offsets.iter().any(|(partition, offset)| cut.stream_offset(*partition) > *offset)
+                })
+            })
+            .collect();
+        tokio::select! {
+            () = self.wait_for_stored_lanes(&stored) => {}
+            Some(()) = order_waits.next() => {}
+        }
+    }
+
+    /// Like [`ProtocolSession::stored_lane_extents`], but for a home stream or an ordered stream, returns one combined
+    /// lane (view) per partition.
+    ///
+    /// # Errors
+    /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
+    pub async fn lane_extents(
+        &self,
+        stream: StreamId,
+        since: Option<Timestamp>,
+    ) -> Result<Vec<LaneExtent>, ApiError> {
+        let extents = self.stored_lane_extents(stream, since).await?;
+        let (gateway, catalog) = (self.0.read_call.gateway(), self.0.read_call.gateway().catalog().state());
+        let Some(row) = catalog.stream(stream) else { return Ok(extents) };
+        let Some(order) = gateway.sequencer().order_without_cuts(stream) else { return Ok(extents) };
+        let origins = order.home().map_or_else(|| catalog.origins_of(row).collect(), |home| home.origins());
+        Box::pin(view_extents(order, extents, &origins, since.is_some())).await
+    }
+}
+
+/// Checks that a request for a view was made in the home's current term, because earlier offsets may refer to other
+/// events. NOT_LEADER makes the client refresh its metadata and validate its position.
+fn check_current_term(home: Option<&Arc<StreamHome>>, view: Lane) -> Result<(), ApiError> {
+    if home.is_none_or(|home| view.origin == home.view_origin()) {
+        return Ok(());
+    }
+    Err(ApiError::new(Reason::NotLeader, "the stream's home has just moved; try again"))
+}
+
+fn deleted_error(stream: StreamId) -> ApiError {
+    ApiError::new(Reason::StreamNotFound, format!("stream {stream} was deleted"))
+}
+
+/// Combines the extents of stored lanes into one per partition. Omits partitions that lack a lane of one of `origins`.
+async fn view_extents(
+    mut order: StreamOrder,
+    extents: Vec<LaneExtent>,
+    origins: &BTreeSet<Origin>,
+    has_time: bool,
+) -> Result<Vec<LaneExtent>, ApiError> {
+    let (mut by_partition, mut own_ends) = (BTreeMap::<Partition, Vec<LaneExtent>>::new(), Cut::default());
+    for extent in extents.into_iter().filter(|extent| origins.contains(&extent.lane.origin)) {
+        by_partition.entry(extent.lane.partition).or_default().push(extent);
+        if extent.lane.origin == order.writer() {
+            own_ends.advance(extent.lane.origin, extent.lane.partition, extent.stable_offset);
+        }
+    }
+    by_partition.retain(|_, lanes| lanes.len() >= origins.len());
+    if let StreamOrder::Ordered(stream, decided) = &mut order {
+        *decided = stream
+            .wait_for_cut_with_timeout(LOCAL_EVENTS_ORDERING_TIMEOUT, |cut| cut.has_reached(&own_ends))
+            .await?;
+    }
+    let origin = order.home().map_or(StreamHome::ORDERED_VIEW_ORIGIN, |home| home.view_origin());
+    let mut views = Vec::new();
+    for (partition, lanes) in by_partition {
+        let (mut bounds, mut starts, mut candidates) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        for stored in &lanes {
+            let (start, stable, end) = (stored.start_offset, stored.stable_offset, stored.end_offset);
+            bounds.insert(stored.lane.origin, OffsetBounds { start, stable, end });
+            starts.insert(stored.lane.origin, (start, stored.retained_bytes));
+            // If a lane has no match, the events that this region has not mirrored yet may still match the time.
+            candidates.insert(stored.lane.origin, stored.offset_at_time.unwrap_or(end));
+        }
+        let OffsetBounds { stable, end, .. } = order.bounds(partition, &bounds);
+        let start_offset = order.start_offset(partition, &starts).await?.min(end);
+        let at_time = if has_time { order.earliest_offset(partition, &candidates).await? } else { None };
+        views.push(LaneExtent {
+            lane: Lane { origin, ..lanes[0].lane },
+            start_offset,
+            end_offset: end,
+            stable_offset: stable,
+            offset_at_time: at_time.map(|offset| offset.max(start_offset)).filter(|offset| *offset < end),
+            retained_bytes: lanes.iter().map(|stored| stored.retained_bytes).sum(),
+        });
+    }
+    Ok(views)
+}

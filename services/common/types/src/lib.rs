@@ -14,6 +14,8 @@ pub mod home;
 mod ids;
 pub mod limits;
 #[doc(hidden)]
+pub mod merge;
+#[doc(hidden)]
 pub mod mutant;
 mod names;
 mod partitioner;

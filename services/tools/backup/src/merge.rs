@@ -4,7 +4,7 @@
 //! restore gives every event a new HLC timestamp, so it must publish the events in the order that latest-by-key uses:
 //! by original HLC, then origin, then partition. The packs of a [home stream](crate::homes) are already in order.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 
@@ -12,7 +12,8 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use meridian_batch::{BatchLimits, Record, decode_batch};
-use meridian_types::{Hlc, Origin, Partition};
+use meridian_types::merge::{Head, LaneMerge};
+use meridian_types::{Origin, Partition};
 
 use crate::BackupError;
 use crate::archive::Archive;
@@ -27,30 +28,13 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 pub(crate) struct MergedBatches<'a> {
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     lanes: LaneQueues,
-    /// Set if the batches are returned in pack order instead of being merged by HLC.
-    sequential_reader: Option<SequentialPackReader>,
-}
-
-/// The state of reading a stream in the order of its packs.
-struct SequentialPackReader {
-    /// The rest of the current pack.
-    batches: VecDeque<PackedBatch>,
-    /// The number of events that have not been read from the packs yet.
-    unread_event_count: u64,
 }
 
 impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
         let events = entry.lanes.iter().map(|lane| (lane.lane, lane.end_position.event_count));
-        let sequential_reader = is_restored_in_pack_order(entry).then(|| SequentialPackReader {
-            batches: VecDeque::new(),
-            unread_event_count: entry.total_events(),
-        });
-        Self {
-            packs: archive.read_packs(entry).boxed(),
-            lanes: LaneQueues::new(events, MAX_QUEUED_BYTES),
-            sequential_reader,
-        }
+        let lanes = LaneQueues::new(events, is_restored_in_pack_order(entry), MAX_QUEUED_BYTES);
+        Self { packs: archive.read_packs(entry).boxed(), lanes }
     }
 
     /// Returns the next batch, or `None` at the end.
@@ -58,7 +42,7 @@ impl<'a> MergedBatches<'a> {
     /// # Errors
     /// [`BackupError::Damaged`] at the first damaged pack. The batches returned until then are a prefix of the whole order.
     pub async fn next(&mut self) -> Result<Option<PackedBatch>, BackupError> {
-        while self.needs_input() {
+        while self.lanes.needs_input() {
             let Some(pack) = self.packs.next().await else {
                 return Err(BackupError::Damaged(
                     "the backup is damaged: the stream's backup files contain fewer events than expected"
@@ -66,27 +50,10 @@ impl<'a> MergedBatches<'a> {
                 ));
             };
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {
-                let batch = batch.map_err(BackupError::Damaged)?;
-                match &mut self.sequential_reader {
-                    Some(SequentialPackReader { batches, unread_event_count }) => {
-                        *unread_event_count = unread_event_count.saturating_sub(batch.event_count.into());
-                        batches.push_back(batch);
-                    }
-                    None => self.lanes.push(batch).map_err(spill_file_error)?,
-                }
+                self.lanes.push(batch.map_err(BackupError::Damaged)?).map_err(spill_file_error)?;
             }
         }
-        match &mut self.sequential_reader {
-            Some(order) => Ok(order.batches.pop_front()),
-            None => self.lanes.pop().map_err(spill_file_error),
-        }
-    }
-
-    fn needs_input(&self) -> bool {
-        match &self.sequential_reader {
-            Some(order) => order.batches.is_empty() && order.unread_event_count > 0,
-            None => self.lanes.needs_input(),
-        }
+        self.lanes.pop().map_err(spill_file_error)
     }
 }
 
@@ -119,43 +86,49 @@ struct LaneQueue {
     unread_event_count: u64,
 }
 
+impl LaneQueue {
+    fn head(&self) -> Option<Head> {
+        let queued = self.batches.front().map(|first| Head { rank: first.batch.hlc.into(), is_read: true });
+        queued.or((self.unread_event_count > 0).then(Head::default))
+    }
+}
+
+/// A lane, or `None` for the single queue of a stream whose packs are already in order.
+type QueueKey = Option<(Origin, Partition)>;
+
 /// Per-lane queues that merge batches into HLC order, although the batches of different lanes arrive interleaved.
+#[derive(Default)]
 struct LaneQueues {
-    lanes: HashMap<LaneKey, LaneQueue>,
-    /// The merge-order key of the first queued batch of each lane.
-    queue_heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
-    /// Lanes that have events left to read but no batch queued. The next batch in merge order may belong to one of
-    /// these lanes.
-    lanes_awaiting_input: BTreeSet<LaneKey>,
+    lanes: HashMap<QueueKey, LaneQueue>,
+    merge: LaneMerge<QueueKey>,
+    keeps_pack_order: bool,
     free_memory_bytes: usize,
     spill_file: Option<File>,
 }
 
-fn batch_sort_key(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneKey) {
-    (batch.hlc, batch.lane.origin(), batch.lane.partition, batch.lane)
-}
-
 impl LaneQueues {
     /// Creates the queues, given the number of events in each lane.
-    fn new(events: impl Iterator<Item = (LaneKey, u64)>, free_memory_bytes: usize) -> Self {
-        let lanes: HashMap<LaneKey, LaneQueue> = events
-            .filter(|(_, events)| *events > 0)
-            .map(|(lane, unread_event_count)| {
-                (lane, LaneQueue { unread_event_count, ..LaneQueue::default() })
-            })
-            .collect();
-        let lanes_awaiting_input = lanes.keys().copied().collect();
-        Self {
-            lanes,
-            queue_heads: BTreeSet::new(),
-            lanes_awaiting_input,
-            free_memory_bytes,
-            spill_file: None,
+    fn new(
+        events: impl Iterator<Item = (LaneKey, u64)>,
+        keeps_pack_order: bool,
+        free_memory_bytes: usize,
+    ) -> Self {
+        let mut queues = Self { keeps_pack_order, free_memory_bytes, ..Self::default() };
+        for (lane, event_count) in events {
+            let key = queues.key_of(lane);
+            let queue = queues.lanes.entry(key).or_default();
+            queue.unread_event_count += event_count;
+            queues.merge.set_head(key, queue.head());
         }
+        queues
+    }
+
+    fn key_of(&self, lane: LaneKey) -> QueueKey {
+        (!self.keeps_pack_order).then_some((lane.origin(), lane.partition))
     }
 
     fn needs_input(&self) -> bool {
-        !self.lanes_awaiting_input.is_empty()
+        self.merge.lanes().next().is_some_and(|(_, head)| !head.is_read)
     }
 
     fn push(&mut self, mut batch: PackedBatch) -> io::Result<()> {
@@ -170,28 +143,21 @@ impl LaneQueues {
             file.write_all(&bytes)?;
             Some((spill_file_offset, bytes.len()))
         };
-        let queue = self.lanes.entry(batch.lane).or_default();
-        if queue.batches.is_empty() {
-            self.lanes_awaiting_input.remove(&batch.lane);
-            self.queue_heads.insert(batch_sort_key(&batch));
-        }
+        let key = self.key_of(batch.lane);
+        let queue = self.lanes.entry(key).or_default();
         queue.unread_event_count = queue.unread_event_count.saturating_sub(batch.event_count.into());
         queue.batches.push_back(QueuedBatch { batch, spill_location });
+        self.merge.set_head(key, queue.head());
         Ok(())
     }
 
-    /// Removes and returns the oldest queued batch. If [`Self::needs_input`] is true, an older batch may still be
-    /// unread.
+    /// Removes and returns the oldest queued batch. [`Self::needs_input`] must be false.
     fn pop(&mut self) -> io::Result<Option<PackedBatch>> {
-        let Some((.., lane)) = self.queue_heads.pop_first() else { return Ok(None) };
-        let queue = self.lanes.entry(lane).or_default();
+        let Some((key, _)) = self.merge.lanes().next() else { return Ok(None) };
+        let queue = self.lanes.entry(key).or_default();
         let QueuedBatch { mut batch, spill_location } =
             queue.batches.pop_front().expect("a head is a queued batch");
-        if let Some(next) = queue.batches.front() {
-            self.queue_heads.insert(batch_sort_key(&next.batch));
-        } else if queue.unread_event_count > 0 {
-            self.lanes_awaiting_input.insert(lane);
-        }
+        self.merge.set_head(key, queue.head());
         self.free_memory_bytes += batch.bytes.len();
         if let Some((position, length)) = spill_location {
             let (file, mut bytes) = (self.spill_file()?, vec![0; length]);
@@ -210,7 +176,7 @@ impl LaneQueues {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Incarnation, Offset, RegionId};
+    use meridian_types::{Hlc, Incarnation, Offset, RegionId};
     use proptest::prelude::*;
 
     use super::*;
@@ -220,6 +186,7 @@ mod tests {
         fn merges_any_interleaving_into_storage_order(
             steps in prop::collection::vec((0u32..2, 1u16..3, 1u16..3, 0u64..50), 0..60),
             memory in 0usize..100,
+            keeps_pack_order in any::<bool>(),
         ) {
             let (mut clocks, mut events) = (HashMap::<LaneKey, u64>::new(), HashMap::<LaneKey, u64>::new());
             let mut batches = Vec::new();
@@ -231,7 +198,7 @@ mod tests {
                 let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
                 batches.push(PackedBatch { lane, hlc: Hlc(clocks[&lane]), base_offset: Offset(number), event_count: 1, bytes });
             }
-            let mut queues = LaneQueues::new(events.into_iter(), memory);
+            let mut queues = LaneQueues::new(events.into_iter(), keeps_pack_order, memory);
             let (mut input, mut merged) = (batches.iter().cloned(), Vec::new());
             loop {
                 while queues.needs_input() {
@@ -240,7 +207,9 @@ mod tests {
                 let Some(batch) = queues.pop().unwrap() else { break };
                 merged.push(batch);
             }
-            batches.sort_by_key(batch_sort_key);
+            if !keeps_pack_order {
+                batches.sort_by_key(|batch| (batch.hlc, batch.lane.origin(), batch.lane.partition));
+            }
             prop_assert_eq!(merged, batches);
             prop_assert_eq!(queues.free_memory_bytes, memory);
         }

@@ -1,5 +1,4 @@
-//! Merges a work queue's lanes by storage time (HLC), so that a queue with key ordering gets each key's events in
-//! order.
+//! Merges a work queue's lanes by [`Rank`], so that a queue with key ordering gets each key's events in order.
 //!
 //! A key's events can be in several lanes: after partitions were added, after a restore, or when the key is published
 //! in several regions. An event is therefore admitted to the queue only when no other lane can hold an earlier event.
@@ -11,10 +10,10 @@
 //!   every region's topic.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 use std::time::Instant;
 
-use meridian_types::{Hlc, Lane, Offset};
+use meridian_types::merge::Rank;
+use meridian_types::{Lane, Offset};
 
 use super::lanes::LaneFilter;
 use super::{
@@ -48,18 +47,13 @@ impl Queue {
         now: CurrentTime,
         next_at: &mut Option<Instant>,
     ) -> Option<NeverLeasedEvent> {
-        let (mut stalled_partitions, mut lower_bound) = (BTreeSet::new(), Bound::Unbounded);
+        let (mut stalled_partitions, mut skipped) = (BTreeSet::new(), None);
         loop {
-            let (hlc, lane) = *self
-                .unfinished_lanes_by_next_hlc
-                .range::<(Hlc, Lane), _>((lower_bound, Bound::Unbounded))
-                .next()?;
+            let (lane, head) = self.unfinished_lanes.first_after(skipped)?;
             if !stalled_partitions.contains(&lane.partition)
                 && self.requested_lanes.is_origin_requested(lane.origin)
             {
-                if !self.buffered_lanes.contains(&lane)
-                    && !self.lanes_suspended_to_free_buffer.contains_key(&lane)
-                {
+                if !head.is_read && !self.lanes_suspended_to_free_buffer.contains_key(&lane) {
                     // This lane may hold the earliest event, so wait until it has been read.
                     return None;
                 }
@@ -74,12 +68,12 @@ impl Queue {
                     TakeEventOutcome::NoneAvailable => stalled_partitions.insert(lane.partition),
                 };
             }
-            lower_bound = Bound::Excluded((hlc, lane));
+            skipped = Some((head.rank, lane));
         }
     }
 
     /// Frees buffer space for the lane that may hold the earliest event, and resumes reading it. Returns `None` if the
-    /// time-ordered merge needs nothing from the reader.
+    /// merge needs nothing from the reader.
     pub(super) fn make_room_for_earliest_lane(&mut self, now: CurrentTime) -> Option<StreamReaderAction> {
         if !self.settings.ordered_by_key {
             return (!std::mem::take(&mut self.next_batch_bytes_by_paused_lane).is_empty())
@@ -87,7 +81,7 @@ impl Queue {
         }
         let (mut stalled_partitions, mut blocked_lanes, mut runnable_lanes) =
             (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        for &(_, lane) in &self.unfinished_lanes_by_next_hlc {
+        for (lane, _) in self.unfinished_lanes.lanes() {
             let is_held_back = stalled_partitions.contains(&lane.partition)
                 || self.has_added_partitions && !stalled_partitions.is_empty();
             if !self.requested_lanes.is_origin_requested(lane.origin) {
@@ -117,19 +111,19 @@ impl Queue {
         }
     }
 
-    /// Shrinks the read-ahead buffer to about half its limit by evicting the most recently stored batches, and pauses
+    /// Shrinks the read-ahead buffer to about half its limit by evicting the batches of the highest rank, and pauses
     /// reading their lanes. Returns whether any lane was newly paused.
     fn evict_newest_buffered_events(&mut self, blocked_lanes: &BTreeSet<Lane>) -> bool {
-        let mut buffered_events: Vec<(Hlc, Lane, usize)> = Vec::new();
+        let mut buffered_events: Vec<(Rank, Lane, usize)> = Vec::new();
         for &lane in self.buffered_lanes.difference(blocked_lanes) {
             let buffer =
                 self.lanes.get(&lane).into_iter().flat_map(|lane_state| &lane_state.read_ahead_buffer);
-            buffered_events.extend(buffer.map(|content| (content.hlc, lane, content.memory_bytes())));
+            buffered_events.extend(buffer.map(|content| (content.rank(), lane, content.memory_bytes())));
         }
         buffered_events.sort_unstable();
         let (mut last_retained, mut bytes) = (None, 0);
-        for (hlc, lane, event_bytes) in buffered_events.into_iter().take(MAX_READ_AHEAD_EVENTS / 2) {
-            (last_retained, bytes) = (Some((hlc, lane)), bytes + event_bytes);
+        for (rank, lane, event_bytes) in buffered_events.into_iter().take(MAX_READ_AHEAD_EVENTS / 2) {
+            (last_retained, bytes) = (Some((rank, lane)), bytes + event_bytes);
             if bytes >= MAX_READ_AHEAD_BYTES / 2 {
                 break;
             }
@@ -138,7 +132,7 @@ impl Queue {
         for lane in self.buffered_lanes.clone() {
             let Some(lane_state) = self.lanes.get(&lane) else { continue };
             let is_retained = |content: &EventContent| {
-                !blocked_lanes.contains(&lane) && Some((content.hlc, lane)) <= last_retained
+                !blocked_lanes.contains(&lane) && Some((content.rank(), lane)) <= last_retained
             };
             let keep_count = lane_state.read_ahead_buffer.partition_point(is_retained);
             let Some(first_evicted) = lane_state.read_ahead_buffer.get(keep_count) else { continue };

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use meridian_types::merge::{Head, LaneMerge, Rank};
 use meridian_types::{Cursor, Hlc, Lane, Offset, murmur2};
 use meridian_wire::v1;
 
@@ -80,10 +81,16 @@ const ESTIMATED_BYTES_PER_REDRIVEN_JOB: usize = 80;
 #[derive(Clone, Debug, PartialEq)]
 pub struct EventContent {
     pub hlc: Hlc,
+    /// The [`Rank::stage`] of an event in the read-ahead buffer.
+    pub stage: u64,
     pub event: v1::StoredEvent,
 }
 
 impl EventContent {
+    fn rank(&self) -> Rank {
+        Rank { stage: self.stage, hlc: self.hlc }
+    }
+
     pub fn memory_bytes(&self) -> usize {
         let optional_len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
         let header_sizes =
@@ -193,10 +200,8 @@ struct LaneState {
     arrival_times: ArrivalTimes,
     /// The highest end offset known for the lane.
     known_end_offset: Offset,
-    /// Lower bound of the storage time of the events from `next_read_offset` on.
-    min_unread_hlc: Hlc,
-    /// The HLC that is this lane's sort key in `Queue::unfinished_lanes_by_next_hlc`. `None` if the lane is not in that collection.
-    sort_key_hlc: Option<Hlc>,
+    /// Lower bound of the rank of the events from `next_read_offset` on.
+    min_unread_rank: Rank,
     /// The lane's first offset that is still retained, as recorded by [`Queue::set_first_retained_offsets`].
     first_retained_offset: Offset,
     first_untrimmed_offset: Offset,
@@ -233,8 +238,8 @@ pub struct Queue {
     /// Lanes whose reading is suspended to leave buffer space for other lanes, each with the time at which its next
     /// event started waiting.
     lanes_suspended_to_free_buffer: BTreeMap<Lane, Instant>,
-    /// Lanes that have buffered or unread events, ordered by a lower bound of their next event's storage time.
-    unfinished_lanes_by_next_hlc: BTreeSet<(Hlc, Lane)>,
+    /// Lanes that have buffered or unread events.
+    unfinished_lanes: LaneMerge<Lane>,
     /// The size of the next batch of each paused lane. Reading of a lane is paused until earlier events in other lanes
     /// have been taken.
     next_batch_bytes_by_paused_lane: BTreeMap<Lane, usize>,
@@ -282,7 +287,7 @@ impl Queue {
             buffered_lanes: BTreeSet::new(),
             last_served_lane: Lane::default(),
             lanes_suspended_to_free_buffer: BTreeMap::new(),
-            unfinished_lanes_by_next_hlc: BTreeSet::new(),
+            unfinished_lanes: LaneMerge::default(),
             next_batch_bytes_by_paused_lane: BTreeMap::new(),
             has_added_partitions: false,
             requested_lanes: RequestedLanes::default(),
@@ -333,7 +338,14 @@ impl Queue {
 
     /// Buffers a lane's `events`, which must be in offset order. Each event must first have been passed to
     /// [`copy_out_of_batch_buffer`].
-    pub fn on_events(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: CurrentTime) {
+    pub fn on_events(
+        &mut self,
+        lane: Lane,
+        rank: impl Into<Rank>,
+        events: Vec<v1::StoredEvent>,
+        now: CurrentTime,
+    ) {
+        let Rank { stage, hlc } = rank.into();
         if let Some(last_event) = events.last() {
             let delivery_delay = self.settings.delivery_delay;
             self.lane_state_mut(lane).arrival_times.record(
@@ -348,6 +360,7 @@ impl Queue {
         }
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
         let bytes_before = lane_state.progress.memory_bytes();
+        let stage = stage.max(lane_state.min_unread_rank.stage);
         for event in events {
             let offset = Offset(event.offset);
             if offset < lane_state.next_read_offset {
@@ -355,14 +368,14 @@ impl Queue {
             }
             // Skip any offsets between events, which belong to transaction markers and aborted events.
             lane_state.progress.mark_skipped(lane_state.next_read_offset, offset);
-            (lane_state.next_read_offset, lane_state.min_unread_hlc) = (offset.plus(1), hlc);
+            (lane_state.next_read_offset, lane_state.min_unread_rank) = (offset.plus(1), Rank { stage, hlc });
             let position = EventPosition { lane, offset };
             let is_already_tracked =
                 self.jobs.get(&position).is_some() || self.blocked_events.contains_key(&position);
             if is_already_tracked || lane_state.progress.is_settled(offset) {
                 continue;
             }
-            let content = EventContent { hlc, event };
+            let content = EventContent { hlc, stage, event };
             self.buffer_usage.event_count += 1;
             self.buffer_usage.bytes += content.memory_bytes();
             lane_state.read_ahead_buffer.push_back(content);
@@ -407,24 +420,19 @@ impl Queue {
         self.update_lane_indexes(lane);
     }
 
-    /// Updates the lane's entries in `unfinished_lanes_by_next_hlc` and `dirty_lanes` to match its state. Call this after each change
+    /// Updates the lane's entries in `unfinished_lanes` and `dirty_lanes` to match its state. Call this after each change
     /// to the lane.
     fn update_lane_indexes(&mut self, lane: Lane) {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
         if lane_state.progress.is_dirty() {
             self.dirty_lanes.insert(lane);
         }
-        let min_unread_hlc =
-            (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.min_unread_hlc);
-        let pending_hlc =
-            lane_state.read_ahead_buffer.front().map(|first_event| first_event.hlc).or(min_unread_hlc);
-        let previous_hlc = std::mem::replace(&mut lane_state.sort_key_hlc, pending_hlc);
-        if previous_hlc != pending_hlc {
-            if let Some(hlc) = previous_hlc {
-                self.unfinished_lanes_by_next_hlc.remove(&(hlc, lane));
-            }
-            self.unfinished_lanes_by_next_hlc.extend(pending_hlc.map(|hlc| (hlc, lane)));
-        }
+        let has_unread = lane_state.next_read_offset < lane_state.known_end_offset;
+        let head = match lane_state.read_ahead_buffer.front() {
+            Some(first_event) => Some(Head { rank: first_event.rank(), is_read: true }),
+            None => has_unread.then_some(Head { rank: lane_state.min_unread_rank, is_read: false }),
+        };
+        self.unfinished_lanes.set_head(lane, head);
     }
 
     /// Drops a lane's buffered events after the first `keep_count`, and moves the read position back so that the
@@ -435,8 +443,8 @@ impl Queue {
         lane_state.read_ahead_buffer.shrink_to_fit();
         if let Some(first_event) = dropped_events.front() {
             lane_state.known_end_offset = lane_state.known_end_offset.max(lane_state.next_read_offset);
-            (lane_state.next_read_offset, lane_state.min_unread_hlc) =
-                (Offset(first_event.event.offset), first_event.hlc);
+            (lane_state.next_read_offset, lane_state.min_unread_rank) =
+                (Offset(first_event.event.offset), first_event.rank());
         }
         self.buffer_usage.event_count -= dropped_events.len();
         self.buffer_usage.bytes -= dropped_events.iter().map(EventContent::memory_bytes).sum::<usize>();

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use meridian_types::merge::{Head, LaneMerge, Rank};
 use meridian_types::{Hlc, Lane, Origin, Partition, RegionId, StreamId, Timestamp};
 
 use meridian_reads::lane_read::LaneBatch;
@@ -18,16 +19,9 @@ const MAX_PUBLISHER_METADATA_AGE_MS: u64 = 10 * 60 * 1000;
 /// The catalog keeps only this many earlier partition counts.
 const MAX_PAST_PARTITION_COUNTS: usize = 16;
 
-/// The state of a lane's next undelivered batch.
-#[derive(Clone, Copy, Debug, Default)]
-struct NextBatchState {
-    /// Lower bound of the batch's HLC. Exact if the batch is held back.
-    hlc: Hlc,
-    /// Whether the batch was read but not delivered.
-    is_held_back: bool,
+fn rank_in_family(lane: Lane, hlc: Hlc) -> Rank {
+    Rank { stage: lane.origin.incarnation.0.into(), hlc }
 }
-
-type LanesSharingKeys = BTreeMap<Lane, NextBatchState>;
 
 /// Orders the batches of lanes that may share keys.
 ///
@@ -41,7 +35,7 @@ pub(crate) struct KeyOrderMerge {
     /// The lowest partition number that the latest increase of the partition count added. `None` if no partitions were
     /// ever added.
     first_added_partition: Option<u32>,
-    lanes_sharing_keys: BTreeMap<(RegionId, u32), LanesSharingKeys>,
+    lanes_sharing_keys: BTreeMap<(RegionId, u32), LaneMerge<Lane>>,
     /// For each origin, the HLC after which all batches use the current partition count. Beyond this HLC, the origin's
     /// lanes no longer need to wait for each other to keep events in key order.
     merge_end_hlc_by_origin: BTreeMap<Origin, Hlc>,
@@ -65,8 +59,9 @@ impl KeyOrderMerge {
         self.partition_count_gcd =
             if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
         self.merge_end_hlc_by_origin.clear();
-        let previous_lane_heads: LanesSharingKeys =
-            std::mem::take(&mut self.lanes_sharing_keys).into_values().flatten().collect();
+        let previous_heads: BTreeMap<Lane, Head> =
+            self.lanes_sharing_keys.values().flat_map(LaneMerge::lanes).collect();
+        self.lanes_sharing_keys.clear();
         for &origin in origins {
             let is_restored =
                 origins.iter().any(|other_lane| other_lane.region == origin.region && *other_lane != origin);
@@ -76,8 +71,9 @@ impl KeyOrderMerge {
             for partition in (0..partitions).map(Partition) {
                 let lane = Lane { stream, partition, origin };
                 let family_id = self.lane_set_id(lane);
-                let head = previous_lane_heads.get(&lane).copied().unwrap_or_default();
-                self.lanes_sharing_keys.entry(family_id).or_default().insert(lane, head);
+                let unread = Head { rank: rank_in_family(lane, Hlc::ZERO), is_read: false };
+                let head = previous_heads.get(&lane).copied().unwrap_or(unread);
+                self.lanes_sharing_keys.entry(family_id).or_default().set_head(lane, Some(head));
             }
         }
     }
@@ -91,13 +87,13 @@ impl KeyOrderMerge {
         (lane.origin.region, lane.partition.0 % self.partition_count_gcd.max(1))
     }
 
-    fn next_batch_state(&self, lane: Lane) -> Option<NextBatchState> {
-        self.lanes_sharing_keys.get(&self.lane_set_id(lane))?.get(&lane).copied()
+    fn family(&self, lane: Lane) -> Option<&LaneMerge<Lane>> {
+        self.lanes_sharing_keys.get(&self.lane_set_id(lane))
     }
 
     /// Returns the size of the lane's family (the lanes that may share keys with it), or 0 if the lane is not merged.
     pub fn count_lanes_sharing_keys(&self, lane: Lane) -> usize {
-        self.lanes_sharing_keys.get(&self.lane_set_id(lane)).map_or(0, LanesSharingKeys::len)
+        self.family(lane).map_or(0, |family| family.lanes().len())
     }
 
     /// Returns whether the lane's partition was added by the most recent increase of the stream's partition count.
@@ -121,37 +117,28 @@ impl KeyOrderMerge {
         self.merge_end_hlc_by_origin.contains_key(&origin)
     }
 
-    /// Returns the (HLC, partition) position at which `lane` must pause, so that it does not overtake other lanes that
+    /// Returns the position at which `lane` must pause, so that it does not overtake other lanes that
     /// have the same keys. `None` if the lane need not pause.
-    pub fn delivery_barrier(
-        &self,
-        lane: Lane,
-        unread: impl Fn(Lane) -> Option<Hlc>,
-    ) -> Option<(Hlc, Partition)> {
-        let family = self.lanes_sharing_keys.get(&self.lane_set_id(lane))?;
+    pub fn delivery_barrier(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> Option<(Rank, Lane)> {
+        let family = self.family(lane)?;
         let merge_end_hlc = self.merge_end_hlc_by_origin.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
-        let barriers = family.iter().filter_map(|(&other_lane, head)| {
-            if other_lane.origin.incarnation < lane.origin.incarnation {
-                return unread(other_lane).map(|_| (Hlc::ZERO, Partition(0)));
-            }
-            if other_lane == lane || other_lane.origin != lane.origin || head.hlc > merge_end_hlc {
-                return None;
-            }
-            let hlc = unread(other_lane)?.max(head.hlc);
-            (hlc <= merge_end_hlc).then_some((hlc, other_lane.partition))
-        });
-        barriers.min()
+        let merge_end = rank_in_family(lane, merge_end_hlc);
+        let others = family.lanes().filter(|(other, head)| *other != lane && head.rank <= merge_end);
+        let barriers = others
+            .filter_map(|(other, head)| Some((rank_in_family(other, unread(other)?).max(head.rank), other)));
+        barriers.min().filter(|(rank, _)| *rank <= merge_end)
     }
 
     /// The HLC of a lane's next batch, if that was read and held back.
     pub fn held_back_hlc(&self, lane: Lane) -> Option<Hlc> {
-        self.next_batch_state(lane).filter(|head| head.is_held_back).map(|head| head.hlc)
+        self.family(lane)?.head(lane).filter(|head| head.is_read).map(|head| head.rank.hlc)
     }
 
     /// Returns whether the lane's held-back batch must still wait, in which case reading the lane is pointless.
     pub fn must_wait(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
-        let Some(head) = self.next_batch_state(lane).filter(|head| head.is_held_back) else { return false };
-        self.delivery_barrier(lane, unread).is_some_and(|barrier| (head.hlc, lane.partition) >= barrier)
+        let Some(hlc) = self.held_back_hlc(lane) else { return false };
+        self.delivery_barrier(lane, unread)
+            .is_some_and(|barrier| (rank_in_family(lane, hlc), lane) >= barrier)
     }
 
     /// Returns how many of `batches` can be delivered now, and holds back the rest. `max_bytes` limits the total but
@@ -170,7 +157,8 @@ impl KeyOrderMerge {
         let (mut released_count, mut bytes) = (0, 0);
         for batch in batches {
             bytes += batch.batch.len();
-            let is_before_barrier = barrier.is_none_or(|barrier| (Hlc(batch.hlc), lane.partition) < barrier);
+            let is_before_barrier =
+                barrier.is_none_or(|barrier| (rank_in_family(lane, Hlc(batch.hlc)), lane) < barrier);
             // Never hold back a batch without events, because such a batch only reports a gap.
             if batch.event_count > 0 && (!is_before_barrier || (released_count > 0 && bytes > max_bytes)) {
                 break;
@@ -178,10 +166,12 @@ impl KeyOrderMerge {
             released_count += 1;
         }
         let key = self.lane_set_id(lane);
-        if let Some(head) = self.lanes_sharing_keys.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
+        if let Some(family) = self.lanes_sharing_keys.get_mut(&key) {
             let hlc =
                 batches.get(released_count).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
-            *head = NextBatchState { hlc: head.hlc.max(hlc), is_held_back: released_count < batches.len() };
+            let (rank, is_read) = (rank_in_family(lane, hlc), released_count < batches.len());
+            let head = family.head(lane).map(|head| Head { rank: head.rank.max(rank), is_read });
+            family.set_head(lane, head);
         }
         released_count
     }
@@ -189,22 +179,12 @@ impl KeyOrderMerge {
     /// Among the lanes that may share keys with `lane` and whose delivery is held back to preserve key order, returns
     /// the lane to deliver first.
     pub fn first_held_back_lane(&self, lane: Lane) -> Option<Lane> {
-        let held_back_lanes = self
-            .lanes_sharing_keys
-            .get(&self.lane_set_id(lane))?
-            .iter()
-            .filter(|(_, head)| head.is_held_back);
-        let earliest_held_back =
-            held_back_lanes.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
-        earliest_held_back.map(|(lane, _)| *lane)
+        self.family(lane)?.lanes().find(|(_, head)| head.is_read).map(|(lane, _)| lane)
     }
 
     pub fn held_back_lanes(&self) -> impl Iterator<Item = Lane> + '_ {
-        self.lanes_sharing_keys
-            .values()
-            .flatten()
-            .filter(|(_, head)| head.is_held_back)
-            .map(|(lane, _)| *lane)
+        let lanes = self.lanes_sharing_keys.values().flat_map(LaneMerge::lanes);
+        lanes.filter(|(_, head)| head.is_read).map(|(lane, _)| lane)
     }
 }
 

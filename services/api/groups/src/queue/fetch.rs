@@ -258,7 +258,7 @@ fn extract_events(
             if offsets.contains(&offset) {
                 let mut event = to_stored_event(offset, record.event);
                 copy_out_of_batch_buffer(&mut event);
-                extracted_events.push((offset, EventContent { hlc, event }));
+                extracted_events.push((offset, EventContent { hlc, stage: 0, event }));
             }
         }
     }

@@ -6,6 +6,7 @@ mod cut_log;
 mod follower;
 mod home_order;
 mod ordered_stream;
+mod ranks;
 mod records;
 mod retention;
 mod sequencer;
@@ -17,6 +18,7 @@ mod writer;
 
 pub use home_order::{HomeOrder, OffsetBounds};
 pub use ordered_stream::OrderedStream;
+pub use ranks::{Ranker, stage_of};
 pub use retention::run_order_retention;
 pub use sequencer::Sequencer;
 pub use state::DecidedOrder;

@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 use crate::follower::follow_order_lanes;
 use crate::home_order::HomeOrder;
 use crate::ordered_stream::OrderedStream;
+use crate::ranks::Ranker;
 use crate::state::{DecidedOrder, OrderedStreamState};
 use crate::stream_order::StreamOrder;
 use crate::writer::run_order_writer;
@@ -51,6 +52,11 @@ impl Sequencer {
         let Some(mut order) = self.order_without_cuts(stream) else { return Ok(None) };
         order.load_decided_cuts().await?;
         Ok(Some(order))
+    }
+
+    /// Returns a ranker for the events that are ordered now. Fails like [`Sequencer::order_of`].
+    pub async fn ranker(&self, stream: StreamId) -> Result<Ranker, ApiError> {
+        self.order_of(stream).await.map(Ranker::new)
     }
 
     /// Like [`Sequencer::order_of`], but an ordered stream is empty until [`StreamOrder::load_decided_cuts`].

@@ -58,6 +58,29 @@ impl StreamOrder {
         }
     }
 
+    /// Returns the offset up to which a lane's events are ordered. That is `u64::MAX` in a home stream's current home.
+    pub fn ordered_end(&self, origin: Origin, partition: Partition) -> Offset {
+        match self {
+            Self::Home(order) if order.home.origin == origin => Offset(u64::MAX),
+            Self::Home(order) => order.home.ordered_end(partition, origin),
+            Self::Ordered(_, decided) => decided.end_cut.get(origin, partition),
+        }
+    }
+
+    /// Returns the end of each lane's finished spans. This region may not have their events yet.
+    pub fn finished_ends(&self) -> Cut {
+        match self {
+            Self::Home(order) => {
+                let segments = order.home.segments.iter().filter(|segment| !segment.is_hole());
+                let ends = segments.flat_map(|segment| {
+                    segment.ends.iter().zip(0..).map(move |(end, no)| (segment.origin, Partition(no), *end))
+                });
+                ends.collect()
+            }
+            Self::Ordered(_, decided) => Cut::clone(&decided.end_cut),
+        }
+    }
+
     /// Returns the spans for a read of about `max_bytes` from a stream offset. If the order at `from` is no longer
     /// retained, returns no spans. Also returns the first offset from `from` on whose order is retained.
     pub async fn spans_from(

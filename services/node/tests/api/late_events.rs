@@ -5,6 +5,7 @@ use meridian_types::home::LATE_HEADER;
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind;
+use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 
 use crate::link_controls::{pause, resume};
@@ -116,6 +117,23 @@ async fn latest_by_key_keeps_the_value_of_the_newer_home() {
         assert_values(node, false, &["a2", "b2", "a1 (late)", "c1 (late)"]).await;
         assert_values(node, true, &["a2", "b2", "c1 (late)"]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_ordered_queue_follows_the_order_instead_of_the_clock() {
+    simulate!();
+    let (late, new) = (keyed_batch(&["a1"]), keyed_batch(&["a2"]));
+    let nodes = Box::pin(fail_over(v1::CleanupPolicy::Unspecified, vec![late], new)).await;
+    let mut queues = QueueServiceClient::new(nodes[1].channel.clone());
+    let (stream, group) = (Some(stream_ref(STREAM)), "workers".to_owned());
+    let settings = Some(v1::QueueSettings { ordered_by_key: true, ..Default::default() });
+    let request =
+        v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), settings, ..Default::default() };
+    queues.put_queue(request).await.unwrap();
+    let (worker, max_events, wait_ms) = ("w".to_owned(), 1, 20_000);
+    let request = v1::ReceiveRequest { stream, group, worker, max_events, wait_ms, ..Default::default() };
+    let job = queues.receive(request).await.unwrap().into_inner().events.pop().expect("a job in time");
+    assert_eq!(job.event.unwrap().value.unwrap(), "a2");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

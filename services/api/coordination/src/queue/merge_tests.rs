@@ -68,6 +68,17 @@ fn event_waits_until_earlier_lanes_are_read_or_lost() {
 }
 
 #[test]
+fn stream_order_decides_before_the_clock() {
+    let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
+    queue.set_end_offsets([(lane(1), Offset(2))], true);
+    queue.on_events(lane(0), Rank { stage: 2, hlc: Hlc(1) }, vec![event(0, "")], now);
+    for (offset, expected) in [(0, vec![(1, 0)]), (1, vec![(1, 1), (0, 0)])] {
+        queue.on_events(lane(1), Rank { stage: 1, hlc: Hlc(9) }, vec![event(offset, "")], now);
+        assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), expected);
+    }
+}
+
+#[test]
 fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
     let other_origin_lane = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
     for (has_added_partitions, expected) in [(false, vec![(1, 0)]), (true, vec![])] {

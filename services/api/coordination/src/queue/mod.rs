@@ -3,7 +3,7 @@
 //!
 //! Changes must be written to the log before workers are notified. An event is never lost, never leased to two workers
 //! at once, and never leased again once done. With key ordering, the events of a key are leased one at a time, in
-//! storage order.
+//! the order of their ranks.
 //!
 //! The queue stores no state for an event that has never been leased, and reads such events from the stream again when
 //! needed. Only a read-ahead buffer of these events is in memory.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_coordination::group::CurrentTime;
 use meridian_coordination::queue::{StreamReaderAction, copy_out_of_batch_buffer};
+use meridian_types::merge::Rank;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -144,11 +145,28 @@ impl QueueHandle {
                     .unwrap_or_else(subscription_ended_error));
             };
             let messages = decode_messages(framed)?;
+            let mut ranks = Vec::new();
             if is_ordered {
                 self.refresh_lane_ends(&messages, lane_ends).await?;
+                ranks = self.rank_responses(&messages).await?;
             }
-            self.buffer_responses(messages)?;
+            self.buffer_responses(messages, ranks)?;
         }
+    }
+
+    /// Returns the rank of each `Events` response.
+    async fn rank_responses(&self, responses: &[v1::SubscribeResponse]) -> Result<Vec<Rank>, ApiError> {
+        let mut ranker = self.manager.gateway().sequencer().ranker(self.id.stream).await?;
+        let mut ranks = Vec::new();
+        for response in responses {
+            if let Some(ResponseKind::Events(v1::Events { lane: Some(lane), hlc, events, .. })) =
+                &response.response
+            {
+                let (lane, offset) = (Lane::try_from(lane)?, events.first().map_or(0, |event| event.offset));
+                ranks.push(ranker.rank(lane, Offset(offset), Hlc(*hlc)).await?);
+            }
+        }
+        Ok(ranks)
     }
 
     /// Refreshes a key-ordered queue's snapshot of the lanes' end offsets. Does nothing if the known end offsets
@@ -171,10 +189,9 @@ impl QueueHandle {
             return Ok(());
         }
         let mut lane_ends = Cursor::start(self.id.stream);
-        let decided = match self.manager.gateway().sequencer().ordered_stream(self.id.stream) {
-            Some(order) => Some(order.decided_order().await?),
-            None => None,
-        };
+        let order = self.manager.gateway().sequencer().order_of(self.id.stream).await?;
+        let finished = order.as_ref().map(|order| order.finished_ends()).unwrap_or_default();
+        finished.lane_offsets().for_each(|(origin, partition, end)| lane_ends.set(origin, partition, end));
         let reads = self.manager.reads();
         let extents = match self.source_stream().filter(|row| !row.past_partition_counts.is_empty()) {
             // A moved key's earlier event may be acknowledged, although this node lacks its receipts.
@@ -182,14 +199,12 @@ impl QueueHandle {
             None => self.manager.stream_extents(self.id.stream).await?,
         };
         for extent in extents {
-            let mut end_offset =
-                self.manager.reads().transaction_blocking_offset(&extent).unwrap_or(extent.end_offset);
-            if let Some(decided) = &decided {
-                // An ordered stream delivers only events whose order is decided, so the queue must not wait for later
-                // events.
-                end_offset = end_offset.min(decided.end_cut.get(extent.lane.origin, extent.lane.partition));
-            }
-            lane_ends.set(extent.lane.origin, extent.lane.partition, end_offset);
+            let Lane { origin, partition, .. } = extent.lane;
+            let end = extent.end_offset.max(finished.get(origin, partition));
+            let end = reads.transaction_blocking_offset(&extent).unwrap_or(end);
+            // Only ordered events are delivered, so the queue must not wait for later ones.
+            let ordered_end = order.as_ref().map_or(end, |order| order.ordered_end(origin, partition));
+            lane_ends.set(origin, partition, end.min(ordered_end));
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
@@ -208,18 +223,23 @@ impl QueueHandle {
         Some(v1::StreamRef { tenant, stream: row.name.to_string() })
     }
 
-    fn buffer_responses(&self, mut responses: Vec<v1::SubscribeResponse>) -> Result<(), ApiError> {
+    fn buffer_responses(
+        &self,
+        mut responses: Vec<v1::SubscribeResponse>,
+        ranks: Vec<Rank>,
+    ) -> Result<(), ApiError> {
         for response in &mut responses {
             if let Some(ResponseKind::Events(events)) = &mut response.response {
                 events.events.iter_mut().for_each(copy_out_of_batch_buffer);
             }
         }
         let (has_caught_up, _) = self.update(|queue_state, now| {
-            let mut has_caught_up = false;
+            let (mut has_caught_up, mut ranks) = (false, ranks.into_iter());
             for response in responses {
                 match response.response {
                     Some(ResponseKind::Events(v1::Events { lane: Some(lane), hlc, events, .. })) => {
-                        queue_state.queue.on_events(Lane::try_from(&lane)?, Hlc(hlc), events, now);
+                        let rank = ranks.next().unwrap_or(Hlc(hlc).into());
+                        queue_state.queue.on_events(Lane::try_from(&lane)?, rank, events, now);
                     }
                     Some(ResponseKind::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
                         let lane = Lane::try_from(&lane)?;

@@ -34,11 +34,6 @@ const FAILOVER: &[KnownFailure] = &[
         },
     },
     KnownFailure {
-        name: "latest-by-key readers and other readers order late events differently in streams that are not compacted",
-        invariants: &[TablesAreCurrent],
-        trigger: |_, failure| failure.follows(ForcedMove) && failure.violation.detail.contains("late event"),
-    },
-    KnownFailure {
         name: "a transactional consumer group changes region without its latest offsets",
         invariants: &[InputIsProcessedOnce],
         trigger: |_, failure| failure.follows(ConsumersChangedRegion),

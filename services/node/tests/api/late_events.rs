@@ -110,12 +110,12 @@ async fn trim_since_the_cut_hides_no_other_late_events() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn latest_by_key_keeps_the_value_of_the_newer_home() {
+async fn latest_by_key_builds_the_same_table_as_other_readers() {
     simulate!();
     let (late, new) = (keyed_batch(&["a1", "c1"]), keyed_batch(&["a2", "b2"]));
     for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, vec![late], new)).await {
         assert_values(node, false, &["a2", "b2", "a1 (late)", "c1 (late)"]).await;
-        assert_values(node, true, &["a2", "b2", "c1 (late)"]).await;
+        assert_values(node, true, &["b2", "a1 (late)", "c1 (late)"]).await;
     }
 }
 

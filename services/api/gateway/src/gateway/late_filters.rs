@@ -96,7 +96,7 @@ fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
 
 /// Returns the index of the segment during which a span's events were written. For a late span, that is the segment from
 /// which they were cut off.
-pub(crate) fn writing_segment(home: &StreamHome, span: &Span) -> usize {
+fn writing_segment(home: &StreamHome, span: &Span) -> usize {
     if !span.is_late {
         return span.segment_index;
     }

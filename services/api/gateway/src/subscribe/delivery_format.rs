@@ -8,6 +8,7 @@ use meridian_batch::{
     Record, decode_batch, with_offset_and_epoch,
 };
 use meridian_types::limits::BATCH_BYTES;
+use meridian_types::merge::Rank;
 use meridian_types::{Hlc, Lane, LogEpoch, Offset, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 use v1::subscribe_response::Response as ResponseKind;
@@ -148,7 +149,6 @@ impl DeliveryFormat {
             format: self,
             lane,
             hlc: batch.hlc,
-            recency_hlc: batch.hlc,
             base_offset: batch.base_offset,
             epoch,
             batch_info,
@@ -188,8 +188,6 @@ pub(crate) struct BatchSplitter {
     format: DeliveryFormat,
     lane: Lane,
     hlc: u64,
-    /// The HLC that a latest-by-key read uses to decide whether this batch is newer than batches in other lanes.
-    recency_hlc: u64,
     base_offset: Offset,
     epoch: LogEpoch,
     batch_info: BatchInfo,
@@ -212,22 +210,22 @@ impl OmittedEvents {
 }
 
 impl BatchSplitter {
-    /// Makes [`BatchSplitter::filter_superseded`] use `rank`, if there is one, instead of the batch's HLC.
-    pub fn set_recency_hlc(&mut self, rank: Option<Hlc>) {
-        self.recency_hlc = rank.map_or(self.hlc, |rank| rank.0);
-    }
-
     /// Omits the events that a latest-by-key reader must not receive. Must be called before iterating.
     ///
     /// # Errors
     /// Fails if there are too many keys.
-    pub fn filter_superseded(&mut self, newest_by_key: &mut NewestEventByKey) -> Result<(), ApiError> {
+    pub fn filter_superseded(
+        &mut self,
+        newest_by_key: &mut NewestEventByKey,
+        stage: u64,
+    ) -> Result<(), ApiError> {
+        let rank = Rank { stage, hlc: Hlc(self.hlc) };
         let mut omitted = Vec::with_capacity(self.records.len());
         for record in self.records.clone() {
-            omitted.push(!newest_by_key.should_deliver(
-                &record.event,
-                EventRecency::new(self.hlc, self.lane, record.offset).with_recency_hlc(Hlc(self.recency_hlc)),
-            )?);
+            omitted.push(
+                !newest_by_key
+                    .should_deliver(&record.event, EventRecency::new(rank, self.lane, record.offset))?,
+            );
         }
         if omitted.contains(&true) {
             self.omitted_events.omitted_flags = omitted;

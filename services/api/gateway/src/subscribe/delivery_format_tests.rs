@@ -213,14 +213,14 @@ fn skips_superseded_events_and_preserves_offsets() {
             newest_by_key
                 .should_deliver(
                     &event(*number, 10),
-                    EventRecency::new(u64::MAX, LANE, BASE_OFFSET.plus(after)),
+                    EventRecency::new(Hlc(u64::MAX), LANE, BASE_OFFSET.plus(after)),
                 )
                 .unwrap();
         }
         let mut parts = delivery_format(0, format)
             .split_batch(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
             .unwrap();
-        parts.filter_superseded(&mut newest_by_key).unwrap();
+        parts.filter_superseded(&mut newest_by_key, 0).unwrap();
         parts
     };
     for first_index in [0, 5, 99] {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_batch::{BatchLimits, Event, decode_batch};
+use meridian_types::merge::Rank;
 use meridian_types::{Hlc, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::subscribe_start::From;
@@ -31,28 +32,19 @@ const MIN_AND_MAX_BYTES_PER_RESERVATION: (u64, u64) = (16 << 10, 1 << 20);
 /// event is likely to be late too.
 const MIN_KEY_INDEX_LOOKBACK: Duration = Duration::from_secs(10);
 
-/// When and where an event was stored. Greater means newer. Ordered by `recency_hlc`, with ties broken by the other
+/// When and where an event was stored. Greater means newer. Ordered by `rank`, with ties broken by the other
 /// fields so that all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EventRecency {
-    /// The event's HLC. For an ordered stream, a synthetic HLC derived from the number of the cut that ordered the
-    /// event. For a home stream, it is derived from the index of the segment during which the event was written.
-    recency_hlc: Hlc,
+    rank: Rank,
     origin: Origin,
-    /// Breaks the tie if one cut of an ordered stream contains events with the same key in two partitions.
-    hlc: Hlc,
     partition: Partition,
     offset: Offset,
 }
 
 impl EventRecency {
-    /// Returns the recency of the event at `offset`, in a batch stored at `hlc`.
-    pub fn new(hlc: u64, lane: Lane, offset: Offset) -> Self {
-        Self { recency_hlc: Hlc(hlc), origin: lane.origin, hlc: Hlc(hlc), partition: lane.partition, offset }
-    }
-
-    pub const fn with_recency_hlc(self, recency_hlc: Hlc) -> Self {
-        Self { recency_hlc, ..self }
+    pub fn new(rank: impl Into<Rank>, lane: Lane, offset: Offset) -> Self {
+        Self { rank: rank.into(), origin: lane.origin, partition: lane.partition, offset }
     }
 }
 
@@ -65,9 +57,9 @@ pub(crate) struct NewestEventByKey {
     hashers: [RandomState; 2],
     /// Whether the reader starts with no state, so that existing tombstones have nothing to delete.
     reader_starts_empty: bool,
-    /// The earliest HLC for which events before the start cursor are included in this key index. `None` if no event
+    /// The lowest rank for which events before the start cursor are included in this key index. `None` if no event
     /// before the start cursor is included.
-    indexed_since: Option<Hlc>,
+    indexed_since: Option<Rank>,
     memory_budget: Arc<ByteBudget>,
     /// The permits that cover `reserved_bytes`.
     permits: Vec<BytePermit>,
@@ -102,7 +94,7 @@ impl NewestEventByKey {
 
     fn new(reader_starts_empty: bool, memory_budget: Arc<ByteBudget>) -> Self {
         let hashers = [RandomState::new(), RandomState::new()];
-        let indexed_since = reader_starts_empty.then_some(Hlc::ZERO);
+        let indexed_since = reader_starts_empty.then(Rank::default);
         Self {
             newest_positions: BTreeMap::new(),
             hashers,
@@ -114,21 +106,22 @@ impl NewestEventByKey {
         }
     }
 
-    /// Deciding whether an event at `hlc` is the newest for its key needs an index of the events that were already
-    /// read. Returns the HLC back to which that index must be extended, or `None` if it already covers `hlc`.
-    pub fn required_index_start_hlc(&self, hlc: Hlc) -> Option<Hlc> {
-        if self.indexed_since.is_some_and(|since| since <= hlc) {
+    /// Deciding whether an event at `rank` is the newest for its key needs an index of the events that were already
+    /// read. Returns the rank back to which that index must be extended, or `None` if it already covers `rank`.
+    pub fn required_index_start(&self, rank: Rank) -> Option<Rank> {
+        if self.indexed_since.is_some_and(|since| since <= rank) {
             return None;
         }
         // Extend the index at least twice as far back as this event needs, so that further late events rarely need
         // another scan.
-        let lateness_ms = self.indexed_since.map_or(0, |since| since.time().0 - hlc.time().0);
+        let time_ms = rank.hlc.time().0;
+        let lateness_ms = self.indexed_since.map_or(0, |since| since.hlc.time().0.saturating_sub(time_ms));
         let lookback_ms = lateness_ms.max(MIN_KEY_INDEX_LOOKBACK.as_millis() as u64);
-        Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(lookback_ms))))
+        Some(Rank { hlc: Hlc::at(Timestamp(time_ms.saturating_sub(lookback_ms))), ..rank })
     }
 
-    /// Records that the key index now covers the events before the start cursor that were stored at or after `since`.
-    pub fn set_indexed_since(&mut self, since: Hlc) {
+    /// Records that the key index now covers the events before the start cursor whose rank is at least `since`.
+    pub fn set_indexed_since(&mut self, since: Rank) {
         self.indexed_since = Some(since);
     }
 
@@ -136,14 +129,11 @@ impl NewestEventByKey {
     ///
     /// # Errors
     /// Fails if the batch is damaged or there are too many keys.
-    pub fn index_batch(&mut self, lane: Lane, rank: Hlc, batch: LaneBatch) -> Result<(), ApiError> {
+    pub fn index_batch(&mut self, lane: Lane, rank: Rank, batch: LaneBatch) -> Result<(), ApiError> {
         let records = decode_batch(batch.batch, &BatchLimits::FOR_STORED_BATCHES);
         for record in records.map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))? {
             if let Some(key) = &record.event.key {
-                self.compare_and_record(
-                    key,
-                    EventRecency::new(batch.hlc, lane, record.offset).with_recency_hlc(rank),
-                )?;
+                self.compare_and_record(key, EventRecency::new(rank, lane, record.offset))?;
             }
         }
         Ok(())

@@ -28,7 +28,7 @@ impl LaneLog {
             let base_offset = Offset(event_count.len() as u64);
             let mut builder = BatchBuilder::new(Codec::Lz4);
             for _ in 0..rng.random_range(1..5) {
-                let position = EventRecency::new(hlc, lane, Offset(event_count.len() as u64));
+                let position = EventRecency::new(Hlc(hlc), lane, Offset(event_count.len() as u64));
                 let key = rng.random_bool(0.9).then(|| Bytes::from(vec![rng.random_range(0..6)]));
                 let value = rng.random_bool(0.7).then(|| Bytes::from(format!("{position:?}")));
                 let event = Event { key, value, ..Event::default() };
@@ -104,7 +104,7 @@ fn applying_delivered_events_yields_final_state() {
                 let unread_batches =
                     &unread_batches[..rng.random_range(partly_read_batch_count..=unread_batches.len())];
                 unread_batches.iter().for_each(|batch| {
-                    newest_by_key.index_batch(log.lane, Hlc(batch.hlc), batch.clone()).unwrap()
+                    newest_by_key.index_batch(log.lane, Hlc(batch.hlc).into(), batch.clone()).unwrap()
                 });
                 stored_counts.push(
                     unread_batches
@@ -138,13 +138,14 @@ fn applying_delivered_events_yields_final_state() {
                 read_offsets[log] += 1;
                 record_newest(&mut expected_newest, stored_event);
                 let (position, event) = stored_event;
-                if let Some(since) = newest_by_key.required_index_start_hlc(position.hlc) {
-                    let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
+                if let Some(since) = newest_by_key.required_index_start(position.rank) {
+                    let lookback_batches =
+                        already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since.hlc);
                     lookback_batches.for_each(|(lane, batch)| {
-                        newest_by_key.index_batch(*lane, Hlc(batch.hlc), (*batch).clone()).unwrap()
+                        newest_by_key.index_batch(*lane, Hlc(batch.hlc).into(), (*batch).clone()).unwrap()
                     });
                     newest_by_key.set_indexed_since(since);
-                    assert_eq!(newest_by_key.required_index_start_hlc(position.hlc), None);
+                    assert_eq!(newest_by_key.required_index_start(position.rank), None);
                 }
                 let is_delivered = newest_by_key.should_deliver(event, *position).unwrap();
                 let is_latest = event.key.as_ref().is_none_or(|key| expected_newest[key] == *position);
@@ -175,7 +176,9 @@ fn keys_reserve_and_release_budget() {
         let mut newest_by_key = NewestEventByKey::new(true, budget.clone());
         let rejection = (0_u64..).find_map(|number| {
             let event = Event { key: Some(number.to_be_bytes().to_vec().into()), ..Event::default() };
-            newest_by_key.should_deliver(&event, EventRecency::new(1, Lane::default(), Offset(number))).err()
+            newest_by_key
+                .should_deliver(&event, EventRecency::new(Hlc(1), Lane::default(), Offset(number)))
+                .err()
         });
         (newest_by_key, rejection.unwrap())
     };
@@ -220,7 +223,7 @@ fn rejects_partial_stream_reads() {
 fn later_event_wins_if_one_cut_orders_a_key_in_two_partitions() {
     let position = |cut: u64, hlc: u64, partition: u32| {
         let lane = Lane { partition: Partition(partition), ..Lane::default() };
-        EventRecency::new(hlc, lane, Offset::ZERO).with_recency_hlc(Hlc(cut))
+        EventRecency::new(Rank { stage: cut, hlc: Hlc(hlc) }, lane, Offset::ZERO)
     };
     assert!(position(1, 200, 0) > position(1, 100, 1), "the key moved to a lower partition");
     assert!(position(2, 100, 0) > position(1, 200, 1), "the order decides before the clock");

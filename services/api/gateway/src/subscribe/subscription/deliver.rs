@@ -4,8 +4,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_sequencer::stage_of;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::{Hlc, Lane, Offset};
+use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
@@ -13,9 +14,7 @@ use v1::subscribe_response::Response as ResponseKind;
 
 use super::home::HomeStreamReadState;
 use super::key_scan::KeyIndex;
-use super::ordered::synthetic_hlc_for_cut;
 use super::{CloseReason, Subscription, saturating_i64};
-use crate::gateway::late_filters::writing_segment;
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
@@ -130,13 +129,8 @@ impl Subscription {
             }
             _ => None,
         };
-        let rank = if self.order_state.is_some() {
-            self.synthetic_hlc_for_current_events()
-        } else {
-            // A newer home's event supersedes a late one even if it was stored earlier, so no time limits the scan.
-            self.current_order_range.filter(|span| span.is_late).map(|_| Hlc::ZERO)
-        };
-        if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, rank)) {
+        let stage = self.current_order_range.map_or(0, stage_of);
+        if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, stage)) {
             // Drop these batches and read them again later, because the key scan needs their memory.
             self.plan.requeue_lane(due_read.lane);
             return Ok(false);
@@ -203,15 +197,6 @@ impl Subscription {
         self.pack_batches(lane, vec![BatchSelection::Skipped { first_offset, next_offset }], out).await?;
         self.response_packer.finish_lane();
         Ok(())
-    }
-
-    /// For a home stream or an ordered stream, returns the synthetic HLC that a latest-by-key read uses to compare the
-    /// events that are being packed.
-    fn synthetic_hlc_for_current_events(&self) -> Option<Hlc> {
-        let span = self.current_order_range?;
-        let index =
-            self.home_state.as_ref().map_or(span.segment_index, |state| writing_segment(&state.home, &span));
-        Some(synthetic_hlc_for_cut(index))
     }
 
     /// Packs a lane's batches in the reader's format.
@@ -387,14 +372,13 @@ impl Subscription {
             permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
         let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
-        let rank = self.synthetic_hlc_for_current_events();
+        let stage = self.current_order_range.map_or(0, stage_of);
         let run_split = move || -> Result<BatchSplitter, ApiError> {
             let mut parts = format
                 .split_batch(lane, batch, first)
                 .map_err(|error| damaged_batch_error(lane, first, &error))?;
             if let Some(newest_by_key) = newest_by_key {
-                parts.set_recency_hlc(rank);
-                parts.filter_superseded(&mut newest_by_key.lock())?;
+                parts.filter_superseded(&mut newest_by_key.lock(), stage)?;
             }
             Ok(parts)
         };

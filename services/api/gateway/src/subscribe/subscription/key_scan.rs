@@ -5,18 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_sequencer::OrderedStream;
+use meridian_sequencer::{Ranker, StreamOrder};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::limits::BATCH_BYTES;
+use meridian_types::merge::Rank;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::ordered::{assign_synthetic_hlcs, synthetic_hlc_for_cut};
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
-use crate::gateway::late_filters::writing_segment;
 use crate::late_events::resolve_late_batches;
 use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
@@ -32,8 +31,8 @@ use meridian_transport::response_stream::ResponseStream;
 const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const KEY_SCAN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A lane's batches, each with the HLC that decides which event of a key is newest, and the permit for their memory.
-type BatchesWithRecencyHlc = (Vec<(Hlc, LaneBatch)>, BytePermit);
+/// A lane's batches, each with the rank that decides which event of a key is newest, and the permit for their memory.
+type RankedBatches = (Vec<(Rank, LaneBatch)>, BytePermit);
 
 /// The index of event keys, and the scan progress, of a latest-by-key subscription.
 pub(super) struct KeyIndex {
@@ -55,8 +54,8 @@ struct UnindexedRange {
 enum KeyScanRange {
     /// Scans the events after the reader's cursor.
     AfterCursor,
-    /// Scans the events that the subscription has already read and that were stored at or after this HLC.
-    AlreadyReadSince(Hlc),
+    /// Scans the events that the subscription has already read and that have at least this rank.
+    AlreadyReadSince(Rank),
 }
 
 impl KeyIndex {
@@ -77,13 +76,13 @@ impl KeyIndex {
     }
 
     /// Schedules a scan of earlier events' keys, if the key index must reach further back before `batches` can be
-    /// delivered. `rank` replaces their HLCs, if it is set. Returns whether a scan was scheduled.
-    pub fn schedule_scan_for(&mut self, batches: &[LaneBatch], rank: Option<Hlc>) -> bool {
+    /// delivered. Returns whether a scan was scheduled.
+    pub fn schedule_scan_for(&mut self, batches: &[LaneBatch], stage: u64) -> bool {
         let first_batch = batches.iter().find(|batch| batch.event_count > 0);
-        let lookback_hlc = first_batch.and_then(|first_batch| {
-            self.newest_by_key.lock().required_index_start_hlc(rank.unwrap_or(Hlc(first_batch.hlc)))
+        let since = first_batch.and_then(|first_batch| {
+            self.newest_by_key.lock().required_index_start(Rank { stage, hlc: Hlc(first_batch.hlc) })
         });
-        self.pending_scan = lookback_hlc.map(KeyScanRange::AlreadyReadSince);
+        self.pending_scan = since.map(KeyScanRange::AlreadyReadSince);
         self.needs_scan()
     }
 }
@@ -93,9 +92,7 @@ impl Subscription {
     pub(super) async fn scan_keys(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
         let Some(key_index) = &mut self.key_index else { return Ok(()) };
         let Some(scan) = key_index.pending_scan.take() else { return Ok(()) };
-        let order = self.order_state.as_ref().map(|state| state.order.clone());
-        let scanner =
-            KeyScanner { gateway: self.gateway.clone(), order, newest_by_key: key_index.newest_by_key() };
+        let scanner = KeyScanner { gateway: self.gateway.clone(), newest_by_key: key_index.newest_by_key() };
         let (unindexed_ranges, cursor) =
             (std::mem::take(&mut key_index.unindexed_ranges), self.plan.cursor().clone());
         let mut scan_future = Box::pin(async move {
@@ -125,8 +122,6 @@ impl Subscription {
 
 struct KeyScanner {
     gateway: Gateway,
-    /// Set for an ordered stream. There, a key's newest event is decided by the stream's order, not by HLC.
-    order: Option<OrderedStream>,
     newest_by_key: Arc<Mutex<NewestEventByKey>>,
 }
 
@@ -135,12 +130,14 @@ impl KeyScanner {
     /// events are treated as not yet published. Returns the ranges before `cursor`, which remain unindexed.
     async fn scan_unread(self, cursor: Cursor) -> Result<Vec<UnindexedRange>, ApiError> {
         let mut unindexed_ranges = Vec::new();
-        for extent in self.wait_for_lanes_to_reach(&cursor).await? {
+        let extents = self.wait_for_lanes_to_reach(&cursor).await?;
+        let order = self.gateway.sequencer().order_of(cursor.stream).await?;
+        for extent in extents {
             let StoredLaneExtent { lane, start_offset, end_offset, .. } = extent;
             let indexed_from = cursor.next(lane.origin, lane.partition).max(start_offset);
             let mut end = self.gateway.reads().transaction_blocking_offset(&extent).unwrap_or(end_offset);
-            if let Some(order) = &self.order {
-                end = end.min(order.decided_order().await?.end_cut.get(lane.origin, lane.partition));
+            if let Some(order) = &order {
+                end = end.min(order.ordered_end(lane.origin, lane.partition));
             }
             self.index_range(lane, indexed_from, end).await?;
             unindexed_ranges.push(UnindexedRange { lane, start_offset, end_offset: indexed_from });
@@ -148,15 +145,15 @@ impl KeyScanner {
         Ok(unindexed_ranges)
     }
 
-    /// Extends the key index back to `since`, by indexing the events in `unindexed` that were stored at or after that
-    /// time. Returns the ranges that remain unindexed.
+    /// Extends the key index back to `since`, by indexing the events in `unindexed` that have at least that
+    /// rank. Returns the ranges that remain unindexed.
     async fn index_events_since(
         self,
-        since: Hlc,
+        since: Rank,
         mut unindexed: Vec<UnindexedRange>,
     ) -> Result<Vec<UnindexedRange>, ApiError> {
         for UnindexedRange { lane, start_offset, end_offset } in &mut unindexed {
-            let first_offset = self.first_offset_since_hlc(since, *lane, *start_offset, *end_offset).await?;
+            let first_offset = self.first_offset_since(since, *lane, *start_offset, *end_offset).await?;
             self.index_range(*lane, first_offset, *end_offset).await?;
             *end_offset = first_offset;
         }
@@ -200,11 +197,10 @@ impl KeyScanner {
         }
     }
 
-    /// Returns the first offset in `[start, end)` stored at or after `since`, or `end`. HLCs never decrease within a
-    /// lane.
-    async fn first_offset_since_hlc(
+    /// Returns the first offset in `[start, end)` whose rank is at least `since`, or `end`.
+    async fn first_offset_since(
         &self,
-        since: Hlc,
+        since: Rank,
         lane: Lane,
         start: Offset,
         end: Offset,
@@ -213,12 +209,10 @@ impl KeyScanner {
         // Start the binary search at the last offset, because usually no event is as recent as `since`, and one read
         // then ends the search.
         let mut probe_offset = end.0.saturating_sub(1);
-        // A home stream's ranks are whole segments, which are too coarse to limit a scan.
-        let time_of = |rank: Hlc, batch: &LaneBatch| if self.order.is_some() { rank } else { Hlc(batch.hlc) };
         while start < end {
             let (batches, _permit) = self.read(lane, Offset(probe_offset)).await?;
             match batches.iter().find(|(_, batch)| batch.event_count > 0) {
-                Some((rank, batch)) if time_of(*rank, batch) < since => start = batch.next_offset(),
+                Some((rank, batch)) if *rank < since => start = batch.next_offset(),
                 Some((_, batch)) => end = batch.base_offset.min(Offset(probe_offset)),
                 None => end = Offset(probe_offset),
             }
@@ -249,7 +243,7 @@ impl KeyScanner {
     }
 
     /// Reads a lane's next batches from any node that serves it, waiting for unreachable nodes and repairs.
-    async fn read(&self, lane: Lane, from: Offset) -> Result<BatchesWithRecencyHlc, ApiError> {
+    async fn read(&self, lane: Lane, from: Offset) -> Result<RankedBatches, ApiError> {
         let mut repairs = PendingRepairs::default();
         loop {
             match self.try_read(lane, from).await {
@@ -268,30 +262,28 @@ impl KeyScanner {
         }
     }
 
-    async fn try_read(&self, lane: Lane, from: Offset) -> Result<BatchesWithRecencyHlc, ApiError> {
+    async fn try_read(&self, lane: Lane, from: Offset) -> Result<RankedBatches, ApiError> {
         let gateway = &self.gateway;
         let max_bytes = gateway.config().subscriber_buffer_bytes;
         let read_batches = || read_lane_in_region(gateway.reads(), lane, from, max_bytes);
         let (mut batches, end, permit) =
             read_with_permit(&gateway.memory_budgets().delivery_memory, max_bytes, read_batches).await?;
-        let home = gateway.catalog().state().homes().get(lane.stream).cloned();
-        let span_at = |offset: Offset| home.as_ref()?.span_of(lane.partition, lane.origin, offset);
-        if let Some(home) = &home {
+        let order = gateway.sequencer().order_of(lane.stream).await?;
+        let ordered_end =
+            order.as_ref().map_or(Offset(u64::MAX), |order| order.ordered_end(lane.origin, lane.partition));
+        if let Some(home) = order.as_ref().and_then(StreamOrder::home) {
             batches = resolve_late_batches(gateway, home, lane, from, batches).await?.unwrap_or_default();
             // Events past a cut must not supersede others before they have a place in the stream's order.
-            for batch in batches.iter_mut().filter(|batch| span_at(batch.base_offset).is_none()) {
+            for batch in batches.iter_mut().filter(|batch| batch.base_offset >= ordered_end) {
                 batch.transaction_status = TransactionStatus::Aborted;
             }
+        } else {
+            batches.retain(|batch| batch.event_count == 0 || batch.base_offset < ordered_end);
         }
-        let (batches, _) = to_read_committed_view((batches, end));
-        let rank_of = |batch: &LaneBatch| match (&home, span_at(batch.base_offset)) {
-            (Some(home), Some(span)) => synthetic_hlc_for_cut(writing_segment(home, &span)),
-            _ => Hlc(batch.hlc),
-        };
-        let ranked = match &self.order {
-            Some(order) => assign_synthetic_hlcs(order, lane, batches).await?,
-            None => batches.into_iter().map(|batch| (rank_of(&batch), batch)).collect(),
-        };
+        let (mut ranker, mut ranked) = (Ranker::new(order), Vec::new());
+        for batch in to_read_committed_view((batches, end)).0 {
+            ranked.push((ranker.rank(lane, batch.base_offset, Hlc(batch.hlc)).await?, batch));
+        }
         Ok((ranked, permit))
     }
 }

@@ -8,8 +8,7 @@ use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_sequencer::OrderedStream;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::home::Span;
-use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, Timestamp};
+use meridian_types::{Cursor, Lane, Offset, Partition};
 use meridian_wire::ApiError;
 
 use super::{DeliveryOrder, Subscription};
@@ -56,36 +55,6 @@ impl OrderedStreamReadState {
             && !self.may_have_more_ranges
             && self.decided_cut.has_reached(&self.end_offsets_at_start)
     }
-}
-
-/// Converts the index of an ordered stream's cut to an HLC, so that a latest-by-key read compares events by the
-/// stream's order.
-pub(super) fn synthetic_hlc_for_cut(cut_index: usize) -> Hlc {
-    Hlc::at(Timestamp(cut_index as u64 + 1))
-}
-
-/// Pairs each batch with its [`synthetic_hlc_for_cut`], and removes the batches that are not ordered yet.
-pub(super) async fn assign_synthetic_hlcs(
-    order: &OrderedStream,
-    lane: Lane,
-    mut batches: Vec<LaneBatch>,
-) -> Result<Vec<(Hlc, LaneBatch)>, ApiError> {
-    let (decided, mut spans) = (order.decided_order().await?, Vec::new());
-    let ordered_end = decided.end_cut.get(lane.origin, lane.partition);
-    batches.retain(|batch| batch.event_count == 0 || batch.base_offset < ordered_end);
-    let mut ranked = Vec::with_capacity(batches.len());
-    for batch in batches {
-        let offset = batch.base_offset;
-        spans.retain(|span: &Span| offset < span.lane_end);
-        if spans.is_empty() && batch.event_count > 0 {
-            let window =
-                order.cut_window(&decided, |cut| cut.get(lane.origin, lane.partition) > offset).await?;
-            spans.extend(window.event_spans(lane.partition).filter(|span| span.origin == lane.origin));
-        }
-        let span = spans.first().filter(|span| span.lane_start <= offset);
-        ranked.push((span.map_or(Hlc::ZERO, |span| synthetic_hlc_for_cut(span.segment_index)), batch));
-    }
-    Ok(ranked)
 }
 
 impl Subscription {

@@ -209,7 +209,6 @@ pub const LAYER_RULES: &[LayerRule] = &[
         crate_name: "meridian-gateway",
         allowed_crates: &[
             "meridian-oidc",
-            "meridian-order",
             "meridian-sequencer",
             "meridian-access",
             "meridian-batch",

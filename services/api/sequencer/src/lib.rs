@@ -7,6 +7,7 @@ mod follower;
 mod home_order;
 mod ordered_stream;
 mod ranks;
+pub mod reader;
 mod records;
 mod retention;
 mod sequencer;

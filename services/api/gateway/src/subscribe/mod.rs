@@ -7,12 +7,10 @@
 pub(crate) mod credits;
 pub(crate) mod delivery_format;
 pub mod delivery_tracker;
-mod home_order;
 pub(crate) mod lane_merge;
 pub mod latest;
 pub(crate) mod linger;
 pub(crate) mod newest_by_key;
-mod ordered_ranges;
 pub(crate) mod pending_repairs;
 pub(crate) mod read_plan;
 pub mod response_decoder;

@@ -3,10 +3,9 @@
 //! those nodes.
 
 mod deliver;
-mod home;
 mod key_scan;
 mod merge;
-mod ordered;
+mod order;
 mod quota;
 pub mod stalls;
 
@@ -17,8 +16,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use meridian_metadata::catalog::StreamRow;
-use meridian_sequencer::OrderedStream;
-use meridian_types::home::Span;
+use meridian_sequencer::reader::ReadableRange;
+use meridian_sequencer::{OrderedStream, StreamOrder};
 use meridian_types::{Cursor, Lane, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::Notify;
@@ -30,7 +29,7 @@ use v1::subscribe_start::From;
 
 use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
-use self::ordered::OrderedStreamReadState;
+use self::order::OrderState;
 use crate::admission::resolve::stream_recreated_error;
 use crate::gateway::Gateway;
 use crate::gateway::observed_clients::ClientRole;
@@ -211,19 +210,8 @@ async fn spawn_subscription(
         partition_count_at_assignment: start.assigned_stream_partitions,
         stream_row: stream.clone(),
         format,
-        home_state: gateway.catalog().state().homes().get(stream.id).map(|home| home::HomeStreamReadState {
-            home: home.clone(),
-            delivers_in_order: order == DeliveryOrder::ByKey,
-            has_added_partitions: !stream.past_partition_counts.is_empty(),
-            finished_segment_count: 0,
-            reader_knows_newer_home: false,
-            shards_with_expected_ends: Vec::new(),
-        }),
-        order_state: gateway
-            .sequencer()
-            .ordered_stream(stream.id)
-            .map(|stream_order| OrderedStreamReadState::new(stream_order, order)),
-        current_order_range: None,
+        order_state: OrderState::new(&gateway, &stream, order),
+        current_range: None,
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
             .then(|| KeyOrderMergeState::new(order)),
         key_index: newest_by_key.map(KeyIndex::new),
@@ -250,8 +238,7 @@ async fn spawn_subscription(
     };
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
     subscription.seek_start(&stream, start.from).await?;
-    Box::pin(subscription.check_start_in_home_order()).await?;
-    Box::pin(subscription.record_local_end_offsets()).await;
+    Box::pin(subscription.check_start_in_order()).await?;
     subscription.update_lanes(&stream);
     charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     subscription.gateway.observe_client(stream.id, ClientRole::Consumer);
@@ -280,12 +267,10 @@ struct Subscription {
     stream_row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
-    /// Set for a home stream.
-    home_state: Option<home::HomeStreamReadState>,
-    /// Set for an ordered stream.
-    order_state: Option<OrderedStreamReadState>,
-    /// For a home stream or an ordered stream, the lane range whose events are being packed into responses.
-    current_order_range: Option<Span>,
+    /// Set for a home stream or an ordered stream.
+    order_state: Option<OrderState>,
+    /// For such a stream, the range of the lane that is being delivered.
+    current_range: Option<ReadableRange>,
     /// Keeps the events of each key in order across lanes. `None` if the reader or `key_index` handles that ordering.
     merge_state: Option<KeyOrderMergeState>,
     /// Set if the reader wants only the latest event of each key.
@@ -410,7 +395,7 @@ impl Subscription {
         self.plan.has_caught_up()
             && !self.has_sent_caught_up_mark
             && self.gateway.is_ready()
-            && self.order_state.as_ref().is_none_or(OrderedStreamReadState::has_caught_up)
+            && self.order_state.as_ref().is_none_or(OrderState::has_caught_up)
     }
 
     /// Returns the earliest time at which the reader may next be told that it has caught up. That message (a mark)
@@ -635,7 +620,8 @@ impl Subscription {
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
         let mut linger_until: Option<Instant> = None;
-        let mut order_watch = self.order_state.as_ref().map(|state| state.order.clone());
+        let mut order_watch = self.order().and_then(StreamOrder::ordered_stream).cloned();
+        let is_home_stream = self.order().and_then(StreamOrder::home).is_some();
         loop {
             if self.key_index.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
@@ -647,8 +633,8 @@ impl Subscription {
                     },
                 }
             }
-            if self.order_state.as_ref().is_some_and(OrderedStreamReadState::needs_next_ranges) {
-                if let Err(error) = Box::pin(self.choose_ordered_ranges()).await {
+            if self.order_state.as_ref().is_some_and(|state| state.reader.needs_ranges()) {
+                if let Err(error) = Box::pin(self.load_ranges()).await {
                     return error.into();
                 }
                 linger_until = None;
@@ -699,18 +685,18 @@ impl Subscription {
                         }
                     }
                 }
-                Ok(()) = catalog_rx.changed(), if self.home_state.is_some() => {
+                Ok(()) = catalog_rx.changed(), if is_home_stream => {
                     if let Err(error) = self.refresh_home() {
                         return error.into();
                     }
                 }
                 Ok(()) = placement_rx.changed() => self.update_read_sources(),
                 Some(()) = OptionFuture::from(order_watch.as_mut().map(OrderedStream::changed)) => {
-                    self.order_state.iter_mut().for_each(|state| state.may_have_more_ranges = true);
+                    self.order_state.iter_mut().for_each(|state| state.reader.may_have_more_ranges = true);
                 }
                 _ = source_retry_ticker.tick(), if needs_source || lacks_events => {
                     self.update_read_sources();
-                    self.retry_ordered_ranges();
+                    self.retry_loaded_ranges();
                 }
                 () = notify.notified() => {
                     self.apply_peer_lane_updates();

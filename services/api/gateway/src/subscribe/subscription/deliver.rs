@@ -4,7 +4,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_sequencer::stage_of;
+use meridian_sequencer::reader::ReadableRange;
+use meridian_sequencer::{StreamOrder, stage_of};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -12,14 +13,12 @@ use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
-use super::home::HomeStreamReadState;
 use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
 use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered_events};
-use crate::subscribe::ordered_ranges::ReadableRange;
 use crate::subscribe::read_plan::{Gap, PlannedRead, UndeliveredBatches};
 use crate::subscribe::response_packer::ResponseChunk;
 use crate::subscribe::time_filter::BatchSelection;
@@ -93,11 +92,11 @@ impl Subscription {
         if self.pending_repairs.has_retry_scheduled(due_read.lane) {
             return Ok(false);
         }
-        if self.pause_lane_for_home_order(due_read.lane) || self.pause_lane_for_order(due_read.lane) {
+        if !self.select_range_or_pause(due_read.lane) {
             self.advance_merge(due_read.lane);
             return Ok(true);
         }
-        if let Some(end) = self.quarantine_end_at_cursor(due_read.lane) {
+        if let Some(ReadableRange::QuarantinedUpTo(end)) = self.current_range {
             Box::pin(self.skip_quarantined_range(due_read, end, out)).await?;
             return Ok(true);
         }
@@ -122,14 +121,7 @@ impl Subscription {
             self.plan.mark_lane_lagging(due_read.lane);
             return Ok(false);
         }
-        self.current_order_range = match (self.ordered_range(due_read.lane), &self.home_state) {
-            (Some(ReadableRange::NextInOrder(span)), _) => Some(span),
-            (_, Some(state)) => {
-                state.home.span_of(due_read.lane.partition, due_read.lane.origin, due_read.from_offset)
-            }
-            _ => None,
-        };
-        let stage = self.current_order_range.map_or(0, stage_of);
+        let stage = self.current_span().map_or(0, stage_of);
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, stage)) {
             // Drop these batches and read them again later, because the key scan needs their memory.
             self.plan.requeue_lane(due_read.lane);
@@ -156,8 +148,7 @@ impl Subscription {
             // Read the lane again, because it may have grown since its local gap was found.
             self.plan.requeue_lane(due_read.lane);
         }
-        self.advance_home_order(due_read.lane, due_read.from_offset);
-        self.pause_lane_for_order(due_read.lane);
+        self.advance_order(due_read.lane);
         self.advance_merge(due_read.lane);
         if let Some(Gap { first_offset, next_offset }) = gap {
             self.has_sent_caught_up_mark = false;
@@ -192,7 +183,7 @@ impl Subscription {
     ) -> Result<(), CloseReason> {
         let (lane, first_offset) = (due_read.lane, due_read.from_offset);
         self.plan.apply_read(lane, vec![LaneBatch::gap_before(next_offset)], next_offset);
-        self.advance_home_order(lane, first_offset);
+        self.advance_order(lane);
         self.response_packer.start_lane(BytePermit::default(), RESPONSE_OVERHEAD_BYTES);
         self.pack_batches(lane, vec![BatchSelection::Skipped { first_offset, next_offset }], out).await?;
         self.response_packer.finish_lane();
@@ -210,13 +201,12 @@ impl Subscription {
             DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.step_tracer());
         // Do not share cached responses for batches that may be late events. Another reader may have encoded them
         // before they became late.
-        let may_be_late = |state: &HomeStreamReadState| {
-            lane.origin != state.home.origin
-                || state.home.ordered_end(lane.partition, lane.origin) > Offset::ZERO
-        };
+        let may_be_late = self.order().and_then(StreamOrder::home).is_some_and(|home| {
+            lane.origin != home.origin || home.ordered_end(lane.partition, lane.origin) > Offset::ZERO
+        });
         let is_shared = self.key_index.is_none()
-            && (self.order_state.is_none() || self.current_order_range.is_some())
-            && !self.home_state.as_ref().is_some_and(may_be_late)
+            && (self.order_state.is_none() || self.current_span().is_some())
+            && !may_be_late
             && self.response_cache.should_share_responses();
         let cache_key =
             self.format.shareable_response_encoding().filter(|_| is_shared).map(|encoding| (lane, encoding));
@@ -327,8 +317,7 @@ impl Subscription {
         if let ResponseKind::Batch(v1::Batch { stream_offset_delta, .. })
         | ResponseKind::Events(v1::Events { stream_offset_delta, .. }) = &mut part.response
         {
-            *stream_offset_delta =
-                self.current_order_range.map(|span| span.stream_start.0 - span.lane_start.0);
+            *stream_offset_delta = self.current_span().map(|span| span.stream_start.0 - span.lane_start.0);
         }
         self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(part.credit_bytes));
         let part_bytes = usize::try_from(part.credit_bytes).unwrap_or(usize::MAX);
@@ -372,7 +361,7 @@ impl Subscription {
             permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
         let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
-        let stage = self.current_order_range.map_or(0, stage_of);
+        let stage = self.current_span().map_or(0, stage_of);
         let run_split = move || -> Result<BatchSplitter, ApiError> {
             let mut parts = format
                 .split_batch(lane, batch, first)
@@ -407,14 +396,18 @@ impl Subscription {
         let (gateway, holdings) = (self.gateway.clone(), self.remote_ranges.clone());
         let (budget, limit) = self.memory_budget_and_max_read_bytes();
         let PlannedRead { lane, shard, from_offset, source } = due_read;
-        if let Some(ReadableRange::OrderDeletedUpTo(end)) = self.ordered_range(lane) {
+        if let Some(ReadableRange::OrderDeletedUpTo(end)) = self.current_range {
             return Ok(Some((vec![LaneBatch::gap_before(end)], end, BytePermit::default())));
+        }
+        let mut max_bytes = self.cap_read_bytes_for_merge(lane, limit);
+        if let Some((order, range)) = self.order().zip(self.current_range) {
+            max_bytes = order.limit_read_bytes(range.end().0.saturating_sub(from_offset.0), max_bytes);
         }
         let reader = LaneReader {
             read_router: gateway.reads(),
             lane,
             start_offset: from_offset,
-            max_bytes: self.ordered_read_limit(lane, from_offset, self.cap_read_bytes_for_merge(lane, limit)),
+            max_bytes,
             read_mode: ReadMode::Subscription,
             source,
             remote_ranges_cache: (self.can_read_remote() && self.plan.has_known_start_offset(lane))
@@ -432,16 +425,14 @@ impl Subscription {
             }
             (Ok(Some((mut stored, mut end, permit))), _) => {
                 self.pending_repairs.clear(lane);
-                if self.home_state.is_some() {
+                if self.order_state.is_some() {
                     let Some(span_end) =
-                        Box::pin(self.restrict_to_home_order(lane, &mut stored, end)).await?
+                        Box::pin(self.restrict_to_order(lane, &mut stored, end, limit)).await?
                     else {
                         self.plan.requeue_lane(lane);
                         return Ok(None);
                     };
                     end = span_end;
-                } else if self.order_state.is_some() {
-                    end = Box::pin(self.restrict_to_ordered_range(lane, &mut stored, end)).await;
                 }
                 self.plan.update_blocking_transaction(lane, &stored);
                 let (batches, end) = to_read_committed_view((stored, end));

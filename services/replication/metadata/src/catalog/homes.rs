@@ -93,25 +93,29 @@ impl StreamHomes {
         self.domain_revision
     }
 
-    /// Iterates over the offsets that an earlier home of a failover domain wrote past a cut, and that a later move has
-    /// placed in the stream's order. These events were never acknowledged, and no reader may receive them.
+    /// Returns the indexes of the late segments that a failover domain's home wrote past a cut. Their events were never
+    /// acknowledged, and no reader may receive them.
+    pub fn quarantined_segments(&self, stream: StreamId) -> Vec<usize> {
+        let Some(terms) = self.quarantined_terms.get(&stream) else { return Vec::new() };
+        let segments = self.get(stream).map_or(&[][..], |home| &home.segments);
+        let is_quarantined = |&index: &usize| {
+            let Segment { origin, kind, .. } = segments[index];
+            let is_cut = |earlier: &&Segment| earlier.origin == origin && earlier.kind != SegmentKind::Late;
+            kind == SegmentKind::Late
+                && segments[..index].iter().rfind(is_cut).is_some_and(|cut| terms.contains(&cut.term.into()))
+        };
+        (0..segments.len()).filter(is_quarantined).collect()
+    }
+
+    /// Iterates over a lane's offsets in [quarantined segments](Self::quarantined_segments).
     pub fn quarantined_ranges(&self, lane: Lane) -> impl Iterator<Item = Range<Offset>> {
-        let stream =
-            self.quarantined_terms.get(&lane.stream).and_then(|terms| Some((terms, self.get(lane.stream)?)));
-        stream.into_iter().flat_map(move |(terms, home)| {
-            let (mut start, mut writing_term) = (Offset::ZERO, 0);
-            home.segments.iter().filter(move |segment| segment.origin == lane.origin).filter_map(
-                move |segment| {
-                    let end = segment.ends.get(lane.partition.0 as usize).copied().unwrap_or_default();
-                    let range = std::mem::replace(&mut start, end)..end;
-                    if segment.kind != SegmentKind::Late {
-                        writing_term = u32::from(segment.term);
-                        return None;
-                    }
-                    (!range.is_empty() && terms.contains(&writing_term)).then_some(range)
-                },
-            )
-        })
+        let indexes = self.quarantined_segments(lane.stream);
+        let home = indexes.first().and_then(|_| self.get(lane.stream));
+        home.into_iter()
+            .flat_map(move |home| home.spans(lane.partition))
+            .filter(move |span| span.origin == lane.origin && indexes.contains(&span.segment_index))
+            .map(|span| span.lane_start..span.lane_end)
+            .filter(|range| !range.is_empty())
     }
 
     /// Returns the offset from which the rest of an earlier home's lane will be quarantined, even if the domain is deleted.

@@ -26,7 +26,8 @@ build: ## Builds a development binary, and symlinks it as bin/meridian.
 release: ## Builds an optimised binary, and symlinks it as bin/meridian.
 	@infra/build.sh release
 
-demo: build ## Runs three regions over a simulated WAN, kills one region, and verifies the data. EVENTS=file.ndjson [KEY=field] uses your events.
+demo: build ## Kills one of three regions under load, with and then without --survive region. EVENTS=file.ndjson [KEY=field] runs the second part with your events.
+	@$(if $(EVENTS),,infra/demo.sh bin/meridian)
 	@bin/meridian demo $(if $(EVENTS),--events "$(EVENTS)") $(if $(KEY),--key-field "$(KEY)")
 
 check: setup ## Lints and tests your changes, without the scenarios. BASE=commit sets the commit to compare against.

@@ -9,7 +9,7 @@ use meridian_wire::{ApiError, v1};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::gateway::Gateway;
-use crate::publish::batch_stream::serve_batch_stream;
+use crate::publish::batch_stream::{OutagePolicy, serve_batch_stream};
 use crate::publish::events::MAX_DECODED_BYTES_WITHOUT_PERMIT;
 use crate::publish::events::publish_events;
 use crate::quorum::{NoQuorumAction, end_on_quorum_loss};
@@ -98,13 +98,13 @@ impl v1::event_service_server::EventService for EventApi {
             reset_handle_of_request(&request),
             self.gateway.config().slow_reader_timeout,
         );
-        let region = self.gateway.region().clone();
-        let has_no_quorum = region.has_lost_quorum();
-        let no_quorum_action = has_no_quorum.then(|| NoQuorumAction::for_client(request.metadata()));
+        let has_no_quorum = self.gateway.region().has_lost_quorum();
+        let policy = OutagePolicy::new(NoQuorumAction::for_client(request.metadata()), has_no_quorum);
         let requests = RequestStream::new(request);
-        tokio::spawn(serve_batch_stream(self.gateway.clone(), requests, sender, no_quorum_action));
+        tokio::spawn(serve_batch_stream(self.gateway.clone(), requests, sender, policy.clone()));
         let responses = append_final_status(queued_responses, final_status);
-        let responses = end_on_quorum_loss(responses, has_no_quorum, move || region.has_lost_quorum());
+        let node = self.gateway.reads().clone();
+        let responses = end_on_quorum_loss(responses, has_no_quorum, move || policy.is_stalled(&node));
         Ok(Response::new(Box::pin(responses)))
     }
 

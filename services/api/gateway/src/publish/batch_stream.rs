@@ -10,14 +10,16 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_reads::context::NodeContext;
 use meridian_shard::{KeyPartitioning, ShardHandle};
-use meridian_types::{Partition, ShardId, TenantId};
+use meridian_types::{Partition, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -31,7 +33,7 @@ use crate::publish::batch::{
 };
 use crate::publish::pending_responses::{BatchReplyCallback, PendingResponse, ResponseDeadlines};
 use crate::publish::route::HomeRoute;
-use crate::quorum::{NoQuorumAction, no_quorum_error};
+use crate::quorum::{NoQuorumAction, no_quorum_error_for};
 use crate::quotas::accounting::meter_publish;
 use crate::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_transport::byte_budget::BytePermit;
@@ -54,15 +56,14 @@ type ResponsePermit = mpsc::OwnedPermit<v1::PublishBatchesResponse>;
 type NextRequestResult = Result<Option<(v1::PublishBatchesRequest, BytePermit)>, Status>;
 
 /// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
-/// `no_quorum_action` is set if the region had no quorum when the call was opened.
 pub(crate) async fn serve_batch_stream(
     gateway: Gateway,
     requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
-    no_quorum_action: Option<NoQuorumAction>,
+    policy: OutagePolicy,
 ) {
     let (gateway, mut deadlines) = (Arc::new(gateway), ResponseDeadlines::default());
-    read_publish_requests(&gateway, requests, responses, &mut deadlines, no_quorum_action).await;
+    read_publish_requests(&gateway, requests, responses, &mut deadlines, &policy).await;
     // Drop this task's handle to the gateway before waiting for the deadlines, so that only pending responses keep the
     // gateway alive.
     drop(gateway);
@@ -74,7 +75,7 @@ async fn read_publish_requests(
     mut requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
     deadlines: &mut ResponseDeadlines<PendingResponse>,
-    no_quorum_action: Option<NoQuorumAction>,
+    policy: &OutagePolicy,
 ) {
     let mut burst = RequestBurst::default();
     let mut queues = LeaderWaitQueues::default();
@@ -142,15 +143,16 @@ async fn read_publish_requests(
         throttled_tenant = cached_stream
             .as_ref()
             .and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
+        let is_in_domain = cached_stream.as_ref().is_some_and(|cached_stream| cached_stream.is_in_domain);
         let enqueue_result = match checked_batch {
             Err(error) if error.reason == Reason::QuotaExceeded => {
                 gateway.record_rejection(&error);
                 break error;
             }
             Err(error) => Err(EnqueueError::Rejected(error)),
-            Ok(batch) if no_quorum_action.is_some() && lacks_quorum(gateway, &batch) => {
-                let error = no_quorum_error();
-                if no_quorum_action == Some(NoQuorumAction::EndCall) {
+            Ok(batch) if !policy.admit(gateway, &batch, is_in_domain) => {
+                let error = no_quorum_error_for(gateway, batch.publish_request.stream);
+                if policy.action == NoQuorumAction::EndCall {
                     gateway.record_rejection(&error);
                     break error;
                 }
@@ -187,6 +189,38 @@ async fn read_publish_requests(
         }
     };
     responses.end_with_error(final_error);
+}
+
+/// Makes a call's client leave a node that has no quorum, or is cut off from a failover domain. Clones share state.
+#[derive(Clone)]
+pub(crate) struct OutagePolicy {
+    action: NoQuorumAction,
+    opened_without_quorum: bool,
+    /// The ID of the last stream in a failover domain for which the call admitted a batch, or 0.
+    domain_stream: Arc<AtomicU64>,
+}
+
+impl OutagePolicy {
+    pub(crate) fn new(action: NoQuorumAction, opened_without_quorum: bool) -> Self {
+        Self { action, opened_without_quorum, domain_stream: Arc::default() }
+    }
+
+    /// Whether the call's admitted batches may have to wait until their deadlines.
+    pub(crate) fn is_stalled(&self, node: &NodeContext) -> bool {
+        node.region().has_lost_quorum()
+            || node.is_cut_off(StreamId(self.domain_stream.load(Ordering::Relaxed)))
+    }
+
+    /// Returns `false` if the batch must be rejected.
+    fn admit(&self, gateway: &Gateway, batch: &ValidatedBatch, is_in_domain: bool) -> bool {
+        if is_in_domain {
+            if gateway.is_cut_off(batch.publish_request.stream) {
+                return false;
+            }
+            self.domain_stream.store(batch.publish_request.stream.0, Ordering::Relaxed);
+        }
+        !(self.opened_without_quorum && lacks_quorum(gateway, batch))
+    }
 }
 
 /// Whether a batch needs a quorum that this region has lost. A batch that is forwarded to its home needs none here.
@@ -330,6 +364,7 @@ struct CachedStream {
     /// catalog in memory.
     catalog: Weak<Catalog>,
     row: Arc<StreamRow>,
+    is_in_domain: bool,
 }
 
 /// Validates a batch, and writes its stream's partition count to `partitions`. `throttled_tenant` is the tenant whose
@@ -374,6 +409,7 @@ async fn validate_batch_request(
                 stream_ref,
                 catalog: Arc::downgrade(&state),
                 row: row.clone(),
+                is_in_domain: gateway.catalog().state().domain_of(row.id).is_some(),
             });
             row
         }

@@ -21,6 +21,7 @@ use crate::publish::batch::{
 use crate::publish::idempotent::publish_idempotent;
 use crate::publish::idempotent::{CandidatePartitions, partition_of_event};
 use crate::publish::limits::batch_limits;
+use crate::quorum::no_quorum_error_for;
 use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::{ASSUMED_BATCHES_PER_PUBLISH, BATCH_MEMORY_OVERHEAD_BYTES};
@@ -75,6 +76,9 @@ pub(crate) async fn publish_events(
     let request: v1::PublishRequest = decode_message(bytes)?;
     let mut stream =
         gateway.resolve_locally_stored_stream(request.stream.as_ref(), request.stream_id).await?;
+    if gateway.is_cut_off(stream.id) {
+        return Err(no_quorum_error_for(gateway, stream.id));
+    }
     let quotas = gateway.caller_quotas(stream.tenant);
     quotas.check_storage_and_mirroring_quotas()?;
     gateway.check_quotas(&quotas, PUBLISH_RATE_LIMIT_KINDS, UNARY_CALL_QUOTA_GRACE_PERIOD)?;

@@ -73,6 +73,8 @@ type Publisher struct {
 	mayBeRestricted bool
 	// Time without a response from the region before the publisher fails over, if the settings name several regions.
 	failoverTimeout time.Duration
+	// Whether a failover was lossless when the publisher was created.
+	failsOverEarly bool
 	// Minimum time for which sequence errors are retried.
 	sequenceRetryPeriod time.Duration
 	// Wakes the sender goroutine.
@@ -160,6 +162,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		mayBeRestricted:     row.GetStream().GetShards() != nil,
 		mayHaveHome:         row.GetStream().GetHome() != nil,
 		failoverTimeout:     regionFailoverTimeout,
+		failsOverEarly:      deduplicatesAcrossRegions(row.GetStream()),
 		sequenceRetryPeriod: sequenceRetryPeriod,
 		streamID:            row.GetStream().GetId(),
 		keyPartitions:       partitions,

@@ -16,6 +16,8 @@ import (
 
 const (
 	regionFailoverTimeout = 10 * time.Second
+	// Time without a response from the region before a failover in which no event can fail or be duplicated.
+	losslessFailoverTimeout = 2 * time.Second
 	// Detail of an error from a region that is being removed from the cluster or from the stream.
 	closedDetail         = "closed"
 	allowedRegionsDetail = "allowed_regions"
@@ -64,6 +66,11 @@ func (p *Publisher) isCutOffFromHome(now time.Time) bool {
 	return p.mayHaveHome && !p.unavailableSince.IsZero() && now.Sub(p.unavailableSince) >= p.failoverTimeout
 }
 
+// deduplicatesAcrossRegions reports whether the stream has its tenant's home, which recognises a retried batch from any region.
+func deduplicatesAcrossRegions(stream *meridianv1.Stream) bool {
+	return stream.GetHome().GetFailsOverWithTenant() && !stream.GetSettings().GetHome().GetGlobalOrder()
+}
+
 // failOver switches to the first other region that is reachable and accepts the stream's events, and returns its name. Unless the current
 // region is lost, it switches only if no event can fail or be duplicated.
 func (p *Publisher) failOver(from string, cause *Error, isLost bool) (string, bool) {
@@ -88,8 +95,7 @@ func (p *Publisher) failOver(from string, cause *Error, isLost bool) (string, bo
 				continue
 			}
 		}
-		// The tenant's home recognises a retried batch, whichever region forwards it.
-		keepsSessions := stream.GetHome().GetFailsOverWithTenant() && !stream.GetSettings().GetHome().GetGlobalOrder()
+		keepsSessions := deduplicatesAcrossRegions(stream)
 		if !keepsSessions && !isLost {
 			break
 		}

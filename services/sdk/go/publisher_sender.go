@@ -85,7 +85,9 @@ func (p *Publisher) run() {
 		} else if lostSince.IsZero() {
 			lostSince = time.Now()
 		}
-		if isLost := !lostSince.IsZero() && time.Since(lostSince) >= p.failoverTimeout; isLost || isCutOff {
+		isSilentFor := func(timeout time.Duration) bool { return !lostSince.IsZero() && time.Since(lostSince) >= timeout }
+		leavesEarly := p.failsOverEarly && last.isRetryable() && last.Reason != ReasonQuotaExceeded && isSilentFor(losslessFailoverTimeout)
+		if isLost := isSilentFor(p.failoverTimeout); isLost || isCutOff || leavesEarly {
 			if other, found := p.failOver(region, last, isLost); found {
 				region, lostSince = other, time.Time{}
 				continue

@@ -211,6 +211,35 @@ func TestPublisherKeepsItsSessionWhenItLeavesCutOffRegion(t *testing.T) {
 	}
 }
 
+func TestPublisherFailsOverEarlyIfThatIsLossless(t *testing.T) {
+	us, eu := newReliableNode(1, "us"), newReliableNode(1, "eu")
+	home := &meridianv1.HomeStatus{FailsOverWithTenant: true}
+	us.home, eu.home = home, home
+	usEndpoint, stopUS := us.serve(t)
+	euEndpoint, _ := eu.serve(t)
+	publisher, err := mustConnect(t, Settings{Endpoints: []string{usEndpoint, euEndpoint}}).NewPublisher(t.Context(), "s", PublisherOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	publisher.failoverTimeout = time.Hour
+	if err := publishNumbers(t, publisher, 0, 1); err != nil {
+		t.Fatal(err)
+	}
+	stopUS()
+	// Both regions forward to one home.
+	us.mu.Lock()
+	eu.mu.Lock()
+	eu.lanes = us.lanes
+	eu.mu.Unlock()
+	us.mu.Unlock()
+	if err := publishNumbers(t, publisher, 1, 3); err != nil {
+		t.Fatal(err)
+	}
+	if stored := eu.numbers(t); !slices.Equal(stored, []int{0, 1, 2}) {
+		t.Errorf("the home holds %v", stored)
+	}
+}
+
 func TestPublisherLeavesDrainingRegionWithoutErrors(t *testing.T) {
 	us, eu := newReliableNode(1, "us"), newReliableNode(1, "eu")
 	publisher := publisherFor(t, us, eu)

@@ -20,6 +20,8 @@ from .errors import UNAVAILABLE, ClosedError, MeridianError, SettingsError, Unre
 from .reasons import Reason
 
 FAILOVER_TIMEOUT = 10.0
+# Time without a response from the region before a failover in which no event can fail or be duplicated.
+_LOSSLESS_FAILOVER_TIMEOUT = 2.0
 # Consecutive retryable rejections after which the publisher tries another node of the region.
 _MAX_RETRYABLE_ERRORS = 8
 # A partition that was idle for this long starts a new session, well before the node expires the old one.
@@ -45,6 +47,10 @@ class PublisherConfig:
         check_range("progress_timeout", self.progress_timeout, 0.001, float("inf"))
         check_range("regions", self.regions, 0, 65535)
         check_range("regions_within", self.regions_within, 0.001, 30)
+
+
+def _has_tenant_home(stream: proto.Stream) -> bool:
+    return stream.home.fails_over_with_tenant and not stream.settings.home.global_order
 
 
 class Sender(Resource):
@@ -120,7 +126,9 @@ class Sender(Resource):
                 lost_since = lost_since or running_time()
                 is_lost = error.is_retryable and running_time() - lost_since >= FAILOVER_TIMEOUT
                 is_lost = is_lost or excludes_region(error)
-                if (is_lost or self._is_cut_off_from_home()) and await self._fail_over(error, is_lost):
+                is_silent = error.is_retryable and running_time() - lost_since >= _LOSSLESS_FAILOVER_TIMEOUT
+                leaves_early = is_silent and error.reason != Reason.QUOTA_EXCEEDED and _has_tenant_home(self._stream)
+                if (is_lost or leaves_early or self._is_cut_off_from_home()) and await self._fail_over(error, is_lost):
                     tries, lost_since = 0, None
                     continue
                 with self.lock:
@@ -225,7 +233,7 @@ class Sender(Resource):
         if not self._may_have_home():
             return False
         stream = (await self._cluster.attempt(node, proto.GetStreamRequest(stream=self._stream.name))).stream
-        return stream.home.fails_over_with_tenant and not stream.settings.home.global_order
+        return _has_tenant_home(stream)
 
     async def _fail_over(self, cause: MeridianError, is_lost: bool) -> bool:
         """Switches to the first other region that is reachable and accepts the stream's events.

@@ -20,7 +20,7 @@ import { injectTrace } from '../tracing.js';
 import type { SerializerOptions } from '../typed/registry.js';
 import { type Ack, Delivery, FailureLog } from './delivery.js';
 import { Outbox } from './outbox.js';
-import { Sender } from './sender.js';
+import { hasTenantHome, Sender } from './sender.js';
 
 const MIB = 1 << 20;
 const MAX_EVENT_BYTES = 8 * MIB - (16 << 10);
@@ -42,7 +42,10 @@ export interface PublisherOptions<V = Bytes> extends SerializerOptions<V>, CallO
   regions?: number | undefined;
   /** Time to wait for those regions, after which {@link Ack.missingRegions} is set. The default and maximum is 30 s. */
   regionsWithinMs?: number | undefined;
-  /** Time without a response from the region after which the publisher fails over. The default is 10 s. */
+  /**
+   * Time without a response from the region after which the publisher fails over. The default is 10 s, or 2 s for a
+   * home stream whose tenant survives the loss of a region.
+   */
   failoverAfterMs?: number | undefined;
   /** After a region failover, publishes unacknowledged events again instead of failing them. Can create duplicates. */
   repeatElsewhere?: boolean | undefined;
@@ -109,6 +112,7 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
       mayBeRestricted: row.shards !== undefined,
       mayHaveHome: () => row.home !== undefined || row.id !== this.#outbox.streamId,
       failoverAfterMs: inRange('failoverAfterMs', options.failoverAfterMs ?? 10_000, 1, DAY_MS),
+      failsOverEarly: options.failoverAfterMs === undefined && hasTenantHome(row),
       repeatElsewhere,
     });
   }

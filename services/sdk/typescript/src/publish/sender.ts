@@ -4,7 +4,7 @@ import { BinaryWriter, WireType } from '@bufbuild/protobuf/wire';
 import { asMeridianError, MeridianError, unreachable } from '../errors.js';
 import { RegionState } from '../gen/meridian/v1/cluster_pb.js';
 import { EventService, PublishBatchesRequestSchema } from '../gen/meridian/v1/events_pb.js';
-import { StreamRegion_State as State, StreamService } from '../gen/meridian/v1/streams_pb.js';
+import { type Stream, StreamRegion_State as State, StreamService } from '../gen/meridian/v1/streams_pb.js';
 import type { Call, RequestOf } from '../net/call.js';
 import type { Cluster, Node } from '../net/cluster.js';
 import { backoff, now, sleep, Timer } from '../time.js';
@@ -15,6 +15,8 @@ const BATCH_FIELD = PublishBatchesRequestSchema.field.batch.number;
 /** Number of consecutive rejections after which the sender tries another node of the region. */
 const MAX_REJECTIONS = 8;
 const IDLE_TIMEOUT_MS = 3000;
+/** Time without a response from the region before a failover in which no event can fail or be duplicated. */
+const LOSSLESS_FAILOVER_MS = 2000;
 
 export interface SenderOptions {
   /** The fields that all requests share. */
@@ -24,7 +26,13 @@ export interface SenderOptions {
   /** Whether the stream had a home when the publisher was created, or has been recreated since. */
   mayHaveHome: () => boolean;
   failoverAfterMs: number;
+  /** Whether to try a lossless failover before `failoverAfterMs`. */
+  failsOverEarly: boolean;
   repeatElsewhere: boolean;
+}
+
+export function hasTenantHome(stream: Stream | undefined): boolean {
+  return stream?.home?.failsOverWithTenant === true && !stream.settings?.home?.globalOrder;
 }
 
 export class Sender {
@@ -37,6 +45,7 @@ export class Sender {
   #region: string | undefined;
   /** Runs from the first failure after a response. */
   #outage: Timer | undefined;
+  #outageStartedAt = 0;
   #tries = 0;
   /** Time of the first rejection for unavailability since the last acknowledgement or attempt to fail over. */
   #unavailableSince: number | undefined;
@@ -101,11 +110,14 @@ export class Sender {
     if (error.reason === 'UNAUTHENTICATED') {
       this.#outage?.stop();
       this.#outage = undefined;
-    } else {
-      this.#outage ??= new Timer(this.options.failoverAfterMs);
+    } else if (!this.#outage) {
+      [this.#outage, this.#outageStartedAt] = [new Timer(this.options.failoverAfterMs), now()];
     }
     const isLost = excludesRegion(error) || this.#outage?.expired === true;
-    if ((isLost || this.#isCutOffFromHome()) && (await this.#failOver(error, isLost, signal))) return;
+    const isUnavailable = error.retryable && error.reason !== 'QUOTA_EXCEEDED';
+    const outageMs = this.#outage && isUnavailable ? now() - this.#outageStartedAt : 0;
+    const leavesEarly = this.options.failsOverEarly && outageMs >= LOSSLESS_FAILOVER_MS;
+    if ((isLost || leavesEarly || this.#isCutOffFromHome()) && (await this.#failOver(error, isLost, signal))) return;
     if (signal.aborted) return;
     if (!error.retryable) return this.outbox.failAll(error);
     this.cluster.recordFailure(node, error);
@@ -183,7 +195,7 @@ export class Sender {
     if (!this.options.mayHaveHome()) return false;
     const request = { stream: this.options.request.stream };
     const { stream } = await this.cluster.attempt(node, StreamService.method.getStream, request, signal);
-    return stream?.home?.failsOverWithTenant === true && !stream.settings?.home?.globalOrder;
+    return hasTenantHome(stream);
   }
 
   /**

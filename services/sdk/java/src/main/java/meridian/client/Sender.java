@@ -24,6 +24,8 @@ final class Sender implements Runnable {
       Rpc.method("EventService/InitProducer", InitProducerRequest.getDefaultInstance(), InitProducerResponse.getDefaultInstance());
   /** Time without a response from the region before the publisher fails over. */
   private static final long FAILOVER_MS = 10_000;
+  /** The same, if no event can fail or be duplicated. */
+  private static final long LOSSLESS_FAILOVER_MS = 2000;
   private static final long TICK_MS = 1000;
 
   /** The settings of a publisher. {@code template} has the fields that are the same in every request. */
@@ -117,8 +119,11 @@ final class Sender implements Runnable {
     state.onDisconnected(error);
     long resumeAtMs = Time.nowMs() + retry.onFailure(error, Time.nowMs());
     // Waiting for a token is not an outage of the region.
-    boolean isLost = PublishState.excludesRegion(error) || error.isRetryable() && !error.is("UNAUTHENTICATED") && retry.failingMs() >= FAILOVER_MS;
-    if (region != null && (isLost || isCutOffFromHome())) {
+    long outageMs = error.isRetryable() && !error.is("UNAUTHENTICATED") ? retry.failingMs() : 0;
+    boolean isLost = PublishState.excludesRegion(error) || outageMs >= FAILOVER_MS;
+    boolean leavesEarly = outageMs >= LOSSLESS_FAILOVER_MS && !error.is("QUOTA_EXCEEDED")
+        && deduplicatesAcrossRegions(options.initialStream());
+    if (region != null && (isLost || leavesEarly || isCutOffFromHome())) {
       state.resetUnavailability();
       if (cluster.nodes.all().stream().anyMatch(node -> switchTo(node, error, isLost))) {
         retry.reset();
@@ -131,6 +136,11 @@ final class Sender implements Runnable {
     while (!state.checkProgress(options.timeoutMs()) && Time.nowMs() < resumeAtMs) {
       wakeup.await(Math.min(resumeAtMs - Time.nowMs(), TICK_MS));
     }
+  }
+
+  /** Whether the stream has its tenant's home, which recognises a retried batch from any region. */
+  private static boolean deduplicatesAcrossRegions(Stream stream) {
+    return stream.getHome().getFailsOverWithTenant() && !stream.getSettings().getHome().getGlobalOrder();
   }
 
   private boolean mayHaveHome() {
@@ -158,9 +168,7 @@ final class Sender implements Runnable {
       }
       checkRegion(node, List.of(StreamRegion.State.STATE_ACTIVE));
       Stream stream = mayHaveHome() ? fetchStream(node) : options.initialStream();
-      // The tenant's home recognises a retried batch, whichever region forwards it.
-      boolean keepsSessions = stream.getHome().getFailsOverWithTenant() && !stream.getSettings().getHome().getGlobalOrder();
-      if (!keepsSessions) {
+      if (!deduplicatesAcrossRegions(stream)) {
         if (!isLost) {
           return false;
         }

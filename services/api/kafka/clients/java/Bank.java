@@ -29,6 +29,8 @@ public class Bank {
         settings.put("socket.connection.setup.timeout.ms", 3_000);
         settings.put("socket.connection.setup.timeout.max.ms", 3_000);
         settings.put("metadata.recovery.rebootstrap.trigger.ms", 10_000);
+        // The admin client checks its request timeout only when it wakes up, which can otherwise take 60 s.
+        settings.put("admin.metadata.max.age.ms", 5_000);
 
         var builder = new StreamsBuilder();
         builder.<String, String>stream("transfers")

@@ -40,15 +40,6 @@ const FAILOVER: &[KnownFailure] = &[
     },
 ];
 
-const KEY_ORDER: &[KnownFailure] = &[KnownFailure {
-    name: "a key loses its order across added partitions, after a clock jump or in a trimmed stream",
-    invariants: &[KeysStayInOrder],
-    trigger: |plan, failure| {
-        plan.has(AddPartitions)
-            && (plan.has(ClockJump) || matches!(failure.workload, Some((Retention, Home | Ordered))))
-    },
-}];
-
 const DISKS_AND_BACKUPS: &[KnownFailure] = &[
     KnownFailure {
         name: "recovery discards a damaged last write, even if it was acknowledged",
@@ -80,7 +71,7 @@ const DISKS_AND_BACKUPS: &[KnownFailure] = &[
 /// One failure can have several causes.
 pub fn matching(plan: &Plan, failure: &Failure) -> Vec<&'static str> {
     let failover = FAILOVER.iter().filter(|_| !plan.survives || plan.has(SurviveNone));
-    let matches = failover.chain(KEY_ORDER).chain(DISKS_AND_BACKUPS).filter(|known| {
+    let matches = failover.chain(DISKS_AND_BACKUPS).filter(|known| {
         known.invariants.contains(&failure.violation.invariant) && (known.trigger)(plan, failure)
     });
     matches.map(|known| known.name).collect()

@@ -35,6 +35,7 @@ use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEve
 use meridian_reads::node_report::node_report;
 use meridian_reads::receipt_exchange::send_receipts;
 use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
+use meridian_reads::seals::handle_seal_lanes;
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_reads::visibility::domain_term;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
@@ -408,6 +409,16 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (responses, response_rx) = mpsc::channel(1);
         tokio::spawn(send_receipts(admin.reads().clone(), responses));
         Ok(Response::new(ReceiverStream::new(response_rx)))
+    }
+
+    async fn seal_lanes(
+        &self,
+        request: Request<v1::SealLanesRequest>,
+    ) -> Result<Response<v1::SealLanesResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
+        let (shards, stream) = (parse_shards(&request.shards)?, StreamId(request.stream_id));
+        Ok(Response::new(handle_seal_lanes(admin.reads(), shards, stream, request.partitions).await?))
     }
 
     async fn find_frame(

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use meridian_storage::StateRow;
+use meridian_storage::partition_barrier::parse_barrier_key;
 use meridian_types::StreamId;
 
 use super::domain_terms::stored_domain_term;
@@ -21,6 +22,8 @@ const MAX_TOTAL_TO_OBSOLETE_ROW_RATIO: usize = 3;
 pub struct CompactionPlan {
     live_groups: BTreeSet<GroupId>,
     deleted_groups: BTreeSet<GroupId>,
+    /// The deleted streams that have seals or partition barriers.
+    deleted_streams: BTreeSet<StreamId>,
     total_rows: usize,
     retained_rows: usize,
 }
@@ -38,6 +41,11 @@ impl CompactionPlan {
                 .is_some_and(|group| group.deleted && stored_domain_term(&group) == 0);
             let groups = if is_deleted { &mut self.deleted_groups } else { &mut self.live_groups };
             groups.insert(id);
+        }
+        if let Some((stream, _)) = parse_barrier_key(&row.key)
+            && is_stream_deleted(stream)
+        {
+            self.deleted_streams.insert(stream);
         }
         self.retained_rows += usize::from(self.retains(row));
     }
@@ -70,7 +78,9 @@ impl CompactionPlan {
                 self.live_groups.contains(&id)
                     || (kind == ROW_KIND_GROUP && self.deleted_groups.contains(&id))
             }
-            None => true,
+            None => {
+                parse_barrier_key(&row.key).is_none_or(|(stream, _)| !self.deleted_streams.contains(&stream))
+            }
         }
     }
 }

@@ -9,6 +9,7 @@
 //! - 5: transactions (`transactions.rs`)
 //! - 6: Kafka group membership (`kafka/stored.rs`)
 //! - 7: the commit journal (`commit_journal.rs`)
+//! - 252 and 253: seals and barriers of added partitions ([`meridian_storage::partition_barrier`])
 //! - 254: the [`barrier_row`]
 
 use std::time::{Duration, Instant};

@@ -3,7 +3,10 @@
 //!
 //! The origin returns confirmed end offsets: if a batch has already been read in this region, the end offsets cover
 //! every event that was acknowledged before that batch. A third region forwards the call if the origin is not directly
-//! reachable. Readers never wait indefinitely for an unresponsive origin.
+//! reachable. Readers never wait indefinitely for a response.
+//!
+//! This check protects the events that no partition barrier separates: those stored below feature level 14, and those
+//! of publishers that keep the old partition count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,9 +148,9 @@ impl ReadRouter {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
-                "a region is unreachable, so consumers no longer wait for that region's remaining \
-                 events. If adding partitions moved a key to a new partition, that key's events may be \
-                 delivered out of order"
+                "a region is unreachable, so consumers no longer ask it for its remaining events. If \
+                 partitions were added below feature level 14, or a Kafka producer kept the old partition \
+                 count, a moved key's events may be delivered out of order"
             );
         }
         OriginLaneEnds::with_unknown_offsets(stream, covered_hlc)

@@ -175,6 +175,22 @@ impl PeerReadClient<'_> {
         Ok((frame.seq > 0).then_some((Seq(frame.seq), Hlc(frame.hlc))))
     }
 
+    /// Seals a stream in shards that `node` leads, and returns their combined seal in encoded form.
+    pub(crate) async fn seal_lanes(
+        self,
+        node: NodeId,
+        shards: &[ShardId],
+        stream: StreamId,
+        partitions: u32,
+    ) -> Result<Bytes, PeerError> {
+        let shards = shards.iter().copied().map(v1::ShardRef::from).collect();
+        let request =
+            v1::SealLanesRequest { call: self.call_header(node), stream_id: stream.0, shards, partitions };
+        let mut client = self.client(node)?;
+        let response = with_timeout(async { Ok(client.seal_lanes(request).await?.into_inner()) });
+        Ok(self.await_unless_unreachable(node, response).await?.seal)
+    }
+
     /// Queries a lane in the storage index of `node`.
     pub async fn query_lane_index(
         self,

@@ -8,8 +8,9 @@ use std::time::Duration;
 use meridian_metadata::catalog::possible_homes;
 use meridian_order::log::cut_count_in_finished_terms;
 use meridian_order::{Cut, LastOrderRecord, next_order_record};
+use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_region::LeaderLocation;
-use meridian_types::Offset;
+use meridian_types::{Lane, Offset, Partition};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -35,7 +36,7 @@ fn delay_after_order_record(lane_count: usize, event_count: u64) -> Duration {
 /// Writes the stream's order records (cuts or votes) as they become due. Never returns.
 pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
     let (mut next_write_at, mut stable_ends) = (Instant::now(), Cut::default());
-    let mut stall = StallMonitor::new(state);
+    let (mut stall, mut barriers) = (StallMonitor::new(state), KnownBarriers::default());
     loop {
         let check_at = stall.update(&stable_ends);
         tokio::select! {
@@ -47,7 +48,7 @@ pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
         {
             sleep_until(earliest).await;
         }
-        match write_next_order_record(state, &mut stable_ends).await {
+        match write_next_order_record(state, &mut stable_ends, &mut barriers).await {
             Ok(interval) => next_write_at = next_write_at.max(Instant::now()) + interval,
             Err(error) if error.reason == Reason::StreamNotFound => stable_ends = Cut::default(),
             Err(error) => {
@@ -65,6 +66,7 @@ pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
 async fn write_next_order_record(
     state: &OrderedStreamState,
     stable_ends: &mut Cut,
+    barriers: &mut KnownBarriers,
 ) -> Result<Duration, ApiError> {
     let (reads, (row, home)) = (&state.read_router, state.stream_row_and_home()?);
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
@@ -85,7 +87,22 @@ async fn write_next_order_record(
     {
         finished_cut = state.cut_log.last_decided_entry(&home, finished_count, finished_count).await?.cut;
     }
-    let Some(record) = next_order_record(&home, local, &last, stable_ends, &finished_cut) else {
+    let mut record = next_order_record(&home, local, &last, stable_ends, &finished_cut);
+    // Partitions may have been added while the ends were read.
+    let row = state.stream_row_and_home()?.0;
+    if local == home.origin
+        && home.pending_move.is_none()
+        && uses_barriers(reads, &row)
+        && let Some(cut) = record.as_ref().map(|record| record.lane_end_offsets.clone())
+    {
+        let ends: Vec<(Lane, Offset)> = stable_ends
+            .lane_offsets()
+            .map(|(origin, partition, end)| (Lane { stream: row.id, partition, origin }, end))
+            .collect();
+        Box::pin(barriers.load_up_to(reads, &row, ends)).await?;
+        record = next_order_record(&home, local, &last, &stop_at_barriers(&cut, barriers), &finished_cut);
+    }
+    let Some(record) = record else {
         return Ok(MIN_ORDER_RECORD_INTERVAL / 2);
     };
     debug_assert!(
@@ -112,4 +129,45 @@ async fn write_next_order_record(
     let interval = delay_after_order_record(record.lane_end_offsets.lane_count(), new_events);
     state.set_last_order_record(local, LastOrderRecord { record, lane_end: offset.plus(1) });
     Ok(interval)
+}
+
+/// Limits each origin's lanes to the first partition barrier that the cut has not reached in all of them.
+fn stop_at_barriers(cut: &Cut, barriers: &KnownBarriers) -> Cut {
+    let mut limited = Cut::default();
+    for (origin, ends) in cut.offsets_by_origin() {
+        let unreached = barriers
+            .of_origin(origin)
+            .find(|barrier| barrier.lane_ends().any(|(partition, end)| cut.get(origin, partition) < end));
+        for (partition, &end) in (0..).map(Partition).zip(ends) {
+            limited.advance(
+                origin,
+                partition,
+                unreached.map_or(end, |barrier| end.min(barrier.end(partition))),
+            );
+        }
+    }
+    limited
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_storage::partition_barrier::PartitionBarrier;
+    use meridian_types::{Hlc, Origin, RegionId};
+
+    use super::*;
+
+    #[test]
+    fn cut_passes_a_barrier_only_with_all_earlier_events() {
+        let [us, eu] = [1, 2].map(|region| Origin::first(RegionId(region)));
+        let mut barriers = KnownBarriers::default();
+        barriers.insert(us, PartitionBarrier { hlc: Hlc(1), ends: [4, 0].map(Offset).to_vec() });
+        barriers.insert(us, PartitionBarrier { hlc: Hlc(2), ends: [6, 2, 0].map(Offset).to_vec() });
+        let cut = |ends: [u64; 3]| -> Cut {
+            let lanes = (0..).zip(ends).map(|(no, end)| (us, Partition(no), Offset(end)));
+            lanes.chain([(eu, Partition(2), Offset(9))]).collect()
+        };
+        for (stored, ordered) in [([3, 5, 5], [3, 0, 0]), ([9, 1, 5], [6, 1, 0]), ([9, 2, 5], [9, 2, 5])] {
+            assert_eq!(stop_at_barriers(&cut(stored), &barriers), cut(ordered));
+        }
+    }
 }

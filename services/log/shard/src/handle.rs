@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::Frame;
-use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
+use meridian_storage::partition_barrier::PartitionBarrier;
+use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::pending_requests::{PublishError, PublishReply};
@@ -30,6 +31,9 @@ pub(crate) enum ShardRequest {
     Publish(ShardPublishRequest, Box<dyn PublishReply>),
     /// The result of a producer lookup. `None` if it failed.
     ProducerLookedUp(ProducerKey, LookupContext, Option<Vec<LaneProducerState>>),
+    SealLanes(StreamId, u32),
+    /// The result of a barrier request. `None` if it failed.
+    BarrierCollected(StreamId, Option<PartitionBarrier>),
     StoreStateRows(TenantId, Bytes, Box<dyn PublishReply>),
     ReadCommittedSeq(oneshot::Sender<Result<Seq, PublishRejection>>),
     AppendMirrored(LeaderEpoch, Vec<Frame>),
@@ -101,6 +105,14 @@ impl ShardHandle {
         let request = ShardRequest::StoreStateRows(tenant, payload, Box::new(reply));
         self.requests.send(request).await.map_err(|_| PublishError::NodeStopping)?;
         response.await.map_err(|_| PublishError::NodeStopping)?.map_err(PublishError::from)
+    }
+
+    /// Asks the leader to seal a stream's lanes for a new partition count, and waits until its log is applied. The seal is
+    /// then in the index, unless this replica could not write it. Returns `None` if the node is stopping.
+    pub async fn seal_lanes(&self, stream: StreamId, partition_count: u32) -> Option<()> {
+        self.requests.send(ShardRequest::SealLanes(stream, partition_count)).await.ok()?;
+        let appended = self.appended_seq().await?;
+        self.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
     }
 
     /// Passes frames from the origin region to this mirror's leader in `epoch`. The frames must be committed and in

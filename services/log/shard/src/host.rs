@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::barrier_requests::BarrierRequestQueue;
 use crate::cleaner::{CleanerConfig, VolumeCleaner};
 use crate::disk_pressure::DiskFullPolicy;
 use crate::erase;
@@ -118,6 +119,7 @@ struct SharedShardResources {
     reader: LogReader,
     tail_cache: Arc<TailCache>,
     producer_lookups: Arc<ProducerLookupQueue>,
+    barrier_requests: Arc<BarrierRequestQueue>,
 }
 
 /// Owns all shards of a node.
@@ -182,6 +184,7 @@ impl ShardHost {
             reader,
             tail_cache,
             producer_lookups: Arc::default(),
+            barrier_requests: Arc::default(),
         };
         let promised_epochs =
             recovered.epoch_promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
@@ -339,6 +342,7 @@ impl ShardHost {
             placement: self.shared.placement.clone(),
             peers: self.shared.peers.clone(),
             producer_lookups: self.shared.producer_lookups.clone(),
+            barrier_requests: self.shared.barrier_requests.clone(),
             partition_count_lookup: self.shared.partition_count_lookup.clone(),
             reader: self.shared.reader.clone(),
             on_fatal: self.shared.on_fatal.clone(),
@@ -427,6 +431,11 @@ impl ShardHost {
     /// Returns a reader for the applied frames.
     pub fn reader(&self) -> LogReader {
         self.shared.reader.clone()
+    }
+
+    /// Returns the requests for the partition barriers for which this node's shards are waiting.
+    pub fn barrier_requests(&self) -> &BarrierRequestQueue {
+        &self.shared.barrier_requests
     }
 
     /// Returns the producer lookups for which this node's shards are waiting.

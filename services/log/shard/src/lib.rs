@@ -10,6 +10,7 @@
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)
 //! ```
 
+mod barrier_requests;
 mod checkpoint_batch;
 pub mod checkpoint_queue;
 mod cleaner;
@@ -50,6 +51,7 @@ mod task;
 mod tests_support;
 mod traced;
 
+pub use barrier_requests::{BarrierRequest, BarrierRequestQueue};
 pub use cleaner::{CleanerConfig, CleanupReport};
 pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
 pub use digest_worker::{DigestPriority, MAX_LANES_PER_DIGEST_PASS};

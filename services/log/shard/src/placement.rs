@@ -36,6 +36,12 @@ pub trait ShardPlacementView: Send + Sync + 'static {
         None
     }
 
+    /// Returns a stream's partition count, and whether it was ever increased. `None` if the stream is unknown, or the
+    /// cluster's feature level does not allow partition barriers.
+    fn partitions_for_barrier(&self, _stream: StreamId) -> Option<(u32, bool)> {
+        None
+    }
+
     /// Returns the term of the failover domain that covers a stream, if that domain has started.
     fn domain_term(&self, _stream: StreamId) -> Option<u64> {
         None

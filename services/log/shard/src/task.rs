@@ -1,6 +1,7 @@
 //! Runs the task that executes a replica's effects. This is the only place where a shard uses channels, the volume and
 //! the index.
 
+mod barriers;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,10 +11,12 @@ use std::time::{Duration, SystemTime};
 use meridian_batch::OptionalBatchStageTracer;
 use meridian_storage::index::{FrameIndexUpdate, Index, IndexError};
 use meridian_storage::{FrameHeader, FrameKind, FrameLocation, VolumeEntry, WriteSubmission, WriterHandle};
-use meridian_types::{Clock, Hlc, LeaderEpoch, Seq, ShardId, StreamId};
+use meridian_types::{Clock, Hlc, LeaderEpoch, Seq, ShardId, StreamId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use self::barriers::LeaderBarriers;
+use crate::barrier_requests::BarrierRequestQueue;
 use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{ShardHandle, ShardRequest};
@@ -69,6 +72,7 @@ pub(crate) struct ShardTask {
     pub placement: Arc<dyn ShardPlacementView>,
     pub peers: Arc<dyn PeerTransport>,
     pub producer_lookups: Arc<ProducerLookupQueue>,
+    pub barrier_requests: Arc<BarrierRequestQueue>,
     pub partition_count_lookup: PartitionCountLookup,
     pub reader: LogReader,
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
@@ -89,6 +93,9 @@ struct ShardTaskState {
     pending_requests: PendingRequests,
     /// The batches that wait for a lookup of their producer, in arrival order.
     waiting_publishes: BTreeMap<ProducerKey, Vec<WaitingPublish>>,
+    /// The batches that wait for a partition barrier, in arrival order.
+    publishes_awaiting_barrier: BTreeMap<StreamId, Vec<WaitingPublish>>,
+    barriers: LeaderBarriers,
     /// The latest epoch passed to [`ShardHandle::notify_catalog_synced`].
     catalog_synced_epoch: Option<LeaderEpoch>,
     /// The seq up to which frames must be applied before the next input is handled. Applying is deferred so that
@@ -138,6 +145,8 @@ impl ShardTask {
             task: self,
             pending_requests: PendingRequests::default(),
             waiting_publishes: BTreeMap::new(),
+            publishes_awaiting_barrier: BTreeMap::new(),
+            barriers: LeaderBarriers::default(),
             catalog_synced_epoch: None,
             apply_through_seq: None,
             effects: Vec::new(),
@@ -374,10 +383,14 @@ impl ShardTaskState {
     }
 
     fn step(&mut self, input: ReplicaInput) {
+        self.step_at(input, self.task.clock.now());
+    }
+
+    fn step_at(&mut self, input: ReplicaInput, now: Timestamp) {
         // Take the reusable buffer, because executing an effect may cause a nested step. A nested step allocates its
         // own buffer.
         let mut effects = std::mem::take(&mut self.effects);
-        self.task.replica.step(input, self.task.clock.now(), &mut effects);
+        self.task.replica.step(input, now, &mut effects);
         for effect in effects.drain(..) {
             self.execute(effect);
         }

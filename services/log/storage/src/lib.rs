@@ -14,6 +14,7 @@ pub mod identity;
 pub mod index;
 mod invariants;
 mod location;
+pub mod partition_barrier;
 mod priority;
 mod producer_state;
 pub mod record;

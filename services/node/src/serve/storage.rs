@@ -55,6 +55,12 @@ impl ShardPlacementView for CatalogBackedPlacement {
         self.0.state().homes().get(stream).cloned()
     }
 
+    fn partitions_for_barrier(&self, stream: StreamId) -> Option<(u32, bool)> {
+        let catalog = self.0.state();
+        let row = catalog.stream(stream).filter(|_| catalog.has_feature_level(FeatureLevel::V0_4))?;
+        Some((row.settings.partitions, !row.past_partition_counts.is_empty()))
+    }
+
     fn domain_term(&self, stream: StreamId) -> Option<u64> {
         self.0.state().domain_of(stream).filter(|domain| domain.has_started()).map(|domain| domain.term)
     }

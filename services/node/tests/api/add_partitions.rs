@@ -191,8 +191,6 @@ async fn create_backlog(node: &TestNode, partition_counts: &[u32]) -> (meridian_
 
 async fn increase_and_publish(node: &TestNode, step: usize, partition_count: u32) {
     increase_partitions(node, "a", partition_count).await;
-    // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
-    tokio::time::sleep(Duration::from_millis(5)).await;
     for round in step * ROUNDS_AT_EACH_SIZE..(step + 1) * ROUNDS_AT_EACH_SIZE {
         let events =
             (0..KEY_COUNT).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();

@@ -39,6 +39,7 @@ mod metering;
 mod mirror_retention;
 mod ordered;
 mod overview;
+mod partition_barriers;
 mod peer_reads;
 mod peer_tls;
 mod plain_grpc;

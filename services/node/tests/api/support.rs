@@ -100,7 +100,7 @@ impl TestNode {
         Self::start_with_clock(region_names, Arc::new(MidMonthClock), |_| {}).await
     }
 
-    async fn start_with_clock(
+    pub async fn start_with_clock(
         region_names: &[&str],
         clock: Arc<dyn Clock>,
         configure: impl Fn(&mut NodeConfig),

@@ -105,8 +105,8 @@ pub type SubscriptionOutput = (ReceiverStream<(bytes::Bytes, BytePermit)>, Final
 pub enum DeliveryOrder {
     /// Each key's events from one region stay in order, even across lanes.
     ByKey,
-    /// Like `ByKey`, but delivers only events from other regions, and does not wait for open transactions. For readers
-    /// that read this region's events separately and merge the two sequences.
+    /// Like `ByKey`, but does not wait for open transactions, and merges this region's own lanes only if they may have
+    /// partition barriers. For readers that merge the stored lanes themselves.
     MirroredByKey,
     /// Events are ordered only within each lane.
     ByLane,

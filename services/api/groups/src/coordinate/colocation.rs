@@ -8,7 +8,9 @@ use std::time::Duration;
 use meridian_coordination::colocation::PartitionIncrease;
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Cursor, Lane, Offset, Origin, Partition, Timestamp};
+use meridian_reads::extents::StoredLaneExtent;
+use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
+use meridian_types::{Cursor, Lane, Offset, Origin, Partition, StreamId, Timestamp};
 use meridian_wire::v1;
 
 use crate::manager::GroupManager;
@@ -70,7 +72,7 @@ fn next_partition_increase_to_check(cell: &GroupCell) -> Option<(PartitionIncrea
 /// Whether the group has committed all retained events that were stored before a partition increase. Returns `None` if
 /// that cannot be determined now.
 ///
-/// Waits for the events of reachable regions to be mirrored, but not for unreachable regions. `target_ends` remembers
+/// Waits for the events of unreachable regions only if their partition barrier has arrived. `target_ends` remembers
 /// the end offsets first seen after the increase, so that the check also finishes on a busy lane.
 async fn has_committed_past_partition_increase(
     manager: &GroupManager,
@@ -84,6 +86,11 @@ async fn has_committed_past_partition_increase(
     let extents = manager
         .reads()
         .stored_lane_extents(stream_row.id, manager.reads().shards_of_stream(&stream_row), None)
+        .await
+        .ok()?;
+    let local_ends: LaneEndOffsets = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
+    let mut barriers = KnownBarriers::default();
+    Box::pin(barriers.load_up_to(manager.reads(), &stream_row, Vec::from_iter(local_ends.clone())))
         .await
         .ok()?;
     // Check each origin separately, because a region that is cut off applies the partition increase later than the
@@ -108,6 +115,15 @@ async fn has_committed_past_partition_increase(
                 cursor.set(origin, partition, if is_stalled { extent.end_offset } else { committed_offset });
             }
         }
+        if uses_barriers(manager.reads(), &stream_row) {
+            let old_count = partition_increase.old_count;
+            for (lane, end) in ends_before_increase(&barriers, &local_ends, stream_row.id, origin, old_count)
+            {
+                if !Box::pin(has_reached(manager, &extents, &cursor, lane, end)).await {
+                    return Some(false);
+                }
+            }
+        }
         // `cursor` points at the first event of each added partition, so the lag of those partitions shows how long ago
         // they were added.
         let (lags, _) = manager.group_lag(&stream_row, &cursor).await.ok()?;
@@ -115,8 +131,49 @@ async fn has_committed_past_partition_increase(
             return Some(false);
         }
     }
-    let local_ends = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
     Some(are_old_partitions_mirrored(partition_increase, &local_ends, &origin_ends, target_ends))
+}
+
+/// Returns the ends of an origin's events from before the increase from `old_count`. Without a barrier, these are all
+/// stored events. Empty if the origin has used the added partitions without a barrier, as earlier releases do.
+fn ends_before_increase(
+    barriers: &KnownBarriers,
+    local_ends: &LaneEndOffsets,
+    stream: StreamId,
+    origin: Origin,
+    old_count: u32,
+) -> LaneEndOffsets {
+    let mut ends: LaneEndOffsets =
+        match barriers.of_origin(origin).find(|barrier| barrier.partition_count() > old_count) {
+            Some(barrier) => barrier
+                .lane_ends()
+                .map(|(partition, end)| (Lane { stream, partition, origin }, end))
+                .collect(),
+            None => local_ends.clone(),
+        };
+    ends.retain(|lane, end| lane.origin == origin && *end > Offset::ZERO);
+    if ends.keys().any(|lane| lane.partition.0 >= old_count) {
+        ends.clear();
+    }
+    ends
+}
+
+/// Whether a group at `cursor` has no event left before `end`. Events past the cut of a home move do not count.
+async fn has_reached(
+    manager: &GroupManager,
+    extents: &[StoredLaneExtent],
+    cursor: &Cursor,
+    lane: Lane,
+    mut end: Offset,
+) -> bool {
+    if let Some(home) =
+        manager.catalog().state().homes().get(lane.stream).filter(|home| home.origin != lane.origin)
+    {
+        end = end.min(home.ordered_end(lane.partition, lane.origin));
+    }
+    let next = cursor.next(lane.origin, lane.partition);
+    let Some(extent) = extents.iter().find(|extent| extent.lane == lane) else { return next >= end };
+    next >= end || manager.next_visible_offset(extent, next.max(extent.start_offset)).await >= end
 }
 
 /// Returns the ends of remote lanes as reported by their origin regions, if those are reachable.
@@ -169,9 +226,25 @@ fn is_backlog_newer_than_increase(
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{RegionId, StreamId};
+    use meridian_storage::partition_barrier::PartitionBarrier;
+    use meridian_types::{Hlc, RegionId};
 
     use super::*;
+
+    #[test]
+    fn barrier_defines_the_backlog_unless_it_was_written_after_an_upgrade() {
+        let lane = Lane::default();
+        for (barrier_ends, expected) in [(None, Some(3)), (Some([5, 0]), Some(5)), (Some([5, 1]), None)] {
+            let mut barriers = KnownBarriers::default();
+            if let Some(ends) = barrier_ends {
+                barriers
+                    .insert(lane.origin, PartitionBarrier { hlc: Hlc(1), ends: ends.map(Offset).to_vec() });
+            }
+            let local_ends = LaneEndOffsets::from([(lane, Offset(3))]);
+            let ends = ends_before_increase(&barriers, &local_ends, lane.stream, lane.origin, 1);
+            assert_eq!(ends.get(&lane).copied(), expected.map(Offset));
+        }
+    }
 
     #[test]
     fn waits_only_for_mirrors_of_reachable_regions() {

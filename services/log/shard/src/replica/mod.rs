@@ -233,6 +233,11 @@ impl Replica {
         self.log.tip().point
     }
 
+    /// Returns the offset after a lane's last appended event.
+    pub(crate) fn next_offset(&self, stream: StreamId, partition: Partition) -> Offset {
+        self.log.next_offset((stream, partition))
+    }
+
     /// Returns the HLC timestamp of the last frame.
     pub fn last_hlc(&self) -> Hlc {
         self.log.tip().hlc

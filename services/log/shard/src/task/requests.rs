@@ -43,6 +43,19 @@ impl ShardTaskState {
                     self.apply_pending_frames();
                 }
             }
+            ShardRequest::SealLanes(stream, partition_count) => self.append_seal(stream, partition_count),
+            ShardRequest::BarrierCollected(stream, barrier) => {
+                if let Some(barrier) = &barrier {
+                    self.append_barrier(stream, barrier);
+                }
+                for (publish, reply) in self.publishes_awaiting_barrier.remove(&stream).unwrap_or_default() {
+                    self.apply_pending_frames();
+                    match barrier {
+                        Some(_) => self.on_publish(publish, reply, None),
+                        None => reply.complete(Err(PublishRejection::NotLeader)),
+                    }
+                }
+            }
             ShardRequest::StoreStateRows(.., reply)
                 if !self.task.placement.accepts_internal_writes(self.task.shard) =>
             {
@@ -143,6 +156,22 @@ impl ShardTaskState {
         {
             waiting.push((publish, reply));
             return;
+        }
+        if publish.partition != ORDER_PARTITION {
+            if let Some(waiting) = self.publishes_awaiting_barrier.get_mut(&publish.stream) {
+                waiting.push((publish, reply));
+                return;
+            }
+            match self.missing_barrier(&mut publish) {
+                Ok(None) => {}
+                _ if is_marker(&publish.batch) => {}
+                Ok(Some(partition_count)) => {
+                    self.request_barrier(publish.stream, partition_count);
+                    self.publishes_awaiting_barrier.insert(publish.stream, vec![(publish, reply)]);
+                    return;
+                }
+                Err(rejection) => return reply.complete(Err(rejection)),
+            }
         }
         if let Some(producer) = publish.producer {
             let is_transactional = BatchView::new(&publish.batch)

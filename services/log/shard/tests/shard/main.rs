@@ -1,5 +1,6 @@
 //! Integration tests of shard hosting.
 
+mod barriers;
 mod checkpoints;
 mod cleaner;
 mod digests;

@@ -127,7 +127,7 @@ impl Subscription {
             self.plan.requeue_lane(due_read.lane);
             return Ok(false);
         }
-        if is_new_read && !self.hold_back_batches(due_read.lane, &mut batches, end).await {
+        if is_new_read && !self.hold_back_batches(due_read, &mut batches, end).await? {
             return Ok(false);
         }
         let is_small_read = permit.bytes() <= MAX_COALESCED_READ_BYTES;

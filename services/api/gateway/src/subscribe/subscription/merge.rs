@@ -2,8 +2,8 @@
 //! buffers those that must wait.
 //!
 //! Shards are mirrored independently, so a lane may have events at its origin that this region lacks. After a partition
-//! increase, a batch therefore also waits for the events that the origin reports in the other lanes of its *family*:
-//! the lanes between which a key can move.
+//! increase, a batch therefore also waits for the other lanes of its *family*, between which a key can move: without a
+//! time limit for the events before a partition barrier, and for a limited time for those that the origin reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Hlc, Lane, Offset, Origin, Partition};
-use meridian_wire::v1;
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::subscribe::lane_merge::KeyOrderMerge;
 use crate::subscribe::read_plan::{PlannedRead, ReadPlan};
+use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
@@ -45,8 +46,11 @@ pub(super) struct KeyOrderMergeState {
 
 impl KeyOrderMergeState {
     pub fn new(delivery_order: DeliveryOrder) -> Self {
-        let undelivered_hlc_bounds =
-            UndeliveredHlcBounds { delivery_order, end_offsets_by_origin: BTreeMap::new() };
+        let undelivered_hlc_bounds = UndeliveredHlcBounds {
+            delivery_order,
+            end_offsets_by_origin: BTreeMap::new(),
+            barriers: KnownBarriers::default(),
+        };
         Self {
             key_order_merge: KeyOrderMerge::default(),
             held_back_batches: BTreeMap::new(),
@@ -61,6 +65,7 @@ struct UndeliveredHlcBounds {
     delivery_order: DeliveryOrder,
     /// The other regions that write to the stream. Empty if no partitions were ever added.
     end_offsets_by_origin: BTreeMap<Origin, RemoteOriginEndOffsets>,
+    barriers: KnownBarriers,
 }
 
 struct RemoteOriginEndOffsets {
@@ -85,7 +90,10 @@ impl Subscription {
         let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
         let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(needs_origin_ends).collect();
-        let merged_origins = if merge.undelivered_hlc_bounds.delivery_order == DeliveryOrder::ByKey {
+        merge.undelivered_hlc_bounds.barriers.drop_obsolete(gateway.reads(), row);
+        let merged_origins = if merge.undelivered_hlc_bounds.delivery_order == DeliveryOrder::ByKey
+            || uses_barriers(gateway.reads(), row)
+        {
             origins
         } else {
             mirrored_origins.as_slice()
@@ -240,33 +248,65 @@ impl Subscription {
     /// `false` if the lane's source was lost and the whole read must be discarded.
     pub(super) async fn hold_back_batches(
         &mut self,
-        lane: Lane,
+        read: PlannedRead,
         batches: &mut Vec<LaneBatch>,
         end: Offset,
-    ) -> bool {
+    ) -> Result<bool, ApiError> {
+        let lane = read.lane;
         let Some(partitions) = self.merge_state.as_ref().map(|merge| merge.key_order_merge.partition_count())
         else {
-            return true;
+            return Ok(true);
         };
         // Check for new partitions and appends only after the read, so that the merge knows of every event that was
         // stored before the batches just read.
         let row = self.gateway.readable_stream(self.stream, self.reads_deleted_stream);
-        if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
-            self.update_lanes(&row);
+        if let Some(row) = row.as_ref().filter(|row| row.settings.partitions > partitions) {
+            self.update_lanes(row);
         }
         if self
             .merge_state
             .as_ref()
             .is_some_and(|merge| merge.key_order_merge.count_lanes_sharing_keys(lane) > 0)
         {
-            if !batches.is_empty() {
+            if let Some(read_end) = batches.last().map(LaneBatch::next_offset) {
+                if let Some(row) = &row
+                    && !self.find_barriers(row, read, read_end).await?
+                {
+                    self.plan.requeue_lane(lane);
+                    return Ok(false);
+                }
                 self.look_up_partition_increase_time(lane).await;
             }
             self.drain_local_appends();
             self.apply_peer_lane_updates();
             self.buffer_held_back_batches(lane, batches, end);
         }
-        self.plan.has_confirmed_source(lane)
+        Ok(self.plan.has_confirmed_source(lane))
+    }
+
+    /// Loads the barriers that precede the events of a read, from the same replica. Returns `false` if it is unreachable.
+    async fn find_barriers(
+        &mut self,
+        row: &StreamRow,
+        read: PlannedRead,
+        end: Offset,
+    ) -> Result<bool, ApiError> {
+        let Some(merge) = &mut self.merge_state else { return Ok(true) };
+        let (barriers, reads) = (&mut merge.undelivered_hlc_bounds.barriers, self.gateway.reads());
+        if self.reads_deleted_stream || barriers.shard_to_search(reads, row, read.lane, end).is_none() {
+            return Ok(true);
+        }
+        let has_new_barrier = match Box::pin(barriers.search(reads, row, read.shard, read.source)).await {
+            Err(error) if error.reason == Reason::ShardUnreachable => return Ok(false),
+            result => result?,
+        };
+        if has_new_barrier {
+            // A lane that a move has cut off before the barrier must block nothing, but is paused only when it is read.
+            for partition in (0..row.settings.partitions).map(Partition) {
+                self.plan.requeue_lane(Lane { partition, ..read.lane });
+            }
+        }
+        Ok(true)
     }
 
     fn buffer_held_back_batches(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end_offset: Offset) {
@@ -372,7 +412,14 @@ impl UndeliveredHlcBounds {
                     plan.cursor().next(lane.origin, lane.partition).plus(blocked_event_count);
                 Some(mirror.origin_ends_snapshot.hlc_lower_bound(lane, next_unread_offset).max(shard_hlc))
             });
-            open_transaction_hlc.into_iter().chain(unmirrored_hlc).min()
+            let barrier_hlc = plan
+                .shard(lane)
+                .filter(|_| plan.blocking_transaction_hlc(lane).is_none())
+                .and_then(|shard| {
+                    let next_offset = plan.cursor().next(lane.origin, lane.partition);
+                    self.barriers.first_blocked_hlc(lane, next_offset, appends.next_hlc_lower_bound(shard))
+                });
+            open_transaction_hlc.into_iter().chain(unmirrored_hlc).chain(barrier_hlc).min()
         }
     }
 }

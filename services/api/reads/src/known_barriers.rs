@@ -1,0 +1,146 @@
+//! Finds the partition barriers that precede the events that a reader has read (docs/internals/stream-order.md).
+//!
+//! A shard stores a barrier before any event that follows it, so a replica that has an event also has its barrier.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_metadata::catalog::{FeatureLevel, StreamRow};
+use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier};
+use meridian_types::{Hlc, Lane, Offset, Origin, ShardId};
+use meridian_wire::ApiError;
+
+use crate::log_ends::{extents_on, scan_rows_on};
+use crate::read_source::{ReadSource, choose_read_source};
+use crate::reads::ReadRouter;
+
+/// Whether a stream's shards write barriers.
+pub fn uses_barriers(reads: &ReadRouter, row: &StreamRow) -> bool {
+    !row.past_partition_counts.is_empty() && reads.catalog().state().has_feature_level(FeatureLevel::V0_4)
+}
+
+/// The barriers of one stream that a reader has found. Excludes restored and removed origins, whose events before a
+/// barrier may be lost.
+#[derive(Debug, Default)]
+pub struct KnownBarriers {
+    /// The barriers by origin and partition count.
+    barriers: BTreeMap<(Origin, u32), PartitionBarrier>,
+    /// The partition count of the last barrier that was found in each shard.
+    counts_by_shard: BTreeMap<ShardId, u32>,
+    /// The end of each lane just before its shard was searched.
+    searched_ends: BTreeMap<Lane, Offset>,
+}
+
+impl KnownBarriers {
+    /// Iterates over an origin's barriers, oldest first.
+    pub fn of_origin(&self, origin: Origin) -> impl Iterator<Item = &PartitionBarrier> {
+        self.barriers.range((origin, 0)..=(origin, u32::MAX)).map(|(_, barrier)| barrier)
+    }
+
+    pub fn insert(&mut self, origin: Origin, barrier: PartitionBarrier) {
+        self.barriers.insert((origin, barrier.partition_count()), barrier);
+    }
+
+    /// Returns the lowest HLC that must wait for a lane's events from `next_offset` on, which have at least `min_hlc`.
+    pub fn first_blocked_hlc(&self, lane: Lane, next_offset: Offset, min_hlc: Hlc) -> Option<Hlc> {
+        self.of_origin(lane.origin)
+            .find(|barrier| next_offset < barrier.end(lane.partition) && min_hlc <= barrier.hlc)
+            .map(|barrier| Hlc(barrier.hlc.0 + 1))
+    }
+
+    /// Drops the barriers of ended origins, and those of increases that the catalog no longer lists.
+    pub fn drop_obsolete(&mut self, reads: &ReadRouter, row: &StreamRow) {
+        self.barriers.retain(|&(origin, count), _| {
+            row.past_partition_counts.first().is_some_and(|oldest| count > *oldest)
+                && reads.has_live_origin(Lane { origin, ..Lane::default() })
+        });
+    }
+
+    /// Returns the lane's shard if an unknown barrier may precede one of its events before `end`.
+    pub fn shard_to_search(
+        &self,
+        reads: &ReadRouter,
+        row: &StreamRow,
+        lane: Lane,
+        end: Offset,
+    ) -> Option<ShardId> {
+        if !uses_barriers(reads, row) || end <= self.searched_ends.get(&lane).copied().unwrap_or_default() {
+            return None;
+        }
+        reads.shard_of(lane).filter(|shard| {
+            self.counts_by_shard.get(shard).is_none_or(|count| *count < row.settings.partitions)
+                && reads.has_live_origin(lane)
+        })
+    }
+
+    /// Loads the barriers in one replica of a shard. Returns whether any of them is new.
+    ///
+    /// # Errors
+    /// The replica cannot be read now.
+    pub async fn search(
+        &mut self,
+        reads: &ReadRouter,
+        row: &StreamRow,
+        shard: ShardId,
+        source: ReadSource,
+    ) -> Result<bool, ApiError> {
+        let node = match source {
+            ReadSource::Local => reads.local_node().node,
+            ReadSource::Peer(node) => node,
+            ReadSource::Unavailable => return Err(reads.shard_unreachable_error(shard)),
+        };
+        let extents = Box::pin(extents_on(reads, node, shard, row.id)).await?;
+        let rows =
+            Box::pin(scan_rows_on(reads, node, shard, BarrierRowKind::Barrier.stream_prefix(row.id))).await?;
+        self.drop_obsolete(reads, row);
+        let known_count = self.barriers.len();
+        for barrier in rows.iter().filter_map(PartitionBarrier::from_row) {
+            self.counts_by_shard.insert(shard, barrier.partition_count());
+            self.insert(shard.origin, barrier);
+        }
+        self.drop_obsolete(reads, row);
+        self.searched_ends.extend(extents.iter().map(|extent| (extent.lane, extent.end_offset)));
+        Ok(self.barriers.len() > known_count)
+    }
+
+    /// Loads the barriers that precede the events before `ends`, from any replicas in this region.
+    ///
+    /// # Errors
+    /// A replica cannot be read now, or lacks some of the events.
+    pub async fn load_up_to(
+        &mut self,
+        reads: &ReadRouter,
+        row: &StreamRow,
+        ends: Vec<(Lane, Offset)>,
+    ) -> Result<(), ApiError> {
+        self.drop_obsolete(reads, row);
+        for (lane, end) in ends {
+            let Some(shard) = self.shard_to_search(reads, row, lane, end) else { continue };
+            let replicas = reads.region().readable_replicas(shard);
+            let source = choose_read_source(ReadSource::Unavailable, &replicas, &BTreeSet::new());
+            self.search(reads, row, shard, source).await?;
+            if self.shard_to_search(reads, row, lane, end).is_some() {
+                return Err(reads.shard_unreachable_error(shard));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::RegionId;
+
+    use super::*;
+
+    #[test]
+    fn missing_events_block_only_what_follows_their_barrier() {
+        let (mut known, lane) = (KnownBarriers::default(), Lane::default());
+        known.insert(lane.origin, PartitionBarrier { hlc: Hlc(10), ends: vec![Offset(3); 2] });
+        known.insert(lane.origin, PartitionBarrier { hlc: Hlc(20), ends: vec![Offset(5); 3] });
+        let blocked = [2, 3, 5].map(|next| known.first_blocked_hlc(lane, Offset(next), Hlc(10)));
+        assert_eq!(blocked, [Some(Hlc(11)), Some(Hlc(21)), None]);
+        assert_eq!(known.first_blocked_hlc(lane, Offset(2), Hlc(21)), None, "the shard has passed both");
+        let other = Lane { origin: Origin::first(RegionId(7)), ..lane };
+        assert_eq!(known.first_blocked_hlc(other, Offset::ZERO, Hlc::ZERO), None);
+    }
+}

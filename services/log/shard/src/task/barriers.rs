@@ -1,0 +1,139 @@
+//! Writes a leader's seals and partition barriers, and decides which batches must wait for a barrier
+//! (docs/internals/stream-order.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_storage::StateRow;
+use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier, parse_barrier_key};
+use meridian_types::{LeaderEpoch, Partition, StreamId, TenantId, Timestamp};
+use tokio::sync::oneshot;
+
+use super::ShardTaskState;
+use crate::handle::ShardRequest;
+use crate::pending_requests::ReplyChannel;
+use crate::{
+    PublishAck, PublishRejection, ReplicaInput, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
+};
+
+/// The seals and barriers in a leader's log, including uncommitted ones. Rebuilt in each epoch.
+#[derive(Default)]
+pub(super) struct LeaderBarriers {
+    epoch: Option<LeaderEpoch>,
+    /// The stream and partition count of every seal.
+    seals: BTreeSet<(StreamId, u32)>,
+    /// The partition count of each stream's last barrier. Loaded on demand.
+    barrier_counts: BTreeMap<StreamId, u32>,
+}
+
+impl LeaderBarriers {
+    fn sealed_count(&self, stream: StreamId) -> u32 {
+        self.seals.range((stream, 0)..=(stream, u32::MAX)).next_back().map_or(0, |(_, count)| *count)
+    }
+}
+
+impl ShardTaskState {
+    /// Returns whether this replica can append rows. If so, `barriers` is up to date afterwards.
+    fn load_seals(&mut self) -> bool {
+        if self.task.kind != ShardKind::Origin || !self.task.replica.accepts_writes() {
+            return false;
+        }
+        let epoch = self.task.replica.leader_epoch();
+        if self.barriers.epoch != epoch {
+            let seals = self.stored_barrier_keys(&[BarrierRowKind::Seal as u8]);
+            self.barriers = LeaderBarriers { epoch, seals, barrier_counts: BTreeMap::new() };
+        }
+        true
+    }
+
+    fn stored_barrier_keys(&self, prefix: &[u8]) -> BTreeSet<(StreamId, u32)> {
+        match self.task.index.state_rows(self.task.shard, prefix, None, usize::MAX) {
+            Ok(rows) => rows.iter().filter_map(|row| parse_barrier_key(&row.key)).collect(),
+            Err(error) => {
+                self.fail_fatally(format!("the index cannot be read: {error}"));
+                BTreeSet::new()
+            }
+        }
+    }
+
+    /// Returns the partition count whose barrier must be appended before a batch of events, if any. Also marks the
+    /// batch's partition count as outdated if a seal has a higher one.
+    pub(super) fn missing_barrier(
+        &mut self,
+        publish: &mut ShardPublishRequest,
+    ) -> Result<Option<u32>, PublishRejection> {
+        if !self.load_seals() {
+            return Ok(None);
+        }
+        let stream = publish.stream;
+        let mut count = self.barriers.sealed_count(stream);
+        if let Some((known_count, has_grown)) = self.task.placement.partitions_for_barrier(stream) {
+            // The catalog of the node that received the batch may be newer.
+            let newest_count =
+                publish.partitioning.map_or(0, |sent| sent.current_partitions).max(known_count);
+            if has_grown || newest_count > known_count {
+                count = count.max(newest_count);
+            }
+            if publish.partition.0 >= count.max(known_count) {
+                return Err(PublishRejection::NotLeader);
+            }
+        }
+        if count == 0 {
+            return Ok(None);
+        }
+        if let Some(partitioning) = &mut publish.partitioning {
+            partitioning.current_partitions = partitioning.current_partitions.max(count);
+        }
+        if self.barriers.barrier_counts.get(&stream) != Some(&count) {
+            if self.stored_barrier_keys(&BarrierRowKind::Barrier.key(stream, count)).is_empty() {
+                return Ok(self.task.placement.accepts_events(self.task.shard).then_some(count));
+            }
+            self.barriers.barrier_counts.insert(stream, count);
+        }
+        Ok(None)
+    }
+
+    pub(super) fn request_barrier(&self, stream: StreamId, partition_count: u32) {
+        let (queue, weak_sender) = (self.task.barrier_requests.clone(), self.weak_inbox_sender.clone());
+        tokio::spawn(async move {
+            let barrier = queue.request(stream, partition_count).await;
+            if let Some(requests) = weak_sender.upgrade() {
+                let _ = requests.send(ShardRequest::BarrierCollected(stream, barrier)).await;
+            }
+        });
+    }
+
+    /// Appends a seal, unless the log already has it.
+    pub(super) fn append_seal(&mut self, stream: StreamId, partition_count: u32) {
+        if self.load_seals()
+            && self.task.placement.accepts_internal_writes(self.task.shard)
+            && self.barriers.seals.insert((stream, partition_count))
+        {
+            let replica = &self.task.replica;
+            let ends = (0..partition_count).map(|no| replica.next_offset(stream, Partition(no))).collect();
+            let seal = PartitionBarrier { hlc: replica.last_hlc(), ends };
+            self.append_row(seal.to_row(BarrierRowKind::Seal, stream), Timestamp(0));
+        }
+    }
+
+    /// Appends a barrier, which moves the shard's HLC past those of all events before the barrier.
+    pub(super) fn append_barrier(&mut self, stream: StreamId, barrier: &PartitionBarrier) {
+        if self.load_seals()
+            && self.task.placement.accepts_internal_writes(self.task.shard)
+            && self.barriers.sealed_count(stream) <= barrier.partition_count()
+        {
+            self.barriers.barrier_counts.insert(stream, barrier.partition_count());
+            self.append_row(
+                barrier.to_row(BarrierRowKind::Barrier, stream),
+                Timestamp(barrier.hlc.time().0 + 1),
+            );
+        }
+    }
+
+    fn append_row(&mut self, row: StateRow, earliest_time: Timestamp) {
+        let (reply, _) = oneshot::channel::<Result<PublishAck, PublishRejection>>();
+        let request_id = self.pending_requests.add(ReplyChannel::Publish(Box::new(reply)));
+        let rows =
+            StoreStateRowsRequest { request_id, tenant: TenantId(0), payload: StateRow::encode_all(&[row]) };
+        self.step_at(ReplicaInput::StoreStateRows(rows), self.task.clock.now().max(earliest_time));
+    }
+}

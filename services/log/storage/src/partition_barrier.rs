@@ -1,0 +1,121 @@
+//! Encodes the state rows that separate a stream's events before an increase of its partition count from those after it
+//! (docs/internals/stream-order.md).
+//!
+//! A key is kind u8 ‖ stream u64 ‖ partition count u32. A value is HLC u64, followed by partition u32 ‖ end u64 for each
+//! lane that has events. All integers are big-endian. A row never changes.
+
+use bytes::{Buf as _, BufMut as _};
+use meridian_types::limits::PARTITIONS;
+use meridian_types::{Hlc, Offset, Partition, StreamId};
+
+use crate::state_row::StateRow;
+
+/// The first byte of a row's key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BarrierRowKind {
+    /// Covers the lanes of one shard, which accepts no lower partition count afterwards.
+    Seal = 252,
+    /// Combines the seals of all of an origin's shards. The shard's later events have a higher HLC.
+    Barrier = 253,
+}
+
+impl BarrierRowKind {
+    /// Returns the key prefix of a stream's rows.
+    pub fn stream_prefix(self, stream: StreamId) -> Vec<u8> {
+        [&[self as u8][..], &stream.0.to_be_bytes()].concat()
+    }
+
+    /// Returns the key of the row for one partition count.
+    pub fn key(self, stream: StreamId, partition_count: u32) -> Vec<u8> {
+        [&self.stream_prefix(stream)[..], &partition_count.to_be_bytes()].concat()
+    }
+}
+
+/// Returns the stream and partition count of a seal or barrier, or `None` for any other key.
+pub fn parse_barrier_key(mut key: &[u8]) -> Option<(StreamId, u32)> {
+    let kinds = [BarrierRowKind::Seal as u8, BarrierRowKind::Barrier as u8];
+    key.try_get_u8().ok().filter(|kind| kinds.contains(kind))?;
+    Some((StreamId(key.try_get_u64().ok()?), key.try_get_u32().ok()?))
+}
+
+/// The point at which an origin's lanes switched to a higher partition count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionBarrier {
+    /// No event before the barrier has a higher HLC.
+    pub hlc: Hlc,
+    /// The end offset of each partition, including the added ones.
+    pub ends: Vec<Offset>,
+}
+
+impl PartitionBarrier {
+    /// Returns a barrier that no event precedes.
+    pub fn empty(partition_count: u32) -> Self {
+        Self { hlc: Hlc::ZERO, ends: vec![Offset::ZERO; partition_count as usize] }
+    }
+
+    /// Returns the partition count after the barrier.
+    pub fn partition_count(&self) -> u32 {
+        self.ends.len() as u32
+    }
+
+    /// Returns the offset of a partition's first event after the barrier.
+    pub fn end(&self, partition: Partition) -> Offset {
+        self.ends.get(partition.0 as usize).copied().unwrap_or_default()
+    }
+
+    /// Iterates over the ends of the partitions that have events before the barrier.
+    pub fn lane_ends(&self) -> impl Iterator<Item = (Partition, Offset)> {
+        (0..).map(Partition).zip(self.ends.iter().copied()).filter(|(_, end)| *end > Offset::ZERO)
+    }
+
+    /// Extends the barrier to the lanes of another shard.
+    pub fn add_seal(&mut self, seal: &Self) {
+        // A shard without events must not pass on its clock.
+        if seal.lane_ends().next().is_some() {
+            self.hlc = self.hlc.max(seal.hlc);
+        }
+        self.ends.iter_mut().zip(&seal.ends).for_each(|(end, sealed)| *end = (*end).max(*sealed));
+    }
+
+    /// Encodes a seal or barrier of `stream`.
+    pub fn to_row(&self, kind: BarrierRowKind, stream: StreamId) -> StateRow {
+        let mut value = self.hlc.0.to_be_bytes().to_vec();
+        for (partition, end) in self.lane_ends() {
+            value.put_u32(partition.0);
+            value.put_u64(end.0);
+        }
+        StateRow { key: kind.key(stream, self.partition_count()).into(), value: value.into() }
+    }
+
+    /// Returns `None` unless the row is a valid seal or barrier.
+    pub fn from_row(row: &StateRow) -> Option<Self> {
+        let (_, partition_count) = parse_barrier_key(&row.key).filter(|(_, count)| *count <= PARTITIONS)?;
+        let mut value = &row.value[..];
+        let mut barrier = Self { hlc: Hlc(value.try_get_u64().ok()?), ..Self::empty(partition_count) };
+        while !value.is_empty() {
+            let end = barrier.ends.get_mut(value.try_get_u32().ok()? as usize)?;
+            *end = Offset(value.try_get_u64().ok()?);
+        }
+        Some(barrier)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn combines_stored_seals() {
+        let seal = |hlc, ends: [u64; 3]| PartitionBarrier { hlc: Hlc(hlc), ends: ends.map(Offset).to_vec() };
+        let mut barrier = PartitionBarrier::empty(3);
+        for part in [seal(7, [4, 0, 0]), seal(5, [0, 2, 0]), seal(99, [0, 0, 0])] {
+            let mut row = part.to_row(BarrierRowKind::Seal, StreamId(6));
+            assert_eq!(parse_barrier_key(&row.key), Some((StreamId(6), 3)));
+            barrier.add_seal(&PartitionBarrier::from_row(&row).unwrap());
+            row.value.truncate(row.value.len() - 1);
+            assert_eq!(PartitionBarrier::from_row(&row), None);
+        }
+        assert_eq!(barrier, seal(7, [4, 2, 0]));
+        assert_eq!(parse_barrier_key(&[0; 13]), None);
+    }
+}

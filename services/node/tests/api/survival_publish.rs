@@ -89,6 +89,27 @@ async fn publish_fails_on_every_path_until_a_majority_stores_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn isolated_home_rejects_waiting_and_new_publishes() {
+    simulate!();
+    let mut nodes = Box::pin(start()).await;
+    let (us, mut eu, mut ap) = (nodes.remove(0), nodes.remove(0), nodes.remove(0));
+    let id = us.init_producer().await;
+    pause(&eu).await;
+    pause(&ap).await;
+    let isolate = Box::pin(async {
+        eu.request_stop();
+        ap.request_stop();
+        eu.wait_stopped().await;
+        ap.wait_stopped().await;
+    });
+    let (waiting, ()) = tokio::join!(publish(&us, id, 0, 60_000), isolate);
+    assert_eq!(waiting.unwrap_err().reason, Reason::NotReady);
+    assert_eq!(publish(&us, id, 0, 0).await.unwrap_err().reason, Reason::NotReady);
+    let unary = publish_request(STREAM, vec![event_with_value("unary")]);
+    assert_eq!(us.publish(unary).await.unwrap_err().reason, Reason::NotReady);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_are_checked_against_the_cut_in_every_later_home() {
     simulate!();
     let nodes = Box::pin(start()).await;

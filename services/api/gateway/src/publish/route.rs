@@ -70,6 +70,10 @@ pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error:
         HomeRoute::LeaseExpired => {
             format!("the batch was not stored: {}", expired_lease_message(gateway, stream))
         }
+        HomeRoute::Remote(_) if gateway.catalog().state().domain_of(stream).is_some() => {
+            "the batch is not confirmed: the tenant's home is unreachable or is failing over; try again"
+                .to_owned()
+        }
         HomeRoute::Remote(region) => {
             let (stream, region) = stream_and_region_names(gateway, stream, region);
             format!(

@@ -25,6 +25,10 @@ use crate::session::Session;
 use crate::versions;
 
 /// The action to take for a Kafka request frame.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every frame is dispatched, so a box would only add an allocation"
+)]
 pub(super) enum FrameAction<C: Caller> {
     /// Send this response.
     Respond(BytesMut),

@@ -509,7 +509,8 @@ type SurvivalStatus struct {
 	Home string `protobuf:"bytes,1,opt,name=home,proto3" json:"home,omitempty"`
 	// The next home, during a move.
 	MovingTo string `protobuf:"bytes,2,opt,name=moving_to,json=movingTo,proto3" json:"moving_to,omitempty"`
-	// Whether another region has every acknowledged write. If not, the tenant cannot fail over.
+	// Whether the tenant can fail over: another region has every acknowledged write, and the cluster has at least three
+	// regions and witnesses.
 	InSync        bool `protobuf:"varint,3,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -570,7 +571,8 @@ func (x *SurvivalStatus) GetInSync() bool {
 type SetSurvivalRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the tenant. If empty, the principal's default tenant is used.
-	Tenant   string    `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// If unset, the goal is removed, unless `home` is set. The call then only moves the home.
 	Survival *Survival `protobuf:"bytes,2,opt,name=survival,proto3" json:"survival,omitempty"`
 	// Moves the tenant's home to this region. If empty, the home stays. The first home is then the first preferred
 	// region, or else the home of most of the tenant's streams, or else the region that receives the request.

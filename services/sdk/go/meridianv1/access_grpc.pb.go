@@ -83,7 +83,7 @@ type AccessServiceClient interface {
 	// level 14.
 	//
 	// Fails with CATALOG_REFUSED if the cluster or the tenant has too few regions, or if a stream that is not excluded
-	// cannot be covered.
+	// cannot be covered; and with DEADLINE_EXCEEDED if a move does not finish, or the tenant is not in sync in time.
 	SetSurvival(ctx context.Context, in *SetSurvivalRequest, opts ...grpc.CallOption) (*SetSurvivalResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
@@ -352,7 +352,7 @@ type AccessServiceServer interface {
 	// level 14.
 	//
 	// Fails with CATALOG_REFUSED if the cluster or the tenant has too few regions, or if a stream that is not excluded
-	// cannot be covered.
+	// cannot be covered; and with DEADLINE_EXCEEDED if a move does not finish, or the tenant is not in sync in time.
 	SetSurvival(context.Context, *SetSurvivalRequest) (*SetSurvivalResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)

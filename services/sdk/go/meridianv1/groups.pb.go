@@ -922,8 +922,12 @@ type UpdateGroupRequest struct {
 	// If true, neither the group nor its stream can be deleted. If unset, the setting is unchanged. Enabling it requires
 	// feature level 13.
 	DeletionProtection *bool `protobuf:"varint,4,opt,name=deletion_protection,json=deletionProtection,proto3,oneof" json:"deletion_protection,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// If true, a region serves the global group only while it reaches a majority of the regions and witnesses, and
+	// otherwise returns NOT_LEADER. If unset, the setting is unchanged. Enabling it requires feature level 14, and three
+	// regions or witnesses.
+	MajorityLease *bool `protobuf:"varint,200,opt,name=majority_lease,json=majorityLease,proto3,oneof" json:"majority_lease,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateGroupRequest) Reset() {
@@ -980,6 +984,13 @@ func (x *UpdateGroupRequest) GetScope() GroupScope {
 func (x *UpdateGroupRequest) GetDeletionProtection() bool {
 	if x != nil && x.DeletionProtection != nil {
 		return *x.DeletionProtection
+	}
+	return false
+}
+
+func (x *UpdateGroupRequest) GetMajorityLease() bool {
+	if x != nil && x.MajorityLease != nil {
+		return *x.MajorityLease
 	}
 	return false
 }
@@ -1159,7 +1170,9 @@ type Group struct {
 	DeletionProtection bool `protobuf:"varint,15,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
 	// Time since a worker of a work queue last received or settled an event, or since an event last failed permanently, in
 	// milliseconds. 0 if unknown, or while dead letters are being published.
-	QueueIdleMs   uint64 `protobuf:"varint,16,opt,name=queue_idle_ms,json=queueIdleMs,proto3" json:"queue_idle_ms,omitempty"`
+	QueueIdleMs uint64 `protobuf:"varint,16,opt,name=queue_idle_ms,json=queueIdleMs,proto3" json:"queue_idle_ms,omitempty"`
+	// See `UpdateGroupRequest.majority_lease`.
+	MajorityLease bool `protobuf:"varint,200,opt,name=majority_lease,json=majorityLease,proto3" json:"majority_lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1304,6 +1317,13 @@ func (x *Group) GetQueueIdleMs() uint64 {
 		return x.QueueIdleMs
 	}
 	return 0
+}
+
+func (x *Group) GetMajorityLease() bool {
+	if x != nil {
+		return x.MajorityLease
+	}
+	return false
 }
 
 // The committed position of one lane.
@@ -2131,20 +2151,22 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x05scope\x18\x04 \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\"Y\n" +
 	"\x13CreateGroupResponse\x12(\n" +
 	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"\xd7\x01\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\"\x97\x02\n" +
 	"\x12UpdateGroupRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12-\n" +
 	"\x05scope\x18\x03 \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\x124\n" +
-	"\x13deletion_protection\x18\x04 \x01(\bH\x00R\x12deletionProtection\x88\x01\x01B\x16\n" +
-	"\x14_deletion_protection\"/\n" +
+	"\x13deletion_protection\x18\x04 \x01(\bH\x00R\x12deletionProtection\x88\x01\x01\x12+\n" +
+	"\x0emajority_lease\x18\xc8\x01 \x01(\bH\x01R\rmajorityLease\x88\x01\x01B\x16\n" +
+	"\x14_deletion_protectionB\x11\n" +
+	"\x0f_majority_lease\"/\n" +
 	"\x13UpdateGroupResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\bR\achanged\"W\n" +
 	"\x0fGetGroupRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"<\n" +
 	"\x10GetGroupResponse\x12(\n" +
-	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\"\xb3\x05\n" +
+	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\"\xdb\x05\n" +
 	"\x05Group\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12-\n" +
@@ -2167,7 +2189,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\fqueue_counts\x18\r \x01(\v2\x18.meridian.v1.QueueCountsR\vqueueCounts\x128\n" +
 	"\tcommitted\x18\x0e \x03(\v2\x1a.meridian.v1.CommittedLaneR\tcommitted\x12/\n" +
 	"\x13deletion_protection\x18\x0f \x01(\bR\x12deletionProtection\x12\"\n" +
-	"\rqueue_idle_ms\x18\x10 \x01(\x04R\vqueueIdleMs\"\x81\x01\n" +
+	"\rqueue_idle_ms\x18\x10 \x01(\x04R\vqueueIdleMs\x12&\n" +
+	"\x0emajority_lease\x18\xc8\x01 \x01(\bR\rmajorityLease\"\x81\x01\n" +
 	"\rCommittedLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12!\n" +
@@ -2228,14 +2251,14 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"GroupScope\x12\x1b\n" +
 	"\x17GROUP_SCOPE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GROUP_SCOPE_REGION\x10\x01\x12\x16\n" +
-	"\x12GROUP_SCOPE_GLOBAL\x10\x022\x89\b\n" +
+	"\x12GROUP_SCOPE_GLOBAL\x10\x022\x99\b\n" +
 	"\fGroupService\x12`\n" +
 	"\tHeartbeat\x12\x1d.meridian.v1.HeartbeatRequest\x1a\x1e.meridian.v1.HeartbeatResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12W\n" +
 	"\x06Commit\x12\x1a.meridian.v1.CommitRequest\x1a\x1b.meridian.v1.CommitResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12\x9c\x01\n" +
 	"\vCreateGroup\x12\x1f.meridian.v1.CreateGroupRequest\x1a .meridian.v1.CreateGroupResponse\"Jڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$2\n" +
-	"'{stream.tenant}/{stream.stream}@{group}2\aexisted\x12\xaf\x01\n" +
-	"\vUpdateGroup\x12\x1f.meridian.v1.UpdateGroupRequest\x1a .meridian.v1.UpdateGroupResponse\"]ڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$E\n" +
-	"'{stream.tenant}/{stream.stream}@{group}\x12\x05scope\x12\x13deletion_protection\x12Z\n" +
+	"'{stream.tenant}/{stream.stream}@{group}2\aexisted\x12\xbf\x01\n" +
+	"\vUpdateGroup\x12\x1f.meridian.v1.UpdateGroupRequest\x1a .meridian.v1.UpdateGroupResponse\"mڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$U\n" +
+	"'{stream.tenant}/{stream.stream}@{group}\x12\x05scope\x12\x13deletion_protection\x12\x0emajority_lease\x12Z\n" +
 	"\bGetGroup\x12\x1c.meridian.v1.GetGroupRequest\x1a\x1d.meridian.v1.GetGroupResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12_\n" +
 	"\n" +
 	"ListGroups\x12\x1e.meridian.v1.ListGroupsRequest\x1a\x1f.meridian.v1.ListGroupsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\x99\x01\n" +

@@ -53,11 +53,11 @@ type GroupServiceClient interface {
 	//
 	// Fails with GROUP_EXISTS if the name is used by a work queue or by a group with a different scope.
 	CreateGroup(ctx context.Context, in *CreateGroupRequest, opts ...grpc.CallOption) (*CreateGroupResponse, error)
-	// Makes this region's group or work queue global, or changes its deletion protection. A group that becomes global
-	// keeps its positions and members, and this region remains active.
+	// Makes this region's group or work queue global, or changes its deletion protection or majority lease. A group that
+	// becomes global keeps its positions and members, and this region remains active.
 	//
 	// Fails with GROUP_EXISTS if another region has its own group of that name, and with INVALID_ARGUMENT on an attempt
-	// to make a global group regional. Change the deletion protection of a global group in its active region; other
+	// to make a global group regional. Change the settings of a global group in its active region; other
 	// regions return GROUP_IN_USE.
 	UpdateGroup(ctx context.Context, in *UpdateGroupRequest, opts ...grpc.CallOption) (*UpdateGroupResponse, error)
 	// Returns the members, committed positions and consumer lag of a group. To get the group of another region, set the
@@ -181,11 +181,11 @@ type GroupServiceServer interface {
 	//
 	// Fails with GROUP_EXISTS if the name is used by a work queue or by a group with a different scope.
 	CreateGroup(context.Context, *CreateGroupRequest) (*CreateGroupResponse, error)
-	// Makes this region's group or work queue global, or changes its deletion protection. A group that becomes global
-	// keeps its positions and members, and this region remains active.
+	// Makes this region's group or work queue global, or changes its deletion protection or majority lease. A group that
+	// becomes global keeps its positions and members, and this region remains active.
 	//
 	// Fails with GROUP_EXISTS if another region has its own group of that name, and with INVALID_ARGUMENT on an attempt
-	// to make a global group regional. Change the deletion protection of a global group in its active region; other
+	// to make a global group regional. Change the settings of a global group in its active region; other
 	// regions return GROUP_IN_USE.
 	UpdateGroup(context.Context, *UpdateGroupRequest) (*UpdateGroupResponse, error)
 	// Returns the members, committed positions and consumer lag of a group. To get the group of another region, set the

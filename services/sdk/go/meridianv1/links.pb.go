@@ -479,6 +479,8 @@ type PreviewLinkUpdateResponse struct {
 	GapStream *StreamRef `protobuf:"bytes,5,opt,name=gap_stream,json=gapStream,proto3" json:"gap_stream,omitempty"`
 	// Streams whose `min_regions` the origin cannot meet during the pause. At most 10.
 	BlockedStreams []*StreamRef `protobuf:"bytes,6,rep,name=blocked_streams,json=blockedStreams,proto3" json:"blocked_streams,omitempty"`
+	// The effects of the pause on tenants that survive the loss of a region. At most 10.
+	TenantWarnings []string `protobuf:"bytes,7,rep,name=tenant_warnings,json=tenantWarnings,proto3" json:"tenant_warnings,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -555,6 +557,13 @@ func (x *PreviewLinkUpdateResponse) GetBlockedStreams() []*StreamRef {
 	return nil
 }
 
+func (x *PreviewLinkUpdateResponse) GetTenantWarnings() []string {
+	if x != nil {
+		return x.TenantWarnings
+	}
+	return nil
+}
+
 var File_meridian_v1_links_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_links_proto_rawDesc = "" +
@@ -593,7 +602,7 @@ const file_meridian_v1_links_proto_rawDesc = "" +
 	"\x18PreviewLinkUpdateRequest\x12\x16\n" +
 	"\x06origin\x18\x01 \x01(\tR\x06origin\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12/\n" +
-	"\x06update\x18\x03 \x01(\v2\x17.meridian.v1.LinkUpdateR\x06update\"\x96\x03\n" +
+	"\x06update\x18\x03 \x01(\v2\x17.meridian.v1.LinkUpdateR\x06update\"\xbf\x03\n" +
 	"\x19PreviewLinkUpdateResponse\x12-\n" +
 	"\x04link\x18\x01 \x01(\v2\x19.meridian.v1.LinkSettingsR\x04link\x12@\n" +
 	"\x1apublished_bytes_per_second\x18\x02 \x01(\x04H\x00R\x17publishedBytesPerSecond\x88\x01\x01\x12-\n" +
@@ -601,7 +610,8 @@ const file_meridian_v1_links_proto_rawDesc = "" +
 	"\tgap_at_ms\x18\x04 \x01(\x04H\x02R\agapAtMs\x88\x01\x01\x125\n" +
 	"\n" +
 	"gap_stream\x18\x05 \x01(\v2\x16.meridian.v1.StreamRefR\tgapStream\x12?\n" +
-	"\x0fblocked_streams\x18\x06 \x03(\v2\x16.meridian.v1.StreamRefR\x0eblockedStreamsB\x1d\n" +
+	"\x0fblocked_streams\x18\x06 \x03(\v2\x16.meridian.v1.StreamRefR\x0eblockedStreams\x12'\n" +
+	"\x0ftenant_warnings\x18\a \x03(\tR\x0etenantWarningsB\x1d\n" +
 	"\x1b_published_bytes_per_secondB\x13\n" +
 	"\x11_held_limit_bytesB\f\n" +
 	"\n" +

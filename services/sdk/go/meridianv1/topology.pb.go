@@ -1436,7 +1436,10 @@ type FailOverRegionResponse struct {
 	// Up to 1,000 of these, with the transactions first.
 	LeftBehind []*LeftBehind `protobuf:"bytes,11,rep,name=left_behind,json=leftBehind,proto3" json:"left_behind,omitempty"`
 	// Reasons why groups, queues or transactions may have been overlooked.
-	Warnings      []string `protobuf:"bytes,12,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []string `protobuf:"bytes,12,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Up to 1,000 of the tenants that survive the loss of a region, with the failed ones first. The stream names are empty.
+	// A tenant's groups, queues and transactions move with it, and are not listed. Its streams are counted as usual.
+	TenantMoves   []*HomeMove `protobuf:"bytes,13,rep,name=tenant_moves,json=tenantMoves,proto3" json:"tenant_moves,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1551,6 +1554,13 @@ func (x *FailOverRegionResponse) GetLeftBehind() []*LeftBehind {
 func (x *FailOverRegionResponse) GetWarnings() []string {
 	if x != nil {
 		return x.Warnings
+	}
+	return nil
+}
+
+func (x *FailOverRegionResponse) GetTenantMoves() []*HomeMove {
+	if x != nil {
+		return x.TenantMoves
 	}
 	return nil
 }
@@ -1964,7 +1974,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xff\x03\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xb9\x04\n" +
 	"\x16FailOverRegionResponse\x12\x16\n" +
 	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x1f\n" +
 	"\vmoved_count\x18\x02 \x01(\x04R\n" +
@@ -1981,7 +1991,8 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	" \x01(\x04R\x0fleftBehindCount\x128\n" +
 	"\vleft_behind\x18\v \x03(\v2\x17.meridian.v1.LeftBehindR\n" +
 	"leftBehind\x12\x1a\n" +
-	"\bwarnings\x18\f \x03(\tR\bwarnings\"\xd6\x01\n" +
+	"\bwarnings\x18\f \x03(\tR\bwarnings\x128\n" +
+	"\ftenant_moves\x18\r \x03(\v2\x15.meridian.v1.HomeMoveR\vtenantMoves\"\xd6\x01\n" +
 	"\n" +
 	"LeftBehind\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.meridian.v1.LeftBehind.KindR\x04kind\x12\x16\n" +
@@ -2098,35 +2109,36 @@ var file_meridian_v1_topology_proto_depIdxs = []int32{
 	26, // 16: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
 	26, // 17: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
 	22, // 18: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
-	0,  // 19: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
-	25, // 20: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
-	21, // 21: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
-	30, // 22: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
-	1,  // 23: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
-	3,  // 24: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
-	5,  // 25: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
-	6,  // 26: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
-	18, // 27: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
-	20, // 28: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
-	23, // 29: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
-	14, // 30: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
-	16, // 31: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
-	10, // 32: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
-	2,  // 33: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
-	4,  // 34: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
-	7,  // 35: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
-	7,  // 36: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
-	19, // 37: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
-	21, // 38: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
-	24, // 39: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
-	15, // 40: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
-	17, // 41: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
-	11, // 42: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
-	33, // [33:43] is the sub-list for method output_type
-	23, // [23:33] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	26, // 19: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
+	0,  // 20: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
+	25, // 21: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
+	21, // 22: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
+	30, // 23: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
+	1,  // 24: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
+	3,  // 25: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
+	5,  // 26: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
+	6,  // 27: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
+	18, // 28: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
+	20, // 29: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
+	23, // 30: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
+	14, // 31: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
+	16, // 32: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
+	10, // 33: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
+	2,  // 34: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
+	4,  // 35: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
+	7,  // 36: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
+	7,  // 37: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
+	19, // 38: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
+	21, // 39: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
+	24, // 40: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
+	15, // 41: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
+	17, // 42: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
+	11, // 43: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
+	34, // [34:44] is the sub-list for method output_type
+	24, // [24:34] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }

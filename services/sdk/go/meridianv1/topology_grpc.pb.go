@@ -65,6 +65,7 @@ type TopologyServiceClient interface {
 	// Returns when the move has finished. Idempotent.
 	//
 	// Fails with CATALOG_REFUSED if the stream has no home, if the region is not an active region of the stream,
+	// if the stream moves only with its tenant (see `AccessService.SetSurvival`),
 	// or if another move is in progress; with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable;
 	// and with DEADLINE_EXCEEDED if the move could not finish, in which case the home stays where it was.
 	MoveHome(ctx context.Context, in *MoveHomeRequest, opts ...grpc.CallOption) (*MoveHomeResponse, error)
@@ -232,6 +233,7 @@ type TopologyServiceServer interface {
 	// Returns when the move has finished. Idempotent.
 	//
 	// Fails with CATALOG_REFUSED if the stream has no home, if the region is not an active region of the stream,
+	// if the stream moves only with its tenant (see `AccessService.SetSurvival`),
 	// or if another move is in progress; with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable;
 	// and with DEADLINE_EXCEEDED if the move could not finish, in which case the home stays where it was.
 	MoveHome(context.Context, *MoveHomeRequest) (*MoveHomeResponse, error)

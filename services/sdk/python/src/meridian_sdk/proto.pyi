@@ -861,7 +861,8 @@ class UpdateGroupRequest(_Request[UpdateGroupResponse]):
     group: str
     scope: int
     deletion_protection: bool
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., deletion_protection: bool | None = ...) -> None: ...
+    majority_lease: bool
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., deletion_protection: bool | None = ..., majority_lease: bool | None = ...) -> None: ...
 
 class UpdateGroupResponse(Message):
     changed: bool
@@ -893,7 +894,8 @@ class Group(Message):
     committed: RepeatedCompositeFieldContainer[CommittedLane]
     deletion_protection: bool
     queue_idle_ms: int
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., active_region: str | None = ..., members: Iterable[GroupMember] | None = ..., partitions: Iterable[GroupPartition] | None = ..., cursor: bytes | None = ..., lag: GroupLag | None = ..., generation: int | None = ..., created_ms: int | None = ..., committed_ms: int | None = ..., queue: QueueSettings | None = ..., queue_counts: QueueCounts | None = ..., committed: Iterable[CommittedLane] | None = ..., deletion_protection: bool | None = ..., queue_idle_ms: int | None = ...) -> None: ...
+    majority_lease: bool
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., active_region: str | None = ..., members: Iterable[GroupMember] | None = ..., partitions: Iterable[GroupPartition] | None = ..., cursor: bytes | None = ..., lag: GroupLag | None = ..., generation: int | None = ..., created_ms: int | None = ..., committed_ms: int | None = ..., queue: QueueSettings | None = ..., queue_counts: QueueCounts | None = ..., committed: Iterable[CommittedLane] | None = ..., deletion_protection: bool | None = ..., queue_idle_ms: int | None = ..., majority_lease: bool | None = ...) -> None: ...
 
 class CommittedLane(Message):
     lane: Lane

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::catalog::{FeatureLevel, StreamRow};
 use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier};
-use meridian_types::{Hlc, Lane, Offset, Origin, ShardId};
+use meridian_types::{Hlc, Lane, Offset, Origin, Partition, ShardId};
 use meridian_wire::ApiError;
 
 use crate::log_ends::{extents_on, scan_rows_on};
@@ -38,6 +38,16 @@ impl KnownBarriers {
 
     pub fn insert(&mut self, origin: Origin, barrier: PartitionBarrier) {
         self.barriers.insert((origin, barrier.partition_count()), barrier);
+    }
+
+    /// Returns an origin's first barrier that lies past the end of one of its lanes.
+    pub fn first_unreached(
+        &self,
+        origin: Origin,
+        end_of: impl Fn(Partition) -> Offset,
+    ) -> Option<&PartitionBarrier> {
+        self.of_origin(origin)
+            .find(|barrier| barrier.lane_ends().any(|(partition, end)| end_of(partition) < end))
     }
 
     /// Returns the lowest HLC that must wait for a lane's events from `next_offset` on, which have at least `min_hlc`.

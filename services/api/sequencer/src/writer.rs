@@ -135,9 +135,7 @@ async fn write_next_order_record(
 fn stop_at_barriers(cut: &Cut, barriers: &KnownBarriers) -> Cut {
     let mut limited = Cut::default();
     for (origin, ends) in cut.offsets_by_origin() {
-        let unreached = barriers
-            .of_origin(origin)
-            .find(|barrier| barrier.lane_ends().any(|(partition, end)| cut.get(origin, partition) < end));
+        let unreached = barriers.first_unreached(origin, |partition| cut.get(origin, partition));
         for (partition, &end) in (0..).map(Partition).zip(ends) {
             limited.advance(
                 origin,

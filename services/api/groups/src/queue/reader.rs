@@ -1,11 +1,13 @@
 //! Reads a queue's stream for as long as workers request events. The reader uses an ordinary subscription, which
 //! already handles new lanes, remote nodes, gaps and repairs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_coordination::group::CurrentTime;
 use meridian_coordination::queue::{StreamReaderAction, copy_out_of_batch_buffer};
+use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_types::merge::Rank;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -37,6 +39,27 @@ const MIN_CREDIT_BYTES_PER_LANE: u64 = 8 * 1024;
 struct LaneEndSnapshots {
     previous_end_offsets: Cursor,
     latest_end_offsets: Cursor,
+    barriers: KnownBarriers,
+}
+
+/// Lowers `lane_ends` to each origin's first partition barrier that its `mirrored` lanes have not reached. The
+/// subscription withholds the later events, so waiting for them would stop the whole queue while that origin is down.
+fn exclude_withheld_events(
+    lane_ends: &mut Cursor,
+    mirrored: &BTreeMap<Lane, Offset>,
+    barriers: &KnownBarriers,
+) {
+    let mut unreached = BTreeMap::new();
+    for &lane in mirrored.keys() {
+        let Lane { origin, partition, .. } = lane;
+        let end_of = |partition| mirrored.get(&Lane { partition, ..lane }).copied().unwrap_or_default();
+        if let Some(barrier) =
+            *unreached.entry(origin).or_insert_with(|| barriers.first_unreached(origin, end_of))
+        {
+            let end = lane_ends.next(origin, partition).min(barrier.end(partition));
+            lane_ends.set(origin, partition, end);
+        }
+    }
 }
 
 /// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
@@ -44,6 +67,7 @@ pub(super) async fn run_stream_reader(queue: QueueHandle) {
     let mut lane_ends = LaneEndSnapshots {
         previous_end_offsets: Cursor::start(queue.id.stream),
         latest_end_offsets: Cursor::start(queue.id.stream),
+        barriers: KnownBarriers::default(),
     };
     while let Some(from) = queue.wait_until_events_needed().await {
         if let Err(error) = Box::pin(queue.run_subscription(from, &mut lane_ends)).await {
@@ -198,13 +222,23 @@ impl QueueHandle {
             Some(row) => reads.expected_lane_extents(row.id, reads.shards_of_stream(&row)).await?,
             None => self.manager.stream_extents(self.id.stream).await?,
         };
-        for extent in extents {
+        for extent in &extents {
             let Lane { origin, partition, .. } = extent.lane;
             let end = extent.end_offset.max(finished.get(origin, partition));
-            let end = reads.transaction_blocking_offset(&extent).unwrap_or(end);
+            let end = reads.transaction_blocking_offset(extent).unwrap_or(end);
             // Only ordered events are delivered, so the queue must not wait for later ones.
             let ordered_end = order.as_ref().map_or(end, |order| order.ordered_end(origin, partition));
             lane_ends.set(origin, partition, end.min(ordered_end));
+        }
+        if order.is_none()
+            && let Some(row) = self.source_stream()
+            && uses_barriers(reads, &row)
+        {
+            let mut mirrored: BTreeMap<Lane, Offset> =
+                extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
+            mirrored.retain(|lane, _| lane.origin != self.manager.shard_host().local_origin());
+            Box::pin(known_ends.barriers.load_up_to(reads, &row, Vec::from_iter(mirrored.clone()))).await?;
+            exclude_withheld_events(&mut lane_ends, &mirrored, &known_ends.barriers);
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
@@ -269,5 +303,29 @@ impl QueueHandle {
         }
         self.group_cell.waiting_workers.notify_one();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_storage::partition_barrier::PartitionBarrier;
+    use meridian_types::Partition;
+
+    use super::*;
+
+    #[test]
+    fn queue_does_not_wait_for_events_past_an_unreached_barrier() {
+        let lanes = [0, 1].map(|no| Lane { partition: Partition(no), ..Lane::default() });
+        let mut barriers = KnownBarriers::default();
+        barriers.insert(lanes[0].origin, PartitionBarrier { hlc: Hlc(1), ends: vec![Offset(4), Offset(0)] });
+        for (stored, awaited) in [([3, 5], [3, 0]), ([4, 5], [4, 5])] {
+            let mirrored: BTreeMap<Lane, Offset> = lanes.into_iter().zip(stored.map(Offset)).collect();
+            let mut ends = Cursor::start(lanes[0].stream);
+            for (lane, end) in &mirrored {
+                ends.set(lane.origin, lane.partition, *end);
+            }
+            exclude_withheld_events(&mut ends, &mirrored, &barriers);
+            assert_eq!(lanes.map(|lane| ends.next(lane.origin, lane.partition)), awaited.map(Offset));
+        }
     }
 }

@@ -184,6 +184,7 @@ impl Subscription {
         let (lane, first_offset) = (due_read.lane, due_read.from_offset);
         self.plan.apply_read(lane, vec![LaneBatch::gap_before(next_offset)], next_offset);
         self.advance_order(lane);
+        self.advance_merge(lane);
         self.response_packer.start_lane(BytePermit::default(), RESPONSE_OVERHEAD_BYTES);
         self.pack_batches(lane, vec![BatchSelection::Skipped { first_offset, next_offset }], out).await?;
         self.response_packer.finish_lane();

@@ -671,15 +671,15 @@ fn reassign_all_ports(cluster_dir: &Path) {
     let mut dev_config: serde_json::Value =
         serde_json::from_str(&config_text).expect("dev.json is valid JSON");
     let nodes = dev_config["nodes"].as_array_mut().expect("dev.json lists nodes");
-    let mut new_ports = reserve_free_ports(4 * nodes.len()).into_iter();
+    let mut new_ports = reserve_free_ports(5 * nodes.len()).into_iter();
     let (mut names, mut port_replacements) = (Vec::new(), Vec::new());
     for node in nodes {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
-        for listener in ["client_port", "peer_port", "admin_port", "schema_registry_port"] {
+        for listener in ["client_port", "peer_port", "admin_port", "kafka_port", "schema_registry_port"] {
             if node.get(listener).is_none() {
                 continue;
             }
-            let port = new_ports.next().expect("four ports per node");
+            let port = new_ports.next().expect("five ports per node");
             // Bind the old port for UDP, which keeps searches for free ports from choosing it. The catalog still lists
             // the old port, and would reject a new node that used it. If binding fails, another process has already
             // reserved the port.

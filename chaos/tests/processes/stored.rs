@@ -549,6 +549,17 @@ fn data_after_a_failover_opens() {
     let _ = cluster.run_cli(&["region", "failback", "us", "--yes"]).assert_success();
 }
 
+/// Opens the archive of `tests/stored/pack-domain.sh`, which has a quarantined tail, adopted groups, transactions that
+/// were open at a cut, and partition barriers.
+#[test]
+fn data_with_a_failover_domain_opens() {
+    let cluster = open_cluster_from_release("level-14-domain");
+    check_recorded_commands(&cluster);
+    let _ = cluster.run_cli(&["tenant", "update", "default", "--home", "ap"]).assert_success();
+    let resume = ["consume", "orders", "--group", "reports", "--limit", "2", "--region", "eu"];
+    assert_eq!(cluster.run_cli(&resume).assert_success().stdout, b"4\n5\n");
+}
+
 /// Opens the archive of `tests/stored/pack-ordered.sh`, whose order records are from three terms.
 #[test]
 fn data_with_ordered_streams_opens() {

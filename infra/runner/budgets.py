@@ -69,6 +69,7 @@ BUDGETS = {
     "kafka-clients:oauth": Budget(cpu=10, elapsed=30),
     "kafka-clients:failover": Budget(cpu=450, elapsed=600),
     "kafka-clients:drill": Budget(cpu=600, elapsed=540),
+    "demo": Budget(cpu=30, elapsed=45),
     "browser:short": Budget(cpu=95, elapsed=160),
     "examples": Budget(cpu=50, elapsed=105),
     "conformance:short": Budget(cpu=90, elapsed=90),

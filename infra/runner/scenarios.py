@@ -200,6 +200,7 @@ ROTATION = [
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
     kafka_clients("failover", *FAILOVER_FILES),
     replace(kafka_clients("drill", *FAILOVER_FILES, *DRILL_FILES), random_seed=True),
+    end_to_end("demo", 'infra/demo.sh "$MERIDIAN_BIN"', "infra/demo.sh", SHELL_LAUNCHER, *FAILOVER_FILES, *COMMAND),
     end_to_end("browser:short", browser("e2e/streams e2e/login"), "services/console/*", TYPESCRIPT_LAUNCHER),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", SHELL_LAUNCHER, "proto/*"),
     all_clients("conformance:short", "services/sdk/conformance/test.sh", *CONFORMANCE_FILES),

@@ -49,7 +49,7 @@ async fn assert_values(node: &TestNode, stream: &str, latest_by_key: bool, expec
 async fn moved_keys_stay_in_order_when_the_clock_goes_back() {
     simulate!();
     let clock = Arc::new(SkewedClock(AtomicU64::new(0)));
-    let nodes = TestNode::start_with_clock(&["us", "eu"], clock.clone(), |_| {}).await;
+    let nodes = TestNode::start_with_clock(&["us", "eu", "ap"], clock.clone(), |_| {}).await;
     let us = &nodes[0];
     for (name, global_order, skew_ms) in
         [("ordinary", None, 60_000), ("home", Some(false), 120_000), ("ordered", Some(true), 180_000)]

@@ -18,7 +18,7 @@ async fn start() -> Vec<TestNode> {
     nodes
 }
 
-async fn wait_for_home(nodes: &[TestNode], region: &str) {
+pub async fn wait_for_home(nodes: &[TestNode], region: &str) {
     for node in nodes {
         wait_until(&format!("the home is {region}"), async || {
             let request = v1::GetStreamRequest { stream: Some(stream_ref(STREAM)) };
@@ -31,10 +31,12 @@ async fn wait_for_home(nodes: &[TestNode], region: &str) {
     }
 }
 
-async fn move_home(nodes: &[TestNode], region: &str, force: bool) {
-    let stream = Some(stream_ref(STREAM));
-    let request = v1::MoveHomeRequest { stream, region: region.into(), force, automatic_failover: None };
-    nodes[1].topology().move_home(request).await.unwrap();
+pub async fn move_home(nodes: &[TestNode], region: &str, force: bool) {
+    let request = v1::GetStreamRequest { stream: Some(stream_ref(STREAM)) };
+    let stream = nodes[1].streams().get_stream(request).await.unwrap().into_inner().stream.unwrap();
+    let from = stream.settings.unwrap().home.unwrap().region;
+    let request = v1::FailOverRegionRequest { from, to: region.into(), force, ..Default::default() };
+    nodes[1].topology().fail_over_region(request).await.unwrap();
     wait_for_home(nodes, region).await;
 }
 

@@ -11,21 +11,10 @@ use crate::link_controls::{pause, resume};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
 use crate::support::*;
 use crate::survival::survive;
+use crate::survival_publish::{move_home, wait_for_home};
 
 const STREAM: &str = "orders";
 const LATEST: i64 = -1;
-
-async fn wait_for_home(nodes: &[TestNode], region: &str) {
-    for node in nodes {
-        wait_until(&format!("the home is {region}"), async || {
-            let request = v1::GetStreamRequest { stream: Some(stream_ref(STREAM)) };
-            let response = node.streams().get_stream(request).await.ok();
-            let home = response.and_then(|response| response.into_inner().stream?.settings?.home);
-            home.is_some_and(|home| home.region == region)
-        })
-        .await;
-    }
-}
 
 /// Starts us, eu and ap. The home is us, and the stream has the event "first".
 async fn start() -> Vec<TestNode> {
@@ -44,13 +33,6 @@ async fn store_unconfirmed_event(nodes: &[TestNode]) {
     let mut kafka = KafkaClient::connect(&nodes[0]).await;
     kafka.send_produce(STREAM, batch_of(&["pending"], None), -1, 30_000).await;
     wait_until("us stores the event", async || nodes[0].end_offset(STREAM, 0).await == 2).await;
-}
-
-async fn move_home(nodes: &[TestNode], region: &str, force: bool) {
-    let stream = Some(stream_ref(STREAM));
-    let request = v1::MoveHomeRequest { stream, region: region.into(), force, ..Default::default() };
-    nodes[1].topology().move_home(request).await.unwrap();
-    wait_for_home(nodes, region).await;
 }
 
 async fn subscribe(node: &TestNode) -> SubscriptionReader {

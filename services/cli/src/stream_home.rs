@@ -116,6 +116,9 @@ pub struct StreamHomeRow {
     /// events.
     #[serde(rename = "segments")]
     home_history: Vec<HomeHistoryRow>,
+    /// True if the stream moves only with its tenant. An ordered stream can always move separately.
+    #[serde(skip)]
+    follows_tenant: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -157,13 +160,24 @@ impl StreamHomeRow {
             term: status.term,
             moving_to_region: Some(status.moving_to.clone()).filter(|region| !region.is_empty()),
             home_history: status.segments.iter().map(HomeHistoryRow::from).collect(),
+            follows_tenant: status.fails_over_with_tenant && !settings.global_order,
         })
     }
 
-    /// Returns a warning if `stream create` found an existing stream whose home settings are not the requested ones.
+    /// Returns a warning if `stream create` returned a stream whose home settings are not the requested ones.
     pub fn settings_mismatch_warning(&self, name: &str, requested: &HomeSettings) -> Option<String> {
+        let has_other_home = !requested.region.is_empty() && self.region != requested.region;
+        if self.follows_tenant {
+            return has_other_home.then(|| {
+                format!(
+                    "stream {name} follows its tenant, which has --survive region, so its home is {}; to move the \
+                     whole tenant, run `meridian tenant update TENANT --home {}`",
+                    self.region, requested.region
+                )
+            });
+        }
         let mut remedies = Vec::new();
-        if !requested.region.is_empty() && self.region != requested.region {
+        if has_other_home {
             remedies.push(format!("`meridian stream move {name} --to {}`", requested.region));
         }
         if self.automatic_failover != requested.automatic_failover {
@@ -285,6 +299,14 @@ mod tests {
         assert_eq!(row.to_text_lines(), expected);
         assert_eq!(row.summary(), "eu (ordered)");
         assert_eq!(row.settings_mismatch_warning("s", &requested), None);
+    }
+
+    #[test]
+    fn covered_stream_follows_its_tenant() {
+        let row = StreamHomeRow { follows_tenant: true, ..row("") };
+        assert_eq!(row.settings_mismatch_warning("s", &home_in("eu", false)), None);
+        let warning = row.settings_mismatch_warning("s", &home_in("us", false)).unwrap();
+        assert!(warning.contains("follows its tenant") && !warning.contains("stream move"), "{warning}");
     }
 
     #[test]

@@ -173,7 +173,9 @@ impl FailoverReport {
         }
         let group_count =
             response.moved_group_count + response.pending_group_count + response.failed_group_count;
-        if group_count == 0 && self.is_failback {
+        if group_count == 0 && !response.tenant_moves.is_empty() {
+            page.append_line("Groups and queues that move with their tenant are not listed separately.");
+        } else if group_count == 0 && self.is_failback {
             page.append_line(format_args!("No group or queue has to return from {from} to {to}."));
         } else if group_count == 0 {
             page.append_line(format_args!(

@@ -74,10 +74,16 @@ pub(super) async fn set_survival(
     let home = if request.home.is_empty() { None } else { Some(update.find_region(&request.home)?) };
     let mut changed = match request.survival {
         Some(survival) if survival.goal() == Goal::Region => Box::pin(update.store(&survival, home)).await?,
+        Some(survival) if survival.goal != i32::from(Goal::Unspecified) => {
+            let problem = format!("unknown survival goal {}: expected GOAL_REGION", survival.goal);
+            return Err(update.error(Reason::InvalidArgument, &problem));
+        }
         None if has_domain && home.is_some() => false,
         survival => {
             if home.is_some() || survival.unwrap_or_default() != v1::Survival::default() {
-                let problem = "the only goal is --survive region, and a home, preferred regions and excluded streams require it";
+                let problem = "--home, --prefer-regions and --exclude-streams apply only to a tenant that survives the \
+                               loss of a region; use them with --survive region, or move a single stream with \
+                               `meridian stream move`";
                 return Err(update.error(Reason::InvalidArgument, problem));
             }
             let changed = Box::pin(update.switch_off()).await?;

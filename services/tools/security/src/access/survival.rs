@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use meridian_sdk::v1::survival::Goal;
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::CommandFailure;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure};
 use meridian_types::{RegionName, counted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -51,6 +51,25 @@ impl SurvivalArgs {
         }
         survival.excluded_streams.clone_from(&self.exclude_streams);
         Some(survival)
+    }
+
+    /// Like [`Self::update`], for `tenant create`. An error also reports that the tenant exists.
+    pub async fn update_after_create(&self, admin: &Admin, name: &str) -> Result<(), CommandFailure> {
+        let Err(mut failure) = Box::pin(self.update(admin, name)).await else { return Ok(()) };
+        // A failed request can still have stored the setting.
+        let tenants = if failure.exit_code == CommandExitCode::Unreachable {
+            Vec::new()
+        } else {
+            admin.list_tenants().await.unwrap_or_default()
+        };
+        let state = match tenants.iter().find(|tenant| tenant.name == name) {
+            Some(tenant) if tenant.survival.is_some() => "with --survive region",
+            Some(_) => "without --survive region",
+            None => "but may not survive the loss of a region (see `meridian tenant list`)",
+        };
+        failure.message +=
+            &format!("\ntenant {name} exists {state}; fix the cause and run the command again");
+        Err(failure)
     }
 
     /// Updates the tenant from the given command-line options. Does nothing if none was given.

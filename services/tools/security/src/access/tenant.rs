@@ -176,7 +176,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             } else {
                 eprintln!("tenant {name} already exists");
             }
-            Box::pin(survival.update(&admin, &name)).await?;
+            Box::pin(survival.update_after_create(&admin, &name)).await?;
         }
         Command::Delete(DeleteArgs { command_args: TenantArgs { name, connection }, ignore_not_found }) => {
             let admin = connection.admin()?;

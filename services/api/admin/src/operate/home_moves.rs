@@ -1,12 +1,14 @@
 //! Implements `MoveHome`, which moves a stream's home to another region.
 
+use meridian_gateway::catalog_changes::DEFAULT_NODE_CONFIRMATION_TIMEOUT;
 use meridian_metadata::catalog::{
     CatalogChange, CommandOutcome, FailoverChange, HomeChange, RegionRow, check_home_region,
     check_stream_moves_alone, require_stream_home,
 };
-use meridian_types::StreamId;
 use meridian_types::home::Move;
+use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::Instant;
 
 use crate::admin::Admin;
 use crate::homes::failover_records::{are_failovers_recorded, propose_failover_change};
@@ -31,6 +33,16 @@ async fn assign_home(admin: &Admin, stream: StreamId, requested: Move) -> Result
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
     let begin = v1::CatalogBeginMove { stream_id: stream.0, region, forced, ..Default::default() };
     propose_failover_change(admin, FailoverChange::AssignHome(begin)).await.map(drop)
+}
+
+/// Waits until the reachable nodes of a new home have applied its move. Until then, they reject the batches that other
+/// nodes forward to them.
+async fn wait_for_new_home(admin: &Admin, home: RegionId) {
+    let nodes = admin.reads().nodes_in(|region| region == home).into_iter().collect();
+    let entry_count = admin.catalog().status().applied_index.map_or(0, |index| index + 1);
+    let limit = Instant::now() + DEFAULT_NODE_CONFIRMATION_TIMEOUT;
+    let deadline = admin.gateway().call_deadline().map_or(limit, |deadline| deadline.min(limit));
+    Box::pin(admin.catalog().wait_for_propagation(entry_count, nodes, deadline.into_std())).await;
 }
 
 /// Implements MoveHome.
@@ -75,6 +87,7 @@ pub(super) async fn move_home(
         }
         // If the move has already begun, pass the earlier revision, so that this only waits for it.
         move_and_wait(admin, &stream, requested, is_assigned.then_some(home.revision)).await?;
+        wait_for_new_home(admin, target.id).await;
         changed = true;
     } else if let Some(target) = target.filter(|_| catalog.failovers().home_path(stream.id).is_some()) {
         assign_home(admin, stream.id, Move { to: target.id, is_forced: false }).await?;

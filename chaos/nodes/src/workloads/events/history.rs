@@ -20,6 +20,14 @@ pub struct ReadEvent {
     pub is_late: bool,
 }
 
+/// A check reports the first kind that occurs, so that a known failure does not hide a duplicate with another cause.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum DuplicateKind {
+    WithinOneHome,
+    AcrossMove,
+    DeletedAcrossMove,
+}
+
 /// The events that one reader has received, except for those that it was told to read again.
 #[derive(Default)]
 pub struct Reading {
@@ -117,12 +125,22 @@ impl Reading {
         Some(format!("{} received event {number}, which was reported as not stored", self.name))
     }
 
-    fn find_duplicate(&self) -> Option<String> {
-        let mut positions = BTreeMap::new();
-        self.events.iter().find_map(|&ReadEvent { number, position, .. }| {
-            let first = positions.insert(number, position).filter(|first| *first != position)?;
-            Some(format!("{} received event {number} at {first} and at {position}", self.name))
-        })
+    fn duplicates(&self, deletable_before: Option<&Cursor>) -> Vec<(DuplicateKind, String)> {
+        let is_deletable = |at: Position| deletable_before.is_some_and(|cursor| at.is_before(cursor));
+        let mut copies = BTreeMap::new();
+        let duplicates = self.events.iter().filter_map(|&ReadEvent { number, position, is_late, .. }| {
+            let (first, was_late) =
+                copies.insert(number, (position, is_late)).filter(|(at, _)| *at != position)?;
+            let (kind, note) = if first.lane.origin == position.lane.origin && !was_late && !is_late {
+                (DuplicateKind::WithinOneHome, "")
+            } else if is_deletable(first) || is_deletable(position) {
+                (DuplicateKind::DeletedAcrossMove, ", across a move, and a copy may be deleted")
+            } else {
+                (DuplicateKind::AcrossMove, ", across a move")
+            };
+            Some((kind, format!("{} received event {number} at {first} and at {position}{note}", self.name)))
+        });
+        duplicates.collect()
     }
 
     /// Late events and those with an unknown outcome may follow newer ones. Duplicates have their own rule.
@@ -186,6 +204,10 @@ impl History {
             self.replays.iter().find_map(|(reading, _)| reading.find_withdrawn_event(sent, deletable_before));
         let stale_key =
             self.replays.iter().find_map(|(reading, table)| reading.find_stale_key(table.as_ref()?, sent));
+        let duplicate = self
+            .readings()
+            .flat_map(|reading| reading.duplicates(deletable_before))
+            .min_by_key(|(kind, _)| *kind);
         let findings = [
             (Invariant::AcknowledgedEventsSurvive, lost_event),
             (Invariant::ReceivedEventsSurvive, withdrawn_event),
@@ -193,7 +215,7 @@ impl History {
                 Invariant::EventsAreGenuine,
                 self.readings().find_map(|reading| reading.find_rejected_event(sent)),
             ),
-            (Invariant::RetriesAreStoredOnce, self.readings().find_map(Reading::find_duplicate)),
+            (Invariant::RetriesAreStoredOnce, duplicate.map(|(_, detail)| detail)),
             (
                 Invariant::KeysStayInOrder,
                 self.readings().find_map(|reading| reading.find_reordered_key(sent)),
@@ -323,6 +345,20 @@ pub mod tests {
             let mut live = reading_at(stream_offsets);
             assert_eq!(live.rewind(reading(&[0, 1]).cursor.unwrap()).is_ok(), is_legal);
             assert_eq!(live.events.len(), 2);
+        }
+    }
+
+    #[test]
+    fn a_deleted_retry_hides_no_other_duplicate() {
+        for (numbers, ending) in
+            [(&[0, 1, 0][..], "a copy may be deleted"), (&[0, 1, 0, 1][..], "across a move")]
+        {
+            let mut live = reading(numbers);
+            live.events[2..].iter_mut().for_each(|event| event.is_late = true);
+            let history =
+                History { live: vec![live], replays: Vec::new(), deletable_before: reading(&[0]).cursor };
+            let violations = history.check(&[0, 1].map(SentEvent::acknowledged));
+            assert!(violations[0].detail.ends_with(ending), "{}", violations[0].detail);
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use meridian_groups::peer_requests::handle_peer_group_request;
-use meridian_reads::log_ends::local_applied_ends;
+use meridian_reads::log_ends::{local_applied_ends, local_stored_ends};
 use meridian_region::Region;
 use meridian_shard::LaneRange;
 use meridian_types::{Lane, NodeId, Offset, ShardId, StreamId, TenantId, Timestamp};
@@ -281,6 +281,19 @@ impl v1::read_service_server::ReadService for ReadServer {
         let extents =
             admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
+    }
+
+    async fn read_stored_ends(
+        &self,
+        request: Request<v1::ReadStoredEndsRequest>,
+    ) -> Result<Response<v1::ReadStoredEndsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
+        let shards = parse_shards(&request.shards)?;
+        let streams = request.stream_ids.into_iter().map(StreamId).collect();
+        let ends = local_stored_ends(admin.reads(), streams, &shards).await?;
+        let cursors = ends.iter().map(|cursor| cursor.to_bytes().into()).collect();
+        Ok(Response::new(v1::ReadStoredEndsResponse { cursors }))
     }
 
     async fn read_latest(

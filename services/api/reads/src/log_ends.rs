@@ -7,11 +7,13 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use meridian_storage::StateRow;
-use meridian_types::{NodeId, RegionId, Seq, ShardId, StreamId};
+use meridian_types::home::ORDER_PARTITION;
+use meridian_types::{Cursor, NodeId, RegionId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::extents::{StoredLaneExtent, extents_from_wire};
+use crate::local_replicas::run_blocking;
 use crate::reads::ReadRouter;
 use crate::state_rows::StateRowQuery;
 
@@ -161,6 +163,59 @@ pub async fn extents_on(
         Ok(response) if response.not_here.is_empty() => extents_from_wire(&response),
         _ => Err(reads.shard_unreachable_error(shard)),
     }
+}
+
+/// Returns, for each of `streams`, the stored ends of its lanes in this node's replicas of `shards`.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if this node does not serve one of the shards.
+pub async fn local_stored_ends(
+    reads: &ReadRouter,
+    streams: Vec<StreamId>,
+    shards: &[ShardId],
+) -> Result<Vec<Cursor>, ApiError> {
+    let (reader, wanted) = (reads.shard_host().reader(), BTreeSet::from_iter(shards.iter().copied()));
+    let check_served = || match shards.iter().find(|shard| !reads.region().serves_reads(**shard)) {
+        Some(shard) => Err(reads.shard_unreachable_error(*shard)),
+        None => Ok(()),
+    };
+    check_served()?;
+    let cursors = run_blocking(move || {
+        let mut cursors = Vec::new();
+        for stream in streams {
+            let mut ends = Cursor::start(stream);
+            for (lane, state) in reader.lanes_of(stream)? {
+                if wanted.contains(&state.shard) && lane.partition != ORDER_PARTITION {
+                    ends.set(lane.origin, lane.partition, state.end_offset);
+                }
+            }
+            cursors.push(ends);
+        }
+        Ok(cursors)
+    })
+    .await?;
+    // A replica that was removed during the scan would look empty.
+    check_served()?;
+    Ok(cursors)
+}
+
+/// Calls [`local_stored_ends`] on exactly this node of the region.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if the node does not serve one of the shards.
+pub async fn stored_ends_on(
+    reads: &ReadRouter,
+    node: NodeId,
+    streams: &[StreamId],
+    shards: &[ShardId],
+) -> Result<Vec<Cursor>, ApiError> {
+    if node == reads.local_node().node || shards.is_empty() {
+        return local_stored_ends(reads, streams.to_vec(), shards).await;
+    }
+    let response = reads.peers().stored_ends(node, streams, shards).await.ok();
+    let cursors: Option<Vec<Cursor>> = response
+        .and_then(|response| response.cursors.iter().map(|bytes| Cursor::from_bytes(bytes).ok()).collect());
+    cursors.ok_or_else(|| reads.shard_unreachable_error(shards[0]))
 }
 
 /// Returns a shard's rows whose keys start with `prefix`, from exactly this node of the region.

@@ -254,6 +254,23 @@ impl PeerReadClient<'_> {
         self.await_unless_unreachable(node, async { Ok(client.ask_group(request).await?.into_inner()) }).await
     }
 
+    /// Returns the stored ends of the lanes of `streams` in `shards`.
+    pub async fn stored_ends(
+        self,
+        node: NodeId,
+        streams: &[StreamId],
+        shards: &[ShardId],
+    ) -> Result<v1::ReadStoredEndsResponse, PeerError> {
+        let request = v1::ReadStoredEndsRequest {
+            call: self.call_header(node),
+            stream_ids: streams.iter().map(|stream| stream.0).collect(),
+            shards: shards.iter().map(|shard| (*shard).into()).collect(),
+        };
+        let mut client = self.client(node)?;
+        let response = with_timeout(async { Ok(client.read_stored_ends(request).await?.into_inner()) });
+        self.await_unless_unreachable(node, response).await
+    }
+
     /// Returns the extents of a stream's lanes in `shards`.
     pub async fn lane_extents(
         self,

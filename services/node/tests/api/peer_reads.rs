@@ -94,6 +94,15 @@ async fn serves_local_shards_and_reports_others() {
     let ranges: Vec<_> = extents.lanes.iter().map(|extent| (extent.start, extent.end, extent.at)).collect();
     assert_eq!(ranges, [(0, 3, Some(3))]);
 
+    // `ReadStoredEnds` must not let a missing shard look empty.
+    let mut request =
+        v1::ReadStoredEndsRequest { call: call.clone(), stream_ids: vec![stream.id], shards: shards.clone() };
+    assert!(client.read_stored_ends(request.clone()).await.is_err());
+    request.shards = shard_refs(&all_shard_ids());
+    let cursors = client.read_stored_ends(request).await.unwrap().into_inner().cursors;
+    let ends = meridian_types::Cursor::from_bytes(&cursors[0]).unwrap();
+    assert_eq!(Vec::from_iter(ends.lanes().map(|(_, end)| end.0)), [3]);
+
     // `ReadLatest` returns the same extents, because a single replica is its own majority.
     let request = v1::ReadLatestRequest { call: call.clone(), stream_id: stream.id, shards: shards.clone() };
     assert_eq!(client.read_latest(request).await.unwrap().into_inner(), extents);

@@ -9,15 +9,19 @@ use meridian_groups::transactions::cut::{end_outdated_transactions, find_cut_lan
 use meridian_metadata::catalog::{
     Catalog, FailoverDomain, log_ends_to_wire, majority_of_domain, regions_of_domain,
 };
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, extents_on, log_ends_in};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, stored_ends_on};
+use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Lane, NodeId, Origin, Partition, RegionId, Seq, ShardId};
+use meridian_types::{Cursor, NodeId, Origin, RegionId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use super::cut::{MAX_CONCURRENT_STREAM_QUERIES, choose_cut_offsets, wait_for_replicas};
+use super::cut::wait_for_replicas;
 use crate::admin::Admin;
 
 const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A response takes 16 bytes for each partition and origin.
+const MAX_PARTITIONS_PER_QUERY: u32 = 4096;
+const MAX_CONCURRENT_QUERIES: usize = 8;
 
 type LogEnds = BTreeMap<ShardId, Seq>;
 
@@ -133,7 +137,7 @@ async fn catch_up_with_home(admin: &Admin, catalog: &Catalog, domain: &FailoverD
     }
 }
 
-/// Cuts the lanes of `origins` at their ends in `replicas`.
+/// Cuts the lanes of `origins` at their ends in `replicas`. Omits the streams without new events.
 async fn cut_streams(
     admin: &Admin,
     catalog: &Catalog,
@@ -141,25 +145,88 @@ async fn cut_streams(
     origins: &BTreeSet<Origin>,
     replicas: &BTreeMap<ShardId, NodeId>,
 ) -> Result<Vec<v1::CatalogEndMove>, ApiError> {
-    let mut cuts = Vec::new();
-    for (row, home) in catalog.home_streams_of_domain(domain.tenant) {
-        let mut shards = BTreeSet::new();
-        for &origin in home.origins().intersection(origins) {
-            let lanes = (0..row.settings.partitions).map(|index| Lane {
-                stream: row.id,
-                partition: Partition(index),
-                origin,
-            });
-            shards.extend(lanes.filter_map(|lane| catalog.shard_of(lane)));
-        }
-        cuts.push(async move {
-            let mut extents = Vec::new();
-            for shard in shards {
-                extents.extend(Box::pin(extents_on(admin.reads(), replicas[&shard], shard, row.id)).await?);
-            }
-            let ends = choose_cut_offsets(row.id, home, false, &extents).to_bytes().into();
-            Ok(v1::CatalogEndMove { stream_id: row.id.0, ends, ..Default::default() })
-        });
+    let mut shards_by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+    for (&shard, &node) in replicas.iter().filter(|(shard, _)| origins.contains(&shard.origin)) {
+        shards_by_node.entry(node).or_default().push(shard);
     }
-    futures::stream::iter(cuts).buffered(MAX_CONCURRENT_STREAM_QUERIES).try_collect().await
+    let pages = split_into_pages(
+        catalog.home_streams_of_domain(domain.tenant).map(|(row, _)| (row.id, row.settings.partitions)),
+    );
+    let mut queries = Vec::new();
+    for page in &pages {
+        for (&node, shards) in &shards_by_node {
+            queries.push(Box::pin(stored_ends_on(admin.reads(), node, page, shards)));
+        }
+    }
+    let responses: Vec<Vec<Cursor>> =
+        futures::stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES).try_collect().await?;
+    let mut cuts = BTreeMap::new();
+    for stored_ends in responses.iter().flatten() {
+        if let Some(home) = catalog.homes().get(stored_ends.stream) {
+            add_grown_lanes(&mut cuts, home, stored_ends);
+        }
+    }
+    let to_wire = |ends: Cursor| v1::CatalogEndMove {
+        stream_id: ends.stream.0,
+        ends: ends.to_bytes().into(),
+        ..Default::default()
+    };
+    Ok(cuts.into_values().map(to_wire).collect())
+}
+
+/// Groups streams, each given with its partition count, so that one query can read a group.
+fn split_into_pages(streams: impl Iterator<Item = (StreamId, u32)>) -> Vec<Vec<StreamId>> {
+    let (mut pages, mut page, mut partitions_in_page) = (Vec::new(), Vec::new(), 0);
+    for (stream, partitions) in streams {
+        if partitions_in_page + partitions > MAX_PARTITIONS_PER_QUERY {
+            pages.push(std::mem::take(&mut page));
+            partitions_in_page = 0;
+        }
+        page.push(stream);
+        partitions_in_page += partitions;
+    }
+    pages.push(page);
+    pages
+}
+
+/// Adds the lanes of a stream's current and earlier homes that continue past its segments.
+fn add_grown_lanes(cuts: &mut BTreeMap<StreamId, Cursor>, home: &StreamHome, stored_ends: &Cursor) {
+    let origins = home.origins();
+    for (lane, end) in stored_ends.lanes() {
+        if origins.contains(&lane.origin) && end > home.ordered_end(lane.partition, lane.origin) {
+            let cut = cuts.entry(lane.stream).or_insert_with(|| Cursor::start(lane.stream));
+            cut.set(lane.origin, lane.partition, end);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Offset, Partition};
+
+    use super::*;
+
+    #[test]
+    fn ten_thousand_streams_take_ten_queries() {
+        let streams: Vec<StreamId> = (0..10_000).map(StreamId).collect();
+        let pages = split_into_pages(streams.iter().map(|stream| (*stream, 4)));
+        assert_eq!((pages.len(), pages.concat()), (10, streams));
+    }
+
+    #[test]
+    fn cut_merges_the_nodes_lanes_and_omits_idle_streams() {
+        let origin = Origin::first(RegionId(1));
+        let cursor = |stream: u64, ends: &[(u32, u64)]| {
+            let mut cursor = Cursor::start(StreamId(stream));
+            for &(partition, end) in ends {
+                cursor.set(origin, Partition(partition), Offset(end));
+            }
+            cursor
+        };
+        let (home, mut cuts) = (StreamHome::new(origin, true), BTreeMap::new());
+        for stored_ends in [cursor(1, &[(0, 3)]), cursor(2, &[(0, 0)]), cursor(1, &[(1, 5)])] {
+            add_grown_lanes(&mut cuts, &home, &stored_ends);
+        }
+        assert_eq!(Vec::from_iter(cuts.into_values()), [cursor(1, &[(0, 3), (1, 5)])]);
+    }
 }

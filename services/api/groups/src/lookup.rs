@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_coordination::domain_terms::stored_domain_term;
 use meridian_coordination::stored::{GroupId, decode_group};
-use meridian_reads::log_ends::scan_rows_on;
+use meridian_reads::log_ends::scan_rows;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
 use meridian_types::home::{SegmentKind, StreamHome};
@@ -27,8 +27,6 @@ use meridian_metadata::catalog::{Catalog, RegionRow};
 use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
-/// Number of state rows per page. Small enough that a full page of a work queue's rows always fits into one message.
-const STATE_ROWS_PER_PAGE: usize = 100;
 /// For how long after a forced move a queue, or a group without a `home_term`, follows its stream's home.
 const FOLLOW_HOME_PERIOD_MS: u64 = 10_000;
 
@@ -311,28 +309,7 @@ impl GroupManager {
         prefix: Vec<u8>,
         shard: ShardId,
     ) -> Result<Vec<StateRow>, ApiError> {
-        let (mut rows, mut after_key): (Vec<StateRow>, Option<Vec<u8>>) = (Vec::new(), None);
-        loop {
-            let query = StateRowQuery {
-                key_prefix: prefix.clone(),
-                after_key,
-                max_rows_per_shard: STATE_ROWS_PER_PAGE,
-            };
-            let page = if shard.origin == self.shard_host().local_origin() {
-                self.reads().read_local_rows(vec![shard], query).await?
-            } else {
-                self.reads().read_rows([shard], &query).await?
-            };
-            if page.is_empty() {
-                return Err(self.reads().shard_unreachable_error(shard));
-            }
-            let previous_len = rows.len();
-            rows.extend(page.into_iter().flat_map(|(_, rows)| rows));
-            if rows.len() - previous_len < STATE_ROWS_PER_PAGE {
-                return Ok(rows);
-            }
-            after_key = rows.last().map(|row| row.key.to_vec());
-        }
+        self.scan_rows_of(RowSource::from(shard), prefix).await
     }
 
     /// Like [`GroupManager::scan_state_rows`], but can read from a specific replica.
@@ -341,10 +318,9 @@ impl GroupManager {
         source: RowSource,
         prefix: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<StateRow>, ApiError>> {
-        match source.node {
-            Some(node) => scan_rows_on(self.reads(), node, source.shard, prefix).boxed(),
-            None => self.scan_state_rows(prefix, source.shard).boxed(),
-        }
+        let is_own_log = source.shard.origin == self.shard_host().local_origin();
+        let node = source.node.or(is_own_log.then_some(self.reads().local_node().node));
+        scan_rows(self.reads(), node, source.shard, prefix).boxed()
     }
 
     /// Returns the group's record in one log.

@@ -228,13 +228,28 @@ pub async fn scan_rows_on(
     shard: ShardId,
     prefix: Vec<u8>,
 ) -> Result<Vec<StateRow>, ApiError> {
+    scan_rows(reads, Some(node), shard, prefix).await
+}
+
+/// Like [`scan_rows_on`], but reads each page from any replica if `node` is `None`.
+///
+/// # Errors
+/// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
+pub async fn scan_rows(
+    reads: &ReadRouter,
+    node: Option<NodeId>,
+    shard: ShardId,
+    prefix: Vec<u8>,
+) -> Result<Vec<StateRow>, ApiError> {
     let mut query = StateRowQuery { key_prefix: prefix, after_key: None, max_rows_per_shard: ROWS_PER_PAGE };
     let mut rows = Vec::new();
     loop {
-        let mut response = if node == reads.local_node().node {
-            reads.read_local_rows(vec![shard], query.clone()).await?
-        } else {
-            reads.read_remote_rows(node, vec![shard], &query).await.unwrap_or_default().0
+        let mut response = match node {
+            Some(node) if node == reads.local_node().node => {
+                reads.read_local_rows(vec![shard], query.clone()).await?
+            }
+            Some(node) => reads.read_remote_rows(node, vec![shard], &query).await.unwrap_or_default().0,
+            None => Box::pin(reads.read_rows([shard], &query)).await?,
         };
         let (_, page) = response.pop().ok_or_else(|| reads.shard_unreachable_error(shard))?;
         query.after_key = page.get(ROWS_PER_PAGE - 1).map(|row| row.key.to_vec());

@@ -15,6 +15,8 @@ use meridian_terminal::{human, output, prompt, timestamp};
 use meridian_types::listed;
 use serde_json::json;
 
+use crate::tenants_at_risk::warn_of_tenants_at_risk;
+
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of lanes in the table of losses. The JSON output lists more.
 const MAX_LANES_IN_TABLE: usize = 20;
@@ -145,6 +147,7 @@ async fn force_remove_region(
         if !args.json {
             print_removal_losses(name, &preview, estimate)?;
         }
+        warn_of_tenants_at_risk(client, name, args.timeout).await;
         if !args.dry_run {
             let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
             if may_lose_events && !args.yes && !prompt::is_interactive() {

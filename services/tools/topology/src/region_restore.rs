@@ -15,6 +15,8 @@ use meridian_terminal::{human, output, suggest};
 use meridian_types::NodeId;
 use serde::Serialize;
 
+use crate::tenants_at_risk::warn_of_tenants_at_risk;
+
 /// A node that does not respond within this time is treated as unreachable.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -110,6 +112,7 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
     } else {
         print_restore_plan(&plan, &node_names)?;
     }
+    warn_of_tenants_at_risk(&quiet_client, &plan.region, args.timeout).await;
     if args.dry_run {
         if reports.is_empty() {
             return Err(CommandFailure {

@@ -261,12 +261,10 @@ impl<'a> StreamCopier<'a> {
             // Record each lane's start offset now, because the region reports the start offsets only once. Without a
             // recorded position, the next backup would read the lane from offset 0.
             if std::mem::take(&mut is_first_read)
-                && let Some(cursor) = consumer.cursor()
+                && let Some((start, cursor)) = consumer.start_cursor().zip(consumer.cursor())
             {
                 self.pack_builder.set_lane_starts(cursor, &self.positions);
-                cursor
-                    .lanes()
-                    .for_each(|(lane, first)| self.lane_start_offsets.record_start(lane.into(), first));
+                self.lane_start_offsets.record_first_read(start, end);
             }
             if self.pack_builder.is_full() {
                 self.flush_pack().await?;

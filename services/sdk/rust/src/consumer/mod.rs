@@ -173,6 +173,7 @@ pub struct Consumer {
     deleted_stream_id: Option<StreamId>,
     options: ConsumerOptions,
     position: ReadPosition,
+    start_cursor: Option<Cursor>,
     /// Events with an earlier timestamp are skipped.
     min_event_timestamp: Option<Timestamp>,
     /// Whether only the latest event of each key is delivered.
@@ -248,6 +249,7 @@ impl Consumer {
             deleted_stream_id: None,
             options,
             position,
+            start_cursor: None,
             min_event_timestamp,
             delivers_only_latest_per_key: false,
             subscription: None,
@@ -327,6 +329,13 @@ impl Consumer {
     /// Returns `None` until the server has reported the start position.
     pub fn cursor(&self) -> Option<&Cursor> {
         self.position.cursor()
+    }
+
+    /// Returns the position at which reading started, once the server has reported it. By the first item,
+    /// [`Consumer::cursor`] can already be past transaction markers and aborted events.
+    #[doc(hidden)]
+    pub fn start_cursor(&self) -> Option<&Cursor> {
+        self.start_cursor.as_ref()
     }
 
     /// Returns the stream offset of the last returned event, or of the first event of the last returned batch. It is
@@ -497,6 +506,7 @@ impl Consumer {
                      key; upgrade the node, or read all events";
                     return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, message)).into());
                 }
+                self.start_cursor.get_or_insert_with(|| cursor.clone());
                 self.position.on_started(stream, cursor)?;
                 Ok(None)
             }

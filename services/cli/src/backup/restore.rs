@@ -352,6 +352,9 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
     let has_conflict =
         plan.streams.iter().any(|stream| matches!(stream.state, StreamRestoreState::Conflict(_)));
     let message = match (has_conflict && !skip_conflicts, plan.streams.len()) {
+        (true, 1) if plan.streams[0].existing_settings.is_none() => {
+            "the stream cannot be created, so the restore would fail; resolve the listed conflict first"
+        }
         (true, 1) => {
             "the stream cannot be restored under this name, so the restore would fail; use --stream and \
              --as to restore the stream under another name"

@@ -50,11 +50,13 @@ enum StreamFailure {
 }
 
 /// Lists the conflicts, and suggests a remedy that deletes no data.
-fn conflict_message(conflicts: &[String], has_several_streams: bool) -> String {
+fn conflict_message(conflicts: &[String], has_several_streams: bool, is_name_taken: bool) -> String {
     let advice = if has_several_streams {
         "Add --missing-only to skip these streams and restore the others"
-    } else {
+    } else if is_name_taken {
         "Restore the stream under another name with --stream and --as"
+    } else {
+        "Resolve this conflict, and run the command again"
     };
     format!(
         "cannot restore: the backup conflicts with the cluster's streams or regions; nothing was changed.\n{}\n{advice}",
@@ -83,7 +85,9 @@ pub async fn execute_restore(
         }
     }
     if !conflicts.is_empty() && !plan.skips_conflicting_streams {
-        return Err(BackupError::InvalidInput(conflict_message(&conflicts, plan.streams.len() > 1)));
+        let is_name_taken = plan.streams.iter().any(|stream| stream.existing_settings.is_some());
+        let message = conflict_message(&conflicts, plan.streams.len() > 1, is_name_taken);
+        return Err(BackupError::InvalidInput(message));
     }
     if let Some(message) = plan.schemas.conflict_message() {
         return Err(BackupError::InvalidInput(message));
@@ -395,12 +399,16 @@ mod tests {
 
     #[test]
     fn conflict_advice_deletes_no_data() {
-        let message =
-            conflict_message(&["default/inv: the stream already contains other events".to_owned()], true);
+        let message = conflict_message(
+            &["default/inv: the stream already contains other events".to_owned()],
+            true,
+            true,
+        );
         assert!(
             message.contains("--missing-only") && !message.to_lowercase().contains("delete"),
             "{message}"
         );
-        assert!(conflict_message(&[], false).contains("--as"));
+        assert!(conflict_message(&[], false, true).contains("--as"));
+        assert!(!conflict_message(&[], false, false).contains("--as"));
     }
 }

@@ -249,6 +249,29 @@ async fn tenant_without_streams_fails_over_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tenant_without_a_majority_is_out_of_sync() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
+    set(&nodes[0], survival_request("us")).await.unwrap();
+    stop(&mut nodes[1]).await;
+    stop(&mut nodes[2]).await;
+    wait_for_status(&nodes[0], "us", "", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn home_moves_between_the_last_two_regions() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
+    set(&nodes[0], survival_request("us")).await.unwrap();
+    stop(&mut nodes[2]).await;
+    let removal = v1::RemoveRegionRequest { name: "ap".into(), force: true, ..Default::default() };
+    Box::pin(meridian_sdk::topology::remove_region(&admin(&nodes[0]), removal)).await.unwrap();
+    let only_home = v1::SetSurvivalRequest { home: "eu".into(), ..no_survival_request() };
+    assert!(set(&nodes[0], only_home).await.unwrap());
+    wait_for_status(&nodes[0], "eu", "", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn home_stays_if_its_successor_fails_during_the_move() {
     simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;

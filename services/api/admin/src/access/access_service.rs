@@ -21,6 +21,7 @@ use super::pages::paginate;
 use super::survival::{set_survival, survival_status, survival_to_wire};
 use crate::access::new_key::build_stored_key;
 use crate::admin::Admin;
+use crate::homes::probes::reaches_majority;
 use crate::stream_message::regions_to_wire;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::AuditedCallOutcome;
@@ -232,7 +233,11 @@ impl AccessApi {
         })
     }
 
-    fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
+    fn list_tenants(
+        &self,
+        request: &v1::ListTenantsRequest,
+        has_majority: bool,
+    ) -> Result<v1::ListTenantsResponse, ApiError> {
         let last_listed_name: Option<TenantName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state
@@ -243,7 +248,10 @@ impl AccessApi {
             regions: regions_to_wire(&state, row.shard_set_shards),
             kafka_defaults: state.homes().kafka_defaults(row.id),
             survival: state.homes().domain(row.id).map(|domain| survival_to_wire(&state, domain)),
-            survival_status: state.homes().domain(row.id).map(|domain| survival_status(&state, domain)),
+            survival_status: state.homes().domain(row.id).map(|domain| {
+                let status = survival_status(&state, domain);
+                v1::SurvivalStatus { in_sync: status.in_sync && has_majority, ..status }
+            }),
         });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
@@ -480,7 +488,10 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::ListTenantsRequest>,
     ) -> Result<Response<v1::ListTenantsResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.list_tenants(request.get_ref()))
+        // Without a majority, no tenant can fail over, and the catalog cannot record that.
+        let has_domains = self.0.catalog().state().homes().has_domains();
+        let has_majority = !has_domains || Box::pin(reaches_majority(&self.0)).await;
+        self.0.gateway().to_grpc_response(self.list_tenants(request.get_ref(), has_majority))
     }
 
     async fn delete_tenant(

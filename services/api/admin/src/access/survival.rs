@@ -72,6 +72,7 @@ pub(super) async fn set_survival(
     let update = SurvivalUpdate { admin, catalog, tenant, name: principal.tenant_name.as_str() };
     let has_domain = catalog.homes().domain(tenant).is_some();
     let home = if request.home.is_empty() { None } else { Some(update.find_region(&request.home)?) };
+    let only_moves_home = request.survival.is_none();
     let mut changed = match request.survival {
         Some(survival) if survival.goal() == Goal::Region => Box::pin(update.store(&survival, home)).await?,
         Some(survival) if survival.goal != i32::from(Goal::Unspecified) => {
@@ -110,7 +111,7 @@ pub(super) async fn set_survival(
         Box::pin(admin.gateway().commit_change(keep_home)).await?;
     }
     let status = survival_status(&admin.catalog().state(), &domain);
-    if status.in_sync {
+    if status.in_sync || only_moves_home {
         return Ok(v1::SetSurvivalResponse { changed, status: Some(status) });
     }
     let unaware_nodes = nodes_unaware_of_domain(admin, &domain).await;

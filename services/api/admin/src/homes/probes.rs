@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use meridian_types::RegionId;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use meridian_metadata::catalog::failover_voters;
+use meridian_types::{RegionId, StreamId};
 
 use crate::admin::Admin;
 
@@ -18,6 +21,25 @@ pub(super) async fn observer_reaches_region(
     region: RegionId,
 ) -> Option<bool> {
     admin.catalog().observer_reaches_region(observer, region).await
+}
+
+/// Returns whether this node holds the home lease, or reaches a majority of the regions and witnesses.
+pub(crate) async fn reaches_majority(admin: &Admin) -> bool {
+    if admin.catalog().has_home_lease(StreamId(0)) {
+        return true;
+    }
+    // Outside a home, the lease also lapses while the catalog elects a leader.
+    let (catalog, mut probes) = (admin.catalog().state(), FuturesUnordered::new());
+    for voter in failover_voters(&catalog) {
+        probes.push(is_region_reachable(admin, voter.id));
+    }
+    let mut missing = probes.len() / 2 + 1;
+    while missing > 0
+        && let Some(is_reachable) = probes.next().await
+    {
+        missing -= usize::from(is_reachable);
+    }
+    missing == 0
 }
 
 /// Returns whether this node reaches a majority of the nodes of `region`.

@@ -83,6 +83,10 @@ impl SurvivalArgs {
         let response =
             admin.set_survival(v1::SetSurvivalRequest { tenant: name.to_owned(), survival, home }).await?;
         match response.status {
+            Some(status) if !status.in_sync => eprintln!(
+                "the home of tenant {name} is {}, but the tenant is out of sync and cannot fail over; see `meridian check`",
+                status.home
+            ),
             Some(status) => {
                 eprintln!("tenant {name} survives the loss of a region; its home is {}", status.home)
             }

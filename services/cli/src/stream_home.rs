@@ -124,7 +124,8 @@ pub struct StreamHomeRow {
 #[derive(Debug, Serialize)]
 struct HomeHistoryRow {
     region: String,
-    /// `planned` or `forced` for the kind of move that ended this segment of the stream, or `late` for late events.
+    /// `planned` or `forced` for the kind of move that ended this segment of the stream, `late` for late events, or
+    /// `quarantined` for events that no reader receives.
     kind: &'static str,
     /// Number of events in this segment of the stream, including transaction markers.
     #[serde(rename = "events")]
@@ -139,6 +140,9 @@ impl From<&HomeSegment> for HomeHistoryRow {
         let (kind, explanation) = match segment.kind() {
             Kind::Planned => ("planned", "until a planned move"),
             Kind::Forced => ("forced", "until a forced move"),
+            Kind::Late if segment.quarantined => {
+                ("quarantined", "never acknowledged, and hidden from readers")
+            }
             Kind::Late => ("late", "appended late"),
             Kind::Unspecified => ("unknown", "ended"),
         };
@@ -250,7 +254,7 @@ mod tests {
             region: "us".into(),
             kind: kind.into(),
             events,
-            ended_at_ms: 0,
+            ..Default::default()
         };
         let segments = vec![segment(Kind::Forced, 1200), segment(Kind::Late, 1)];
         let stream = Stream {
@@ -299,6 +303,12 @@ mod tests {
         assert_eq!(row.to_text_lines(), expected);
         assert_eq!(row.summary(), "eu (ordered)");
         assert_eq!(row.settings_mismatch_warning("s", &requested), None);
+    }
+
+    #[test]
+    fn quarantined_segment_is_not_called_late() {
+        let segment = HomeSegment { kind: Kind::Late.into(), quarantined: true, ..Default::default() };
+        assert_eq!(HomeHistoryRow::from(&segment).kind, "quarantined");
     }
 
     #[test]

@@ -56,15 +56,19 @@ pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::Ho
 }
 
 fn home_status(catalog: &Catalog, row: &StreamRow, home: &StreamHome) -> v1::HomeStatus {
-    let segments = home.segments.iter().zip(home.segment_lengths());
-    let segments: Vec<_> = segments.filter(|(segment, _)| !home.is_ordered() && !segment.is_hole()).collect();
+    let quarantined = catalog.homes().quarantined_segments(row.id);
+    let segments = home.segments.iter().zip(home.segment_lengths()).enumerate();
+    let segments: Vec<_> =
+        segments.filter(|(_, (segment, _))| !home.is_ordered() && !segment.is_hole()).collect();
     let omitted_count = segments.len().saturating_sub(MAX_LISTED_HOME_SEGMENTS);
-    let segments = segments.into_iter().skip(omitted_count).map(|(segment, events)| v1::HomeSegment {
-        region: region_name(catalog, segment.origin.region),
-        kind: segment_kind_to_wire(segment.kind).into(),
-        events,
-        ended_at_ms: segment.ended_at.0,
-    });
+    let segments =
+        segments.into_iter().skip(omitted_count).map(|(index, (segment, events))| v1::HomeSegment {
+            region: region_name(catalog, segment.origin.region),
+            kind: segment_kind_to_wire(segment.kind).into(),
+            events,
+            ended_at_ms: segment.ended_at.0,
+            quarantined: quarantined.contains(&index),
+        });
     v1::HomeStatus {
         term: home.term.into(),
         moving_to: home

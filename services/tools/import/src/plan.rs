@@ -666,8 +666,12 @@ mod tests {
         use v1::home_segment::Kind;
         let conflict = |home: &str, (region, kind, events): (&str, Kind, u64)| {
             let home = Some(v1::HomeSettings { region: home.to_owned(), ..Default::default() });
-            let segment =
-                v1::HomeSegment { region: region.to_owned(), kind: kind.into(), events, ended_at_ms: 1 };
+            let segment = v1::HomeSegment {
+                region: region.to_owned(),
+                kind: kind.into(),
+                events,
+                ..Default::default()
+            };
             let stream = v1::Stream {
                 settings: Some(v1::StreamSettings { home, ..Default::default() }),
                 home: Some(v1::HomeStatus { segments: vec![segment], ..Default::default() }),

@@ -61,10 +61,10 @@ function Segments({ segments }: { segments: readonly HomeSegment[] }) {
             </tr>
           </thead>
           <tbody>
-            {[...segments].reverse().map(({ region, kind, events, endedAtMs }) => (
+            {[...segments].reverse().map(({ region, kind, events, endedAtMs, quarantined }) => (
               <tr key={`${endedAtMs} ${region} ${kind}`}>
                 <td>{region}</td>
-                <td>{SEGMENT_KINDS[kind] ?? 'Unknown'}</td>
+                <td>{quarantined ? 'Hidden from readers' : (SEGMENT_KINDS[kind] ?? 'Unknown')}</td>
                 <td className="number">{formatCount(events)}</td>
                 <td>
                   <Time at={endedAtMs} />

@@ -34,7 +34,9 @@ pub fn replica_input_label(input: &ReplicaInput) -> &'static str {
         ReplicaInput::RemovedFromReplicaSet { .. } => "Removed",
         ReplicaInput::ReconnectedToLeader => "Connected",
         ReplicaInput::PeerMessage { message, .. } => self::message_label(message),
-        ReplicaInput::Publish(_) | ReplicaInput::AcknowledgeIfDuplicate(_) => "Publish",
+        ReplicaInput::Publish(_)
+        | ReplicaInput::PublishAtHomeRevision(..)
+        | ReplicaInput::AcknowledgeIfDuplicate(_) => "Publish",
         ReplicaInput::StoreStateRows(_) => "Keep",
         ReplicaInput::ReadCommittedSeq { .. } => "Read",
         ReplicaInput::AppendMirrored { .. } => "Copy",

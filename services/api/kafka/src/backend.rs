@@ -165,6 +165,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::ready(Ok(Cursor::start(lane.stream)))
     }
 
+    /// Whether no other node can know of a later move of the home of a topic's lane.
+    fn knows_latest_move(&self, _lane: Lane) -> impl Future<Output = bool> + Send {
+        std::future::ready(true)
+    }
+
     /// The inverse of [`Caller::cursor_at`].
     fn first_unread_offset(
         &self,

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::BatchView;
+use meridian_batch::{BatchView, is_after_home_revision};
 use meridian_order::Cut;
 use meridian_sequencer::{OffsetBounds, StreamOrder};
-use meridian_types::home::StreamHome;
+use meridian_types::home::{HOLE_LENGTH, StreamHome};
 use meridian_types::{Lane, Offset, Origin, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
@@ -38,6 +38,41 @@ impl ProtocolSession {
         let order = self.stream_order(view.stream).await?;
         check_current_term(order.home(), view)?;
         Ok(order)
+    }
+
+    /// Like [`ProtocolSession::view_order`], for converting a client's offset, which can come from a node that knows of
+    /// more holes.
+    ///
+    /// # Errors
+    /// Same as [`ProtocolSession::view_order`] and [`ProtocolSession::confirm_view`].
+    pub async fn view_order_at(&self, view: Lane, offset: Offset) -> Result<StreamOrder, ApiError> {
+        let order = self.view_order(view).await?;
+        let last_span = order.home().and_then(|home| home.spans(view.partition).last());
+        if let Some(span) = last_span.filter(|span| offset >= span.stream_start.plus(HOLE_LENGTH)) {
+            // A span that really is this long must not depend on the catalog's leader.
+            let fetches = [LaneFetch::bounds_only(Lane { origin: span.origin, ..view })];
+            let read = Box::pin(self.read_stored_lanes(&fetches)).await.pop().and_then(Result::ok);
+            let end = read.map_or(Offset::ZERO, |read| span.stream_offset(read.end_offset));
+            if offset > end.plus(HOLE_LENGTH / 2) {
+                self.confirm_view(view).await?;
+            }
+        }
+        Ok(order)
+    }
+
+    /// If `lane` is the view of a home stream, confirms with the catalog's leader that the home has not moved.
+    ///
+    /// # Errors
+    /// STREAM_NOT_FOUND, or NOT_LEADER if the home has moved or the catalog is unreachable.
+    pub async fn confirm_view(&self, lane: Lane) -> Result<(), ApiError> {
+        let gateway = self.0.read_call.gateway();
+        let is_home_stream = self.home_if_home_stream(lane)?.is_some();
+        if is_home_stream && Box::pin(gateway.catalog().read_barrier_failing_on_outage()).await.is_err() {
+            let message =
+                "cannot check whether the stream's home has moved: the catalog is unreachable; try again";
+            return Err(ApiError::new(Reason::NotLeader, message));
+        }
+        self.home_if_home_stream(lane).map(drop)
     }
 
     /// Returns the stream's home if `lane` is the view of a home stream: the single lane that combines a partition's
@@ -81,6 +116,11 @@ impl ProtocolSession {
             // events that were read.
             results.extend(result.map(|result| {
                 let (home, mut read) = (self.home_if_home_stream(fetch.lane)?, result?);
+                if let Some(home) = &home {
+                    let first_newer =
+                        read.batches.iter().position(|batch| is_after_home_revision(batch, home.revision));
+                    read.batches.truncate(first_newer.unwrap_or(usize::MAX));
+                }
                 if home.as_ref().is_some_and(|home| home.pending_move.is_some()) {
                     // The last transaction markers may lie past the cut, at the offsets of the new home's first events.
                     let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|view| view.is_control());

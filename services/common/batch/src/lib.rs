@@ -45,7 +45,9 @@ pub use limits::BatchLimits;
 pub use producer::{IdempotentProducer, ProducerSequence};
 pub use rewrite::batch_without_events;
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
-pub use stamp::{set_offset_and_epoch, with_offset_and_epoch};
+pub use stamp::{
+    epoch_for_home_revision, is_after_home_revision, set_offset_and_epoch, with_offset_and_epoch,
+};
 pub use trace_context::{NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};
 pub use trace_stages::{BatchStage, BatchStageTracer, CompletedBatchStage, OptionalBatchStageTracer};
 pub use transaction::{TransactionMarker, clear_transactional_flag, set_transactional_flag};

@@ -4,6 +4,21 @@ use bytes::{Bytes, BytesMut};
 use meridian_types::{LogEpoch, Offset};
 
 use crate::layout::{BASE_OFFSET_POSITION, HEADER_BYTES, LEADER_EPOCH_POSITION};
+use crate::view::BatchView;
+
+/// A partitionLeaderEpoch from this value up holds the revision of the stream's home. No log reaches such an epoch.
+const HOME_REVISION_BASE: u32 = 1 << 30;
+
+/// Returns the partitionLeaderEpoch for a home stream's batch that is appended at this revision of its home.
+pub fn epoch_for_home_revision(revision: u64) -> LogEpoch {
+    LogEpoch(HOME_REVISION_BASE + revision.min(u64::from(HOME_REVISION_BASE - 1)) as u32)
+}
+
+/// Whether a stored batch was appended after this revision of its stream's home, which therefore cannot tell its
+/// stream offset.
+pub fn is_after_home_revision(batch: &[u8], revision: u64) -> bool {
+    BatchView::new(batch).is_ok_and(|view| view.partition_leader_epoch() > epoch_for_home_revision(revision))
+}
 
 /// Writes baseOffset and partitionLeaderEpoch, which the batch's CRC does not cover.
 ///

@@ -135,6 +135,8 @@ pub enum ReplicaInput {
     Publish(ShardPublishRequest),
     /// A client's batch for a shard that accepts no new batches. It is acknowledged only if it is already stored.
     AcknowledgeIfDuplicate(ShardPublishRequest),
+    /// Like `Publish`, and records the revision of the stream's home in the batch.
+    PublishAtHomeRevision(ShardPublishRequest, u64),
     /// A request to write state rows, such as consumer group state, to the shard log.
     StoreStateRows(StoreStateRowsRequest),
     /// A linearizable read of the last committed seq.

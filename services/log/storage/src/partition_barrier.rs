@@ -4,7 +4,7 @@
 //! A key is kind u8 ‖ stream u64 ‖ partition count u32. A value is HLC u64, followed by partition u32 ‖ end u64 for each
 //! lane that has events. All integers are big-endian. A row never changes.
 
-use bytes::{Buf as _, BufMut as _};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{Hlc, Offset, Partition, StreamId};
 
@@ -13,6 +13,9 @@ use crate::state_row::StateRow;
 /// The first byte of a row's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BarrierRowKind {
+    /// Ends a home stream's events before a planned move (docs/internals/home-streams.md). Its key has the home's
+    /// revision in place of a partition count.
+    MoveFence = 251,
     /// Covers the lanes of one shard, which accepts no lower partition count afterwards.
     Seal = 252,
     /// Combines the seals of all of an origin's shards. The shard's later events have a higher HLC.
@@ -31,9 +34,19 @@ impl BarrierRowKind {
     }
 }
 
-/// Returns the stream and partition count of a seal or barrier, or `None` for any other key.
+/// Returns the rows that replace a stream's `stored` move fences with one at `revision`. Empty if none is needed.
+pub fn move_fence_rows(stream: StreamId, revision: u64, stored: &[StateRow]) -> Vec<StateRow> {
+    let key = BarrierRowKind::MoveFence.key(stream, u32::try_from(revision).unwrap_or(u32::MAX));
+    if stored.iter().any(|row| row.key[..] >= key[..]) {
+        return Vec::new();
+    }
+    let deletion = stored.last().map(|row| StateRow { key: row.key.clone(), value: Bytes::new() });
+    deletion.into_iter().chain([StateRow { key: key.into(), value: Bytes::from_static(&[1]) }]).collect()
+}
+
+/// Returns the stream and the number in the key of a [`BarrierRowKind`], or `None` for any other key.
 pub fn parse_barrier_key(mut key: &[u8]) -> Option<(StreamId, u32)> {
-    let kinds = [BarrierRowKind::Seal as u8, BarrierRowKind::Barrier as u8];
+    let kinds = [BarrierRowKind::MoveFence as u8, BarrierRowKind::Seal as u8, BarrierRowKind::Barrier as u8];
     key.try_get_u8().ok().filter(|kind| kinds.contains(kind))?;
     Some((StreamId(key.try_get_u64().ok()?), key.try_get_u32().ok()?))
 }
@@ -103,6 +116,15 @@ impl PartitionBarrier {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn move_fence_only_advances() {
+        let stored = move_fence_rows(StreamId(6), 3, &[]);
+        assert!([1, 3].iter().all(|revision| move_fence_rows(StreamId(6), *revision, &stored).is_empty()));
+        let describe = |row: &StateRow| (parse_barrier_key(&row.key).unwrap().1, row.value.is_empty());
+        let rows: Vec<_> = move_fence_rows(StreamId(6), 256, &stored).iter().map(describe).collect();
+        assert_eq!(rows, [(3, true), (256, false)]);
+    }
 
     #[test]
     fn combines_stored_seals() {

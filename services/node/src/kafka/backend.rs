@@ -325,8 +325,13 @@ impl Caller for AuthenticatedNodeBackend {
         Box::pin(self.session.producers(lane)).await
     }
 
+    async fn knows_latest_move(&self, lane: Lane) -> bool {
+        self.session.confirm_view(lane).await.is_ok()
+    }
+
     async fn cursor_at(&self, lane: Lane, offset: Offset) -> Result<Cursor, ApiError> {
-        let (order, mut cursor) = (self.session.view_order(lane).await?, Cursor::start(lane.stream));
+        let (order, mut cursor) =
+            (self.session.view_order_at(lane, offset).await?, Cursor::start(lane.stream));
         let positions = Box::pin(order.lane_offsets_at(lane.partition, offset)).await?;
         positions.lane_offsets().for_each(|(origin, partition, next)| cursor.set(origin, partition, next));
         Ok(cursor)

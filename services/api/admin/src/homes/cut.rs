@@ -10,12 +10,16 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_coordination::commit_journal::journal_key_prefix;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{FeatureLevel, StreamRow};
 use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
 use meridian_reads::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
+use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::log_ends::{log_ends_in, replicas_at};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
+use meridian_shard::{PublishError, PublishRejection, ShardHandle};
+use meridian_storage::StateRow;
+use meridian_storage::partition_barrier::{BarrierRowKind, move_fence_rows};
 use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Lane, NodeId, Offset, Origin, Partition, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -64,16 +68,37 @@ pub(crate) async fn local_fenced_end_offsets(
     // The shards reject new batches from now on, but those that they accepted earlier may not be committed yet.
     let wait_for_appended = |shard: ShardId| async move {
         let LeaderLocation::Local(leader) = admin.region().leader_location(shard) else { return None };
-        let appended = leader.appended_seq().await?;
-        let mut progress = leader.watch_progress();
-        let is_applied = progress.wait_for(|progress| progress.applied_seq >= appended);
-        timeout(FENCE_TIMEOUT, is_applied).await.is_ok_and(|result| result.is_ok()).then_some(shard)
+        timeout(FENCE_TIMEOUT, fence_shard(admin, &leader, stream, revision)).await.ok()?.map(|()| shard)
     };
     let settled: Vec<ShardId> =
         join_all(shards.iter().copied().map(wait_for_appended)).await.into_iter().flatten().collect();
     let (extents, mut other_shards) = admin.reads().confirm_local_extents(stream, &settled).await?;
     other_shards.extend(shards.into_iter().filter(|shard| !settled.contains(shard)));
     Ok((extents, other_shards))
+}
+
+/// Commits a move fence, which also stops a later leader that does not know of the move. Waits until the batches before
+/// it are applied.
+async fn fence_shard(admin: &Admin, leader: &ShardHandle, stream: StreamId, revision: u64) -> Option<()> {
+    let mut fence_seq = None;
+    if admin.catalog().state().has_feature_level(FeatureLevel::V0_4) {
+        let (reader, shard) = (admin.shard_host().reader(), leader.id);
+        let prefix = BarrierRowKind::MoveFence.stream_prefix(stream);
+        let stored = run_blocking(move || reader.state_rows(shard, &prefix, None, usize::MAX)).await.ok()?;
+        let rows = move_fence_rows(stream, revision, &stored);
+        if !rows.is_empty() {
+            match leader.store_state_rows(TenantId(0), StateRow::encode_all(&rows)).await {
+                Ok(ack) => fence_seq = Some(ack.seq),
+                Err(PublishError::Rejected(PublishRejection::RegionLeaving)) => {}
+                Err(_) => return None,
+            }
+        }
+    }
+    let appended = match fence_seq {
+        Some(seq) => seq,
+        None => leader.appended_seq().await?,
+    };
+    leader.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
 }
 
 /// Asks the old home's nodes for the final end offsets of its lanes, until every shard's leader has responded.

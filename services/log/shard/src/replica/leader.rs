@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use meridian_batch::{BatchView, IdempotentProducer, with_offset_and_epoch};
+use meridian_batch::{BatchView, IdempotentProducer, epoch_for_home_revision, with_offset_and_epoch};
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::home::ORDER_PARTITION;
@@ -203,6 +203,7 @@ impl Replica {
         &mut self,
         publish: ShardPublishRequest,
         may_append: bool,
+        home_revision: Option<u64>,
         now: Timestamp,
         out: &mut Vec<ReplicaEffect>,
     ) {
@@ -330,7 +331,11 @@ impl Replica {
         let frame = Frame::build(
             header,
             self.log_end().chain_hash,
-            with_offset_and_epoch(batch, base_offset, log_epoch),
+            with_offset_and_epoch(
+                batch,
+                base_offset,
+                home_revision.map_or(log_epoch, epoch_for_home_revision),
+            ),
         );
         let FrameHeader { seq, hlc, .. } = frame.header;
         if let ReplicaRole::Leader(leader) = &mut self.role {

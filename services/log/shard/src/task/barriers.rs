@@ -23,6 +23,8 @@ pub(super) struct LeaderBarriers {
     seals: BTreeSet<(StreamId, u32)>,
     /// The partition count of each stream's last barrier. Loaded on demand.
     barrier_counts: BTreeMap<StreamId, u32>,
+    /// The revision of each stream's last move fence from an earlier epoch. This node's catalog has those of this epoch.
+    fenced_revisions: BTreeMap<StreamId, u32>,
 }
 
 impl LeaderBarriers {
@@ -40,9 +42,18 @@ impl ShardTaskState {
         let epoch = self.task.replica.leader_epoch();
         if self.barriers.epoch != epoch {
             let seals = self.stored_barrier_keys(&[BarrierRowKind::Seal as u8]);
-            self.barriers = LeaderBarriers { epoch, seals, barrier_counts: BTreeMap::new() };
+            let mut fenced_revisions = BTreeMap::new();
+            fenced_revisions.extend(self.stored_barrier_keys(&[BarrierRowKind::MoveFence as u8]));
+            self.barriers =
+                LeaderBarriers { epoch, seals, fenced_revisions, barrier_counts: BTreeMap::new() };
         }
         true
+    }
+
+    /// Returns the revision of the stream's home that this node must know before it appends events, or 0.
+    pub(super) fn fenced_home_revision(&mut self, stream: StreamId) -> u64 {
+        self.load_seals();
+        self.barriers.fenced_revisions.get(&stream).copied().map_or(0, u64::from)
     }
 
     fn stored_barrier_keys(&self, prefix: &[u8]) -> BTreeSet<(StreamId, u32)> {

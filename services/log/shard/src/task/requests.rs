@@ -142,7 +142,10 @@ impl ShardTaskState {
         }
         let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
         let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
-        if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin))
+        let known_revision = home.as_ref().map_or(0, |home| home.revision);
+        let home_revision = known_revision.max(self.fenced_home_revision(publish.stream));
+        if (known_revision < home_revision
+            || home.as_ref().is_some_and(|home| !home.accepts_events_from(origin)))
             && !is_marker(&publish.batch)
             && !(NodeMutant::NoWriteFence.is_enabled()
                 && home.as_ref().is_some_and(|home| home.origin == origin))
@@ -220,7 +223,10 @@ impl ShardTaskState {
                 || is_marker(&publish.batch)
         };
         if placement.accepts_events(shard) || (is_internal() && placement.accepts_internal_writes(shard)) {
-            self.step(ReplicaInput::Publish(publish));
+            self.step(match home_revision {
+                0 => ReplicaInput::Publish(publish),
+                revision => ReplicaInput::PublishAtHomeRevision(publish, revision),
+            });
         } else {
             self.step(ReplicaInput::AcknowledgeIfDuplicate(publish));
         }

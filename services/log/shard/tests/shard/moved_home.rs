@@ -4,12 +4,14 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
-use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer};
+use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer, is_after_home_revision};
 use meridian_shard::{
     LaneProducerState, PublishRejection, ShardElectionResult, ShardPlacementView, ShardPublishRequest,
     SingleNodePlacement, read_producer_state,
 };
+use meridian_storage::StateRow;
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
+use meridian_storage::partition_barrier::move_fence_rows;
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::{
     Cursor, Hlc, Lane, LeaderEpoch, LogEnd, Offset, Origin, ProducerEpoch, RegionId, Seq, ShardId, StreamId,
@@ -80,6 +82,36 @@ fn batches_wait_in_order_for_the_state_of_their_producer() {
     });
     drop(runtime);
     node.shut_down(process);
+}
+
+#[test]
+fn batches_record_the_home_revision_and_a_fence_stops_a_stale_leader() {
+    let (mut node, partition) = (SimNode::new(34), partition_in_shard(0));
+    // The catalog stays at revision 2. Each leader leaves the next revision's fence to its successor.
+    node.placement = |sole_replica| Arc::new(MovedHomePlacement(sole_replica));
+    for fenced_revision in 1..=3 {
+        let process = runtime().block_on(async {
+            let process = node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            let shard = process.host.local_shard(STREAM, partition).unwrap();
+            let mut builder = BatchBuilder::new(Codec::None);
+            builder.push(&Event::default()).unwrap();
+            let batch = builder.build().unwrap();
+            let request = ShardPublishRequest { batch, producer: None, ..build_publish(partition, 0, 1, 0) };
+            let tenant = request.tenant;
+            let result = shard.begin_publish(request).await.unwrap().await.unwrap();
+            assert_eq!(result.err(), (fenced_revision == 3).then_some(PublishRejection::NotLeader));
+
+            let rows = StateRow::encode_all(&move_fence_rows(STREAM, fenced_revision + 1, &[]));
+            let seq = shard.store_state_rows(tenant, rows).await.unwrap().seq;
+            shard.watch_progress().wait_for(|progress| progress.applied_seq >= seq).await.unwrap();
+            let lane = Lane { stream: STREAM, partition, origin: LOCAL_ORIGIN };
+            let frames = process.host.reader().lane_frames(lane, Offset::ZERO, 1).unwrap().frames;
+            assert_eq!([1, 2].map(|known| is_after_home_revision(&frames[0].payload, known)), [true, false]);
+            process
+        });
+        node.shut_down(process);
+    }
 }
 
 thread_local! {

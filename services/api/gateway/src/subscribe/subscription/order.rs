@@ -1,8 +1,9 @@
 //! The part of a subscription that reads a home stream or an ordered stream. It reads the ranges that [`OrderReader`]
 //! allows, and follows moves of the home.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_batch::is_after_home_revision;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
@@ -32,6 +33,8 @@ pub(super) struct OrderState {
     /// Whether the reader's cursor comes from a home move that this node has not applied yet. The reader must then wait
     /// for this node to catch up.
     reader_knows_newer_home: bool,
+    /// The lanes whose next batch follows a move that this node has not applied yet.
+    lanes_awaiting_move: BTreeSet<Lane>,
     /// The shards for which [`Subscription::expect_unconfirmed_events`] has run since the last move.
     shards_with_expected_ends: Vec<ShardId>,
 }
@@ -46,6 +49,7 @@ impl OrderState {
             region_lacks_events: false,
             end_offsets_at_start: Vec::new(),
             reader_knows_newer_home: false,
+            lanes_awaiting_move: BTreeSet::new(),
             shards_with_expected_ends: Vec::new(),
         })
     }
@@ -82,6 +86,7 @@ impl Subscription {
         state.reader.is_lockstep = !row.past_partition_counts.is_empty();
         if latest.home.revision != order.home.revision {
             *order = latest;
+            state.lanes_awaiting_move.clear();
             state.shards_with_expected_ends.clear();
             self.restart_merge();
             self.update_lanes(row);
@@ -247,6 +252,7 @@ impl Subscription {
         self.current_range =
             match state.reader_knows_newer_home && !NodeMutant::LaggingNodeDelivers.is_enabled() {
                 true => None,
+                false if state.lanes_awaiting_move.contains(&lane) => None,
                 false => state.reader.next_range(self.plan.cursor(), lane, partitions),
             };
         self.current_range
@@ -257,6 +263,7 @@ impl Subscription {
         let (None, Some(state)) = (self.select_range(lane), &self.order_state) else { return true };
         self.plan.pause_lane(lane);
         if state.reader.order.home().is_some_and(|home| home.pauses_readers())
+            || state.lanes_awaiting_move.contains(&lane)
             || (state.reader_knows_newer_home
                 && started_domain(&self.gateway.catalog().state(), self.stream).is_some())
         {
@@ -320,6 +327,17 @@ impl Subscription {
             end = range.end();
         }
         let end = truncate_batches_at(range.end(), from, batches, end);
+        if let Some(home) = state.reader.order.home()
+            && !NodeMutant::LaggingNodeDelivers.is_enabled()
+            && let Some(index) =
+                batches.iter().position(|batch| is_after_home_revision(&batch.batch, home.revision))
+        {
+            batches.truncate(index);
+            if index == 0 {
+                state.lanes_awaiting_move.insert(lane);
+                return Ok(None);
+            }
+        }
         if range.span().is_some_and(|span| span.is_late)
             && let Some(home) = state.reader.order.home()
         {

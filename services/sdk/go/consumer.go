@@ -430,7 +430,7 @@ func (s *subscription) handleMessage(message *meridianv1.SubscribeResponse) erro
 		if err := progress.onMark(pos); err != nil {
 			return s.recordLocalError(err)
 		}
-		s.consumer.stalls.report(message.GetMark().GetStalled())
+		s.consumer.stalls.reportMark(message.GetMark())
 		if message.GetMark().GetCaughtUp() && s.consumer.options.UntilCaughtUp {
 			return errCaughtUp
 		}

@@ -39,6 +39,14 @@ func (r *stallReporter) report(reported []*meridianv1.StalledTransaction) {
 	r.stalled = stalled
 }
 
+// reportMark reports a mark's stalled transactions, and logs its warning.
+func (r *stallReporter) reportMark(mark *meridianv1.Mark) {
+	r.report(mark.GetStalled())
+	if warning := mark.GetWarning(); warning != "" {
+		slog.Warn(warning)
+	}
+}
+
 func (r *stallReporter) current() []StalledTransaction {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -243,6 +243,17 @@ async fn forced_move_rejects_readers_past_the_cut_and_appends_late_events() {
     for node in [us, eu] {
         assert_eq!(suggested_cursor(&rejection_of_cursor(node, cursor_past_cut.clone()).await), cut);
     }
+    // A group member continues, with a warning.
+    let (stream, from) = (Some(stream_ref(STREAM)), Some(From::Cursor(cursor_past_cut.into())));
+    let start = v1::SubscribeStart { stream, from, assigned_stream_partitions: 1, ..Default::default() };
+    let mut member = us.events().read(start).await.unwrap().into_inner();
+    loop {
+        let response = member.message().await.unwrap().unwrap().response;
+        if matches!(response, Some(Response::Mark(mark)) if mark.warning.contains("from offset 1 of")) {
+            break;
+        }
+    }
+    drop(member);
 
     resume(eu).await;
     let mut us_reader = subscribe(us, From::Cursor(cut.to_bytes().into())).await;

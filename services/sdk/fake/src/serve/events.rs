@@ -175,7 +175,7 @@ async fn serve_subscription(
             send_message(Message::Mark(v1::Mark {
                 cursor: next.to_bytes().into(),
                 caught_up: true,
-                stalled: vec![],
+                ..v1::Mark::default()
             }))
             .await?;
             last_reported_cursor = Some(next.clone());

@@ -155,6 +155,8 @@ class Subscription:
             for lane, offset in _cursor.decode(response.mark.cursor)[1].items():
                 self._push(Chunk(lane, offset, offset))
             self._stalls = report_stalls(self._stalls, list(response.mark.stalled))
+            if response.mark.warning:
+                log.warning("%s", response.mark.warning)
 
     def _push(self, chunk: Chunk) -> bool:
         """Buffers the part of a chunk that is new. Returns false if there is none."""

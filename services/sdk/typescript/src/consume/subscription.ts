@@ -120,6 +120,7 @@ export class Reader<V> {
             throw new MeridianError('VERSION_UNSUPPORTED', 'the node is too old for latestByKey');
           }
           if (response.case === 'mark') this.#stalls.report(response.value.stalled);
+          if (response.case === 'mark' && response.value.warning) this.cluster.logger.warn(response.value.warning);
           yield response;
           if (response.case === 'events') used += response.value.creditBytes;
           if (used * 4n < this.#creditBytes) continue;

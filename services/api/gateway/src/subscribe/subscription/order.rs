@@ -27,6 +27,8 @@ pub(super) struct OrderState {
     pub reader: OrderReader,
     /// Whether a read found that this region does not yet have the events of a loaded range.
     pub region_lacks_events: bool,
+    /// Tells a group member that it has read past a cut.
+    pub unsent_warning: Option<String>,
     /// The end offsets of this region's own lanes of an ordered stream when the subscription started. The reader has not
     /// caught up until the events before them are ordered.
     end_offsets_at_start: Vec<(Lane, Offset)>,
@@ -47,6 +49,7 @@ impl OrderState {
         Some(Self {
             reader: OrderReader::new(order, delivery_order == DeliveryOrder::ByKey, has_added_partitions),
             region_lacks_events: false,
+            unsent_warning: None,
             end_offsets_at_start: Vec::new(),
             reader_knows_newer_home: false,
             lanes_awaiting_move: BTreeSet::new(),
@@ -182,7 +185,8 @@ impl Subscription {
     /// events. A group member continues instead, because it cannot choose its position. The member still receives every
     /// event once.
     fn check_cursor_not_past_cut(&mut self) -> Result<(), ApiError> {
-        let Some(OrderState { reader, reader_knows_newer_home, .. }) = &mut self.order_state else {
+        let Some(OrderState { reader, reader_knows_newer_home, unsent_warning, .. }) = &mut self.order_state
+        else {
             return Ok(());
         };
         let Some(home) = reader.order.home().filter(|_| reader.delivers_in_order) else { return Ok(()) };
@@ -206,6 +210,11 @@ impl Subscription {
         let region = catalog.origin_name(lane.origin);
         if self.partition_count_at_assignment > 0 {
             tracing::warn!(%stream, %partition, region, %cut, "a consumer group read past a forced move of the stream's home, so it received some events earlier than other readers do");
+            *unsent_warning = Some(format!(
+                "this group is past a forced move of the home of stream {stream}: it received events of region {region} \
+                 from offset {cut} of partition {partition}, which other readers receive later. It still receives every \
+                 event; rebuild any state that depends on their order"
+            ));
             return Ok(());
         }
         let cursor = home.longest_prefix(self.plan.cursor());

@@ -220,6 +220,9 @@ final class Subscription {
     });
     isCaughtUp = mark.getCaughtUp();
     stalledTransactions = logStalled(mark.getStalledList(), stalledTransactions);
+    if (!mark.getWarning().isEmpty()) {
+      Errors.LOG.log(Level.WARNING, mark.getWarning());
+    }
   }
 
   /** Logs the transactions that block delivery if there are more than before, and returns their number. */

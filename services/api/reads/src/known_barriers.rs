@@ -18,7 +18,13 @@ pub fn uses_barriers(reads: &ReadRouter, row: &StreamRow) -> bool {
     !row.past_partition_counts.is_empty() && reads.catalog().state().has_feature_level(FeatureLevel::V0_4)
 }
 
-/// The barriers of one stream that a reader has found. Excludes restored and removed origins, whose events before a
+/// Whether an origin has not been restored or removed, and has not left the stream's regions. It may be down.
+pub fn can_still_write(reads: &ReadRouter, row: &StreamRow, origin: Origin) -> bool {
+    let (catalog, lane) = (reads.catalog().state(), Lane { stream: row.id, partition: Partition(0), origin });
+    reads.has_live_origin(lane) && catalog.shard_of(lane).is_some_and(|shard| !catalog.shard_has_ended(shard))
+}
+
+/// The barriers of one stream that a reader has found. Excludes origins that can no longer write, whose events before a
 /// barrier may be lost.
 #[derive(Debug, Default)]
 pub struct KnownBarriers {
@@ -61,7 +67,7 @@ impl KnownBarriers {
     pub fn drop_obsolete(&mut self, reads: &ReadRouter, row: &StreamRow) {
         self.barriers.retain(|&(origin, count), _| {
             row.past_partition_counts.first().is_some_and(|oldest| count > *oldest)
-                && reads.has_live_origin(Lane { origin, ..Lane::default() })
+                && can_still_write(reads, row, origin)
         });
     }
 
@@ -78,7 +84,7 @@ impl KnownBarriers {
         }
         reads.shard_of(lane).filter(|shard| {
             self.counts_by_shard.get(shard).is_none_or(|count| *count < row.settings.partitions)
-                && reads.has_live_origin(lane)
+                && can_still_write(reads, row, lane.origin)
         })
     }
 

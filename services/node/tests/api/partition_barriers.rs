@@ -1,13 +1,15 @@
-//! Tests that key order across added partitions does not depend on clocks.
+//! Tests that key order across added partitions does not depend on clocks, and that a lost origin blocks no reader for good.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use meridian_types::{Clock, SystemClock, Timestamp};
+use meridian_types::{Clock, Partition, StreamId, SystemClock, Timestamp, shard_of};
 use meridian_wire::v1;
 use meridian_wire::v1::subscribe_response::Response;
 
 use crate::add_partitions::increase_partitions;
+use crate::link_controls::{pause, update};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
 
@@ -28,7 +30,7 @@ async fn publish_to_each_key(node: &TestNode, stream: &str, value: &str) {
     assert!(results.iter().all(|result| published_position(result).is_some()), "{results:?}");
 }
 
-async fn assert_values(node: &TestNode, stream: &str, latest_by_key: bool, expected: &[&str]) {
+async fn subscribe(node: &TestNode, stream: &str, latest_by_key: bool) -> SubscriptionReader {
     let start = v1::SubscribeStart {
         stream: Some(stream_ref(stream)),
         from: Some(from_earliest()),
@@ -37,11 +39,20 @@ async fn assert_values(node: &TestNode, stream: &str, latest_by_key: bool, expec
         latest_by_key,
         ..Default::default()
     };
-    let (mut reader, mut values) = (SubscriptionReader::start(node, start).await, Vec::<bytes::Bytes>::new());
-    while values.len() < expected.len() {
+    SubscriptionReader::start(node, start).await
+}
+
+async fn read_values(reader: &mut SubscriptionReader, count: usize) -> Vec<bytes::Bytes> {
+    let mut values = Vec::new();
+    while values.len() < count {
         let Response::Events(response) = reader.next().await.unwrap() else { continue };
         values.extend(response.events.into_iter().filter_map(|event| event.value));
     }
+    values
+}
+
+async fn assert_values(node: &TestNode, stream: &str, latest_by_key: bool, expected: &[&str]) {
+    let values = read_values(&mut subscribe(node, stream, latest_by_key).await, expected.len()).await;
     assert_eq!(values, expected, "{stream} in region {}", node.config.node.region);
 }
 
@@ -72,4 +83,67 @@ async fn moved_keys_stay_in_order_when_the_clock_goes_back() {
             assert_values(node, name, true, &["new"; KEY_COUNT]).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_move_and_removal_release_the_events_after_a_lost_origins_barrier() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
+    let (ap, eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap(), nodes.pop().unwrap());
+    let home = Some(v1::HomeSettings { region: "us".into(), ..Default::default() });
+    let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("home")), settings, timeout_ms: 0 };
+    let home_id = us.streams().create_stream(request).await.unwrap().into_inner().stream.unwrap().id;
+    let streams = [("home", home_id), ("ordinary", us.create_stream("ordinary", 1).await.id)];
+    let ballast = us.create_stream("ballast", 32).await.id;
+    let shard = |stream: u64, partition: u32| shard_of(StreamId(stream), Partition(partition), 4);
+    let slow_shards = streams.map(|(_, id)| shard(id, 0));
+    let fast_partition = |id: u64| (1..32).find(|no| !slow_shards.contains(&shard(id, *no))).unwrap();
+
+    // Each old event follows a backlog, so only the new events cross the throttled link.
+    pause(&ap).await;
+    pause(&eu).await;
+    let large_value = "x".repeat(64 * 1024);
+    for (name, id) in streams {
+        let partition = (0..32).find(|no| shard(ballast, *no) == shard(id, 0)).unwrap();
+        us.publish_values("ballast", partition, &[large_value.as_str(); 64]).await;
+        us.publish_values(name, 0, &["old"]).await;
+        increase_partitions(&us, name, 32).await;
+        us.publish_values(name, fast_partition(id), &["new"]).await;
+    }
+    let throttled = v1::LinkUpdate {
+        paused: Some(false),
+        compression: Some(false),
+        max_bytes_per_second: Some(128 * 1024),
+        ..Default::default()
+    };
+    update(&eu, throttled).await;
+    for (name, id) in streams {
+        wait_until("eu has the new event", async || eu.end_offset(name, fast_partition(id)).await == 1).await;
+    }
+    pause(&eu).await;
+    us.request_stop();
+    us.wait_stopped().await;
+    for (name, _) in streams {
+        assert_eq!(eu.end_offset(name, 0).await, 0, "eu must lack the old event of {name}");
+    }
+
+    let mut home = subscribe(&eu, "home", false).await;
+    let mut ordinary = subscribe(&eu, "ordinary", false).await;
+    // Outlast the 30 s for which readers ask an origin for its ends, so that only the barrier holds the events back.
+    tokio::time::sleep(Duration::from_secs(35)).await;
+    ap.publish_values("ordinary", 0, &["from ap"]).await;
+    assert_eq!(read_values(&mut ordinary, 1).await, ["from ap"]);
+
+    let stream = Some(stream_ref("home"));
+    let request = v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() };
+    eu.topology().move_home(request).await.unwrap();
+    eu.publish_values("home", 0, &["from eu"]).await;
+    let values = tokio::time::timeout(TEST_TIMEOUT, read_values(&mut home, 2)).await.unwrap();
+    assert_eq!(values, ["new", "from eu"]);
+
+    let removal = v1::RemoveRegionRequest { name: "us".into(), force: true, ..Default::default() };
+    wait_until("us is removed", async || eu.topology().remove_region(removal.clone()).await.is_ok()).await;
+    let values = tokio::time::timeout(TEST_TIMEOUT, read_values(&mut ordinary, 1)).await.unwrap();
+    assert_eq!(values, ["new"]);
 }

@@ -36,6 +36,7 @@ pub mod read_source;
 pub mod reads;
 pub mod receipt_exchange;
 pub mod receipts;
+pub mod recovered_logs;
 pub mod remote_ranges;
 pub mod residency;
 pub mod routed_read;

@@ -1,6 +1,7 @@
 //! Appends this region's cuts or votes for an ordered stream to its order lane, the lane that records the stream's
 //! order. Runs on the node that leads that lane's shard.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,8 +10,9 @@ use meridian_metadata::catalog::possible_homes;
 use meridian_order::log::cut_count_in_finished_terms;
 use meridian_order::{Cut, LastOrderRecord, next_order_record};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
+use meridian_reads::recovered_logs::{RecoveredLogs, is_restored};
 use meridian_region::LeaderLocation;
-use meridian_types::{Lane, Offset, Partition};
+use meridian_types::{Lane, Offset, Origin, Partition};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -37,6 +39,7 @@ fn delay_after_order_record(lane_count: usize, event_count: u64) -> Duration {
 pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
     let (mut next_write_at, mut stable_ends) = (Instant::now(), Cut::default());
     let (mut stall, mut barriers) = (StallMonitor::new(state), KnownBarriers::default());
+    let mut recovered_logs = RecoveredLogs::default();
     loop {
         let check_at = stall.update(&stable_ends);
         tokio::select! {
@@ -48,7 +51,7 @@ pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
         {
             sleep_until(earliest).await;
         }
-        match write_next_order_record(state, &mut stable_ends, &mut barriers).await {
+        match write_next_order_record(state, &mut stable_ends, &mut barriers, &mut recovered_logs).await {
             Ok(interval) => next_write_at = next_write_at.max(Instant::now()) + interval,
             Err(error) if error.reason == Reason::StreamNotFound => stable_ends = Cut::default(),
             Err(error) => {
@@ -67,6 +70,7 @@ async fn write_next_order_record(
     state: &OrderedStreamState,
     stable_ends: &mut Cut,
     barriers: &mut KnownBarriers,
+    recovered_logs: &mut RecoveredLogs,
 ) -> Result<Duration, ApiError> {
     let (reads, (row, home)) = (&state.read_router, state.stream_row_and_home()?);
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
@@ -80,6 +84,20 @@ async fn write_next_order_record(
         return Ok(Duration::ZERO);
     };
     *stable_ends = state.stable_end_offsets().await?;
+    let restored_lanes: Vec<Lane> = stable_ends
+        .lane_offsets()
+        .filter(|(origin, ..)| local == home.origin && is_restored(*origin))
+        .map(|(origin, partition, _)| Lane { stream: row.id, partition, origin })
+        .collect();
+    let (has_restored_lanes, mut waiting_lanes) = (!restored_lanes.is_empty(), BTreeSet::new());
+    // A failover domain's acknowledged events must not wait for events that only the restored region may have.
+    if has_restored_lanes && catalog.domain_of(row.id).is_none() {
+        let check = Box::pin(recovered_logs.check(reads, &row, restored_lanes)).await;
+        if !check.recovered_ends.is_empty() {
+            *stable_ends = state.stable_end_offsets().await?;
+        }
+        waiting_lanes.extend(check.waiting_lanes.iter().map(|lane| (lane.origin, lane.partition)));
+    }
     let last = state.last_order_records.lock().clone();
     let previous = last.get(&local);
     let (mut finished_cut, finished_count) = (Arc::default(), cut_count_in_finished_terms(&home));
@@ -88,6 +106,10 @@ async fn write_next_order_record(
         finished_cut = state.cut_log.last_decided_entry(&home, finished_count, finished_count).await?.cut;
     }
     let mut record = next_order_record(&home, local, &last, stable_ends, &finished_cut);
+    if has_restored_lanes && let Some(cut) = record.as_ref().map(|record| record.lane_end_offsets.clone()) {
+        let ends = stop_at_restores(&cut, stable_ends, &waiting_lanes);
+        record = next_order_record(&home, local, &last, &ends, &finished_cut);
+    }
     // Partitions may have been added while the ends were read.
     let row = state.stream_row_and_home()?.0;
     if local == home.origin
@@ -131,6 +153,20 @@ async fn write_next_order_record(
     Ok(interval)
 }
 
+/// Omits `waiting_lanes`, and the lanes of each origin whose past incarnations have stored events beyond the cut.
+fn stop_at_restores(cut: &Cut, stable_ends: &Cut, waiting_lanes: &BTreeSet<(Origin, Partition)>) -> Cut {
+    let unordered: BTreeSet<Origin> = stable_ends
+        .lane_offsets()
+        .filter(|&(origin, partition, end)| cut.get(origin, partition) < end)
+        .map(|(origin, ..)| origin)
+        .collect();
+    cut.lane_offsets()
+        .filter(|&(origin, partition, _)| {
+            !waiting_lanes.contains(&(origin, partition)) && !unordered.iter().any(|old| old.is_past(origin))
+        })
+        .collect()
+}
+
 /// Limits each origin's lanes to the first partition barrier that the cut has not reached in all of them.
 fn stop_at_barriers(cut: &Cut, barriers: &KnownBarriers) -> Cut {
     let mut limited = Cut::default();
@@ -150,9 +186,24 @@ fn stop_at_barriers(cut: &Cut, barriers: &KnownBarriers) -> Cut {
 #[cfg(test)]
 mod tests {
     use meridian_storage::partition_barrier::PartitionBarrier;
-    use meridian_types::{Hlc, Origin, RegionId};
+    use meridian_types::{Hlc, Incarnation, RegionId};
 
     use super::*;
+
+    #[test]
+    fn restored_region_is_ordered_after_its_recovered_events() {
+        let [old, eu] = [1, 2].map(|region| Origin::first(RegionId(region)));
+        let (new, partition) = (Origin { incarnation: Incarnation(2), ..old }, Partition(0));
+        let cut = |old_end: u64| -> Cut {
+            let ends = [(old, old_end), (new, 2), (eu, 9)];
+            ends.into_iter().map(|(origin, end)| (origin, partition, Offset(end))).collect()
+        };
+        for (old_end, is_waiting, new_end) in [(3, false, 0), (4, true, 0), (4, false, 2)] {
+            let waiting_lanes = BTreeSet::from_iter(is_waiting.then_some((new, partition)));
+            let limited = stop_at_restores(&cut(old_end), &cut(4), &waiting_lanes);
+            assert_eq!([old, new, eu].map(|origin| limited.get(origin, partition).0), [old_end, new_end, 9]);
+        }
+    }
 
     #[test]
     fn cut_passes_a_barrier_only_with_all_earlier_events() {

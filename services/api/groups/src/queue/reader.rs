@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use meridian_coordination::group::CurrentTime;
 use meridian_coordination::queue::{StreamReaderAction, copy_out_of_batch_buffer};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
+use meridian_reads::recovered_logs::RecoveredLogs;
 use meridian_types::merge::Rank;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -40,6 +41,7 @@ struct LaneEndSnapshots {
     previous_end_offsets: Cursor,
     latest_end_offsets: Cursor,
     barriers: KnownBarriers,
+    recovered_logs: RecoveredLogs,
 }
 
 /// Lowers `lane_ends` to each origin's first partition barrier that its `mirrored` lanes have not reached. The
@@ -68,6 +70,7 @@ pub(super) async fn run_stream_reader(queue: QueueHandle) {
         previous_end_offsets: Cursor::start(queue.id.stream),
         latest_end_offsets: Cursor::start(queue.id.stream),
         barriers: KnownBarriers::default(),
+        recovered_logs: RecoveredLogs::default(),
     };
     while let Some(from) = queue.wait_until_events_needed().await {
         if let Err(error) = Box::pin(queue.run_subscription(from, &mut lane_ends)).await {
@@ -239,6 +242,19 @@ impl QueueHandle {
             mirrored.retain(|lane, _| lane.origin != self.manager.shard_host().local_origin());
             Box::pin(known_ends.barriers.load_up_to(reads, &row, Vec::from_iter(mirrored.clone()))).await?;
             exclude_withheld_events(&mut lane_ends, &mirrored, &known_ends.barriers);
+        }
+        if order.is_none()
+            && let Some(row) = self.source_stream()
+        {
+            let lanes: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
+            let check = Box::pin(known_ends.recovered_logs.check(reads, &row, lanes)).await;
+            for (Lane { origin, partition, .. }, end) in check.recovered_ends {
+                lane_ends.set(origin, partition, end.max(lane_ends.next(origin, partition)));
+            }
+            // The subscription withholds these lanes, which must not stop the jobs of other regions.
+            for lane in check.waiting_lanes {
+                lane_ends.set(lane.origin, lane.partition, Offset::ZERO);
+            }
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());

@@ -5,7 +5,7 @@
 //! increase, a batch therefore also waits for the other lanes of its *family*, between which a key can move: without a
 //! time limit for the events before a partition barrier, and for a limited time for those that the origin reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
+use meridian_reads::recovered_logs::{RecoveredLogs, is_restored};
 use meridian_reads::visibility::started_domain;
 use meridian_transport::byte_budget::BytePermit;
 
@@ -42,6 +43,9 @@ pub(super) struct KeyOrderMergeState {
     /// For each origin, the time of the last lookup of when the stream's partition count increased.
     last_increase_lookup_by_origin: BTreeMap<Origin, Instant>,
     undelivered_hlc_bounds: UndeliveredHlcBounds,
+    recovered_logs: RecoveredLogs,
+    /// Lanes of restored regions whose last read was discarded, because older events have yet to arrive.
+    lanes_awaiting_recovery: BTreeSet<Lane>,
 }
 
 impl KeyOrderMergeState {
@@ -56,6 +60,8 @@ impl KeyOrderMergeState {
             held_back_batches: BTreeMap::new(),
             last_increase_lookup_by_origin: BTreeMap::new(),
             undelivered_hlc_bounds,
+            recovered_logs: RecoveredLogs::default(),
+            lanes_awaiting_recovery: BTreeSet::new(),
         }
     }
 }
@@ -86,6 +92,9 @@ impl Subscription {
     /// now be reported as stalled.
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge_state else { return };
+        for lane in std::mem::take(&mut merge.lanes_awaiting_recovery) {
+            self.plan.requeue_lane(lane);
+        }
         let (gateway, local_region) = (&self.gateway, self.gateway.shard_host().local_origin().region);
         let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
@@ -245,7 +254,7 @@ impl Subscription {
     }
 
     /// Removes from `batches`, which were just read, those that must wait for earlier events in other lanes. Returns
-    /// `false` if the lane's source was lost and the whole read must be discarded.
+    /// `false` if the whole read must be discarded, for example because the lane's source was lost.
     pub(super) async fn hold_back_batches(
         &mut self,
         read: PlannedRead,
@@ -262,6 +271,13 @@ impl Subscription {
         let row = self.gateway.readable_stream(self.stream, self.reads_deleted_stream);
         if let Some(row) = row.as_ref().filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(row);
+        }
+        if is_restored(lane.origin)
+            && !batches.is_empty()
+            && let Some(row) = &row
+            && Box::pin(self.awaits_recovered_events(row, lane)).await
+        {
+            return Ok(false);
         }
         if self
             .merge_state
@@ -282,6 +298,26 @@ impl Subscription {
             self.buffer_held_back_batches(lane, batches, end);
         }
         Ok(self.plan.has_confirmed_source(lane))
+    }
+
+    /// Returns whether an ordinary stream's lane must wait for events from before its region's restore. Once this region
+    /// has them, the merge delivers them first, even if the reader's replica lags.
+    async fn awaits_recovered_events(&mut self, row: &StreamRow, lane: Lane) -> bool {
+        let Some(merge) = &mut self.merge_state else { return false };
+        if self.order_state.is_some() || self.reads_deleted_stream {
+            return false;
+        }
+        let check = Box::pin(merge.recovered_logs.check(self.gateway.reads(), row, vec![lane])).await;
+        for (old_lane, end) in check.recovered_ends {
+            self.plan.expect_end(old_lane, end);
+            self.plan.requeue_lane(old_lane);
+        }
+        let must_wait = check.waiting_lanes.contains(&lane);
+        if must_wait {
+            merge.lanes_awaiting_recovery.insert(lane);
+            self.plan.mark_lane_lagging(lane);
+        }
+        must_wait
     }
 
     /// Loads the barriers that precede the events of a read, from the same replica. Returns `false` if it is unreachable.

@@ -9,7 +9,7 @@ use meridian_coordination::colocation::PartitionIncrease;
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
-use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
+use meridian_reads::known_barriers::{KnownBarriers, can_still_write, uses_barriers};
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, StreamId, Timestamp};
 use meridian_wire::v1;
 
@@ -72,7 +72,7 @@ fn next_partition_increase_to_check(cell: &GroupCell) -> Option<(PartitionIncrea
 /// Whether the group has committed all retained events that were stored before a partition increase. Returns `None` if
 /// that cannot be determined now.
 ///
-/// Waits for the events of unreachable regions only if their partition barrier has arrived. `target_ends` remembers
+/// Below feature level 14, does not wait for the events of unreachable regions. `target_ends` remembers
 /// the end offsets first seen after the increase, so that the check also finishes on a busy lane.
 async fn has_committed_past_partition_increase(
     manager: &GroupManager,
@@ -117,8 +117,17 @@ async fn has_committed_past_partition_increase(
         }
         if uses_barriers(manager.reads(), &stream_row) {
             let old_count = partition_increase.old_count;
-            for (lane, end) in ends_before_increase(&barriers, &local_ends, stream_row.id, origin, old_count)
+            let ends = ends_before_increase(&barriers, &local_ends, stream_row.id, origin, old_count);
+            let lacks_barrier =
+                barriers.of_origin(origin).all(|barrier| barrier.partition_count() <= old_count);
+            if lacks_barrier
+                && origin != local_origin
+                && !ends.is_empty()
+                && Box::pin(has_all_events_of(manager, &stream_row, origin, &ends)).await != Some(true)
             {
+                return Some(false);
+            }
+            for (lane, end) in ends {
                 if !Box::pin(has_reached(manager, &extents, &cursor, lane, end)).await {
                     return Some(false);
                 }
@@ -156,6 +165,32 @@ fn ends_before_increase(
         ends.clear();
     }
     ends
+}
+
+/// Whether `local_ends` cover all events that another region can still contribute. `None` if it is unreachable.
+async fn has_all_events_of(
+    manager: &GroupManager,
+    row: &StreamRow,
+    origin: Origin,
+    local_ends: &LaneEndOffsets,
+) -> Option<bool> {
+    let is_past_home =
+        manager.catalog().state().homes().get(row.id).is_some_and(|home| home.origin != origin);
+    if is_past_home || !can_still_write(manager.reads(), row, origin) {
+        return Some(true);
+    }
+    let request = v1::ReadOriginEndsRequest {
+        call: None,
+        stream_id: row.id.0,
+        origin: Some(origin.into()),
+        forwarded: false,
+    };
+    let response = Box::pin(manager.reads().handle_origin_ends(request)).await.ok()??;
+    Some(covers_origin_ends(local_ends, &Cursor::from_bytes(&response.ends).ok()?))
+}
+
+fn covers_origin_ends(local_ends: &LaneEndOffsets, origin_ends: &Cursor) -> bool {
+    origin_ends.lanes().all(|(lane, end)| local_ends.get(&lane).copied().unwrap_or_default() >= end)
 }
 
 /// Whether a group at `cursor` has no event left before `end`. Events past the cut of a home move do not count.
@@ -243,6 +278,19 @@ mod tests {
             let local_ends = LaneEndOffsets::from([(lane, Offset(3))]);
             let ends = ends_before_increase(&barriers, &local_ends, lane.stream, lane.origin, 1);
             assert_eq!(ends.get(&lane).copied(), expected.map(Offset));
+        }
+    }
+
+    #[test]
+    fn origin_without_a_barrier_must_have_no_further_events() {
+        let lane = Lane::default();
+        for (partition, end, is_covered) in [(0, 3, true), (0, 4, false), (1, 0, true), (1, 1, false)] {
+            let mut origin_ends = Cursor::start(lane.stream);
+            origin_ends.set(lane.origin, Partition(partition), Offset(end));
+            assert_eq!(
+                covers_origin_ends(&LaneEndOffsets::from([(lane, Offset(3))]), &origin_ends),
+                is_covered
+            );
         }
     }
 

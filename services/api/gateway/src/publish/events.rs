@@ -1,12 +1,17 @@
 //! Implements Publish: groups the events of one request by partition and publishes a batch for each.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, Header, IdempotentProducer, ProducerSequence};
+use bytes::Bytes;
+use meridian_batch::{
+    BatchBuilder, BatchLimits, Codec, Event, Header, IdempotentProducer, ProducerSequence, decode_batch,
+};
 use meridian_enforcement::remap_error_event_indexes;
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{FeatureLevel, StreamRow};
+use meridian_shard::KeyPartitioning;
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
+use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp, partition_for_key};
 use meridian_wire::{
     ApiError, MAX_PUBLISH_EVENTS, MAX_PUBLISH_HEADERS, PublishCounts, Reason, count_events_and_headers,
     decode_message, v1,
@@ -117,16 +122,23 @@ pub(crate) async fn publish_events(
             decode_permit.split(counts.event_count as u64 * DECODED_EVENT_OVERHEAD_BYTES),
         ));
     }
+    // A shard rejects keys that were partitioned with an outdated count, so that they do not follow its barrier.
+    let is_partitioned_by_key = max_partition.is_none()
+        && request.events.iter().any(|event| event.key.is_some())
+        && gateway.catalog().state().has_feature_level(FeatureLevel::V0_4);
+    let partitioning = is_partitioned_by_key.then_some(KeyPartitioning::new(stream.settings.partitions));
     let events_by_partition = group_by_partition(&stream, request.events, keyless_partition(), now);
     let mut pending_batches = Vec::new();
     let mut results: Vec<Option<v1::EventResult>> = Vec::new();
     for (partition, events) in events_by_partition {
         let (indices, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
         results.resize(results.len() + indices.len(), None);
+        let mut keyed_batch = None;
         let queued = match encode_batch(events, None, limits) {
             Ok(batch) => {
+                keyed_batch = is_partitioned_by_key.then(|| batch.clone());
                 let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
-                let source = BatchSource::MeridianClient(None);
+                let source = BatchSource::MeridianClient(partitioning);
                 match gateway
                     .admit_and_validate_batch(
                         &stream,
@@ -144,17 +156,30 @@ pub(crate) async fn publish_events(
             }
             Err(error) => Err(error),
         };
-        pending_batches.push((indices, queued));
+        pending_batches.push((partition, indices, keyed_batch, queued));
     }
     // Each batch now holds its own share of the message's memory reservation.
     drop(message_permit);
     // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
     let is_single_batch = pending_batches.len() == 1;
-    for (indices, queued) in pending_batches {
-        let publish_result = match queued {
+    for (partition, indices, keyed_batch, queued) in pending_batches {
+        let mut publish_result = match queued {
             Ok(queued) => gateway.finish_publish(queued).await,
             Err(error) => Err(error),
         };
+        if let Some(batch) = keyed_batch
+            && publish_result.as_ref().is_err_and(|error| error.reason == Reason::PartitionsChanged)
+        {
+            match Box::pin(republish(gateway, &stream, partition, batch, ack_policy)).await {
+                Ok(republished) => {
+                    for (index, result) in indices.into_iter().zip(republished) {
+                        results[index] = Some(result);
+                    }
+                    continue;
+                }
+                Err(error) => publish_result = Err(error),
+            }
+        }
         if let (true, Err(error)) = (is_single_batch, &publish_result) {
             return Err(error.clone());
         }
@@ -166,14 +191,108 @@ pub(crate) async fn publish_events(
     Ok((response, decode_permit.split(counts.event_count as u64 * DECODED_EVENT_OVERHEAD_BYTES)))
 }
 
+/// Publishes the events of a batch that was rejected because the stream has more partitions than `outdated`. Returns a
+/// result for each event, or an error if all fail.
+async fn republish(
+    gateway: &Gateway,
+    outdated: &StreamRow,
+    partition: Partition,
+    batch: Bytes,
+    ack_policy: AckPolicy,
+) -> Result<Vec<v1::EventResult>, ApiError> {
+    let stream = wait_for_added_partitions(gateway, outdated, ack_policy).await?;
+    let source = BatchSource::MeridianClient(Some(KeyPartitioning::new(stream.settings.partitions)));
+    let mut pending_batches = Vec::new();
+    for (partition, events) in regroup_by_key(batch, partition, stream.settings.partitions)? {
+        let (indices, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
+        let enqueue = Box::pin(async {
+            let batch = encode_batch(events, None, batch_limits(gateway, &stream, source))?;
+            let memory = BatchMemoryPermits::default();
+            let checked = gateway
+                .validate_admitted_batch(&stream, partition, batch, ack_policy, memory, source)
+                .await?;
+            gateway.enqueue_batch(checked).await
+        });
+        pending_batches.push((indices, enqueue.await));
+    }
+    let (mut results, mut errors, batch_count) = (BTreeMap::new(), Vec::new(), pending_batches.len());
+    for (indices, queued) in pending_batches {
+        let published = match queued {
+            Ok(queued) => gateway.finish_publish(queued).await,
+            Err(error) => Err(error),
+        };
+        let published = published.map_err(|error| match error.reason {
+            Reason::PartitionsChanged => outdated_partitions_error(&stream),
+            _ => error,
+        });
+        for (i, index) in indices.into_iter().enumerate() {
+            results.insert(index, to_event_result(&published, i as u64));
+        }
+        errors.extend(published.err());
+    }
+    // Different errors stay separate, because only some of them mean that nothing was stored.
+    if errors.len() == batch_count
+        && let Some(error) = errors.pop()
+        && errors.iter().all(|other| other.reason == error.reason)
+    {
+        return Err(error);
+    }
+    Ok(results.into_values().collect())
+}
+
+/// Returns the stream's row once this node's catalog has more partitions than `outdated`.
+async fn wait_for_added_partitions(
+    gateway: &Gateway,
+    outdated: &StreamRow,
+    ack_policy: AckPolicy,
+) -> Result<Arc<StreamRow>, ApiError> {
+    let mut applied = gateway.catalog().watch_applied_entry_count();
+    loop {
+        let row = gateway.catalog().state().stream(outdated.id).cloned();
+        let row = row.ok_or_else(|| ApiError::new(Reason::StreamNotFound, "the stream was deleted"))?;
+        if row.settings.partitions > outdated.settings.partitions {
+            return Ok(row);
+        }
+        if !matches!(tokio::time::timeout_at(ack_policy.deadline, applied.changed()).await, Ok(Ok(()))) {
+            return Err(outdated_partitions_error(outdated));
+        }
+    }
+}
+
+fn outdated_partitions_error(stream: &StreamRow) -> ApiError {
+    let message = format!(
+        "cannot publish to stream {}: this node has not applied its new partition count yet. Try again; \
+         these events were not stored",
+        stream.name
+    );
+    ApiError::new(Reason::NotReady, message)
+}
+
+/// Splits a batch of `partition` among `partition_count` partitions. Events without a key keep their partition.
+fn regroup_by_key(
+    batch: Bytes,
+    partition: Partition,
+    partition_count: u32,
+) -> Result<EventsByPartition, ApiError> {
+    let records = decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES).map_err(batch_error_to_api)?;
+    let mut groups = EventsByPartition::new();
+    for (index, event) in records.map(|record| record.event).enumerate() {
+        let partition = event.key.as_ref().map_or(partition, |key| partition_for_key(key, partition_count));
+        groups.entry(partition).or_default().push((index, event));
+    }
+    Ok(groups)
+}
+
+type EventsByPartition = BTreeMap<Partition, Vec<(usize, Event)>>;
+
 /// Groups events by partition. Each event is paired with its index in the request.
 fn group_by_partition(
     stream: &StreamRow,
     events: Vec<v1::Event>,
     keyless_partition: u32,
     now: Timestamp,
-) -> BTreeMap<Partition, Vec<(usize, Event)>> {
-    let mut groups: BTreeMap<Partition, Vec<(usize, Event)>> = BTreeMap::new();
+) -> EventsByPartition {
+    let mut groups = EventsByPartition::new();
     for (index, event) in events.into_iter().enumerate() {
         let partition = partition_of_event(&event, keyless_partition, stream.settings.partitions);
         groups.entry(partition).or_default().push((index, event_from_wire(event, now)));
@@ -204,7 +323,7 @@ fn encode_batch(
     events: Vec<Event>,
     producer: Option<IdempotentProducer>,
     limits: BatchLimits,
-) -> Result<bytes::Bytes, ApiError> {
+) -> Result<Bytes, ApiError> {
     let capacity_bytes = events.iter().map(|event| event.payload_bytes() + EVENT_OVERHEAD_BYTES).sum();
     let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity_bytes);
     if let Some(producer) = producer {
@@ -244,4 +363,22 @@ fn to_event_result(published: &Result<v1::PublishedBatch, ApiError>, index: u64)
         Err(error) => Outcome::Error(error.clone().into()),
     };
     v1::EventResult { result: Some(result) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_batch_is_split_by_the_new_partition_count() {
+        let mut keys = (0..100).map(|no: u32| Bytes::from(no.to_string()));
+        let key = keys.find(|key| partition_for_key(key, 4) == Partition(3));
+        let events = [key.clone(), None, key].map(|key| Event { key, ..Event::default() });
+        let batch = encode_batch(events.into(), None, BatchLimits::DEFAULT).unwrap();
+        let mut placed = Vec::new();
+        for (partition, events) in regroup_by_key(batch, Partition(1), 4).unwrap() {
+            placed.extend(events.iter().map(|(index, _)| (partition.0, *index)));
+        }
+        assert_eq!(placed, [(1, 1), (3, 0), (3, 2)]);
+    }
 }

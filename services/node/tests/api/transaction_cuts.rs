@@ -453,6 +453,34 @@ async fn commits_whose_events_lag_are_excluded_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_move_of_one_output_excludes_commits_whole() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 1, None)).await;
+    let mut producer = Producer::init(&bank, bank.us(), "processor").await;
+    producer.transfer(1).await;
+    bank.wait_until_mirrored(bank.us(), Shard::ALL).await;
+    pause(bank.eu()).await;
+    producer.transfer(2).await;
+    let [debits, credits] = bank.outputs;
+    let request = v1::MoveHomeRequest {
+        stream: Some(stream_ref(credits)),
+        region: "eu".into(),
+        force: true,
+        ..Default::default()
+    };
+    bank.eu().topology().move_home(request).await.unwrap();
+    resume(bank.eu()).await;
+    for stream in [debits, credits] {
+        let request = batch_request(stream, 0, batch_of(&["end"], None));
+        wait_until("the home accepts events", async || {
+            bank.eu().publish_batch(request.clone()).await.is_ok()
+        })
+        .await;
+        assert_eq!(read_with_kafka(bank.eu(), stream, "end").await, [1], "{stream}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_whose_journal_lags_are_excluded_whole() {
     simulate!();
     Box::pin(assert_cut_with_lag(Shard::Journal, 1, &[2, 3])).await;

@@ -16,7 +16,7 @@ use v1::transaction_request::{Ask, Lingering};
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
 use super::adoption::follow_domain;
-use super::journal::{look_up_log_ends, required_regions, settle_commits};
+use super::journal::{has_left, look_up_log_ends, required_regions, settle_commits};
 use super::markers::write_missing_markers;
 use super::role::Role;
 use crate::manager::GroupManager;
@@ -122,6 +122,7 @@ impl GroupManager {
                 let needs_regions = |streams: &[u64]| {
                     streams.iter().any(|id| self.check_knows_stream(&catalog, StreamId(*id)).is_err())
                         || required_regions(&catalog, streams.iter().copied()) > 1
+                        || streams.iter().any(|id| has_left(&catalog, self.shard_host().local_origin(), *id))
                 };
                 let (tenants, _) = self.update_transactions(coordinator, table, |table, now| {
                     table.on_streams_changed(needs_regions, |stream| catalog.is_stream_deleted(stream), now);

@@ -59,7 +59,10 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::Region(_) | CatalogChange::RemoveRegion(..) => FeatureLevel::V0_3,
         CatalogChange::UpdateLink(_) => FeatureLevel::V0_3,
         CatalogChange::Homes(command)
-            if matches!(command.change, Some(HomeChange::MoveTogether(_) | HomeChange::Domain(_))) =>
+            if matches!(
+                command.change,
+                Some(HomeChange::MoveTogether(_) | HomeChange::CoupleStreams(_) | HomeChange::Domain(_))
+            ) =>
         {
             FeatureLevel::V0_4
         }

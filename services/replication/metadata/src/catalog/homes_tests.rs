@@ -215,6 +215,32 @@ fn homes_move_together_or_not_at_all_and_their_cuts_survive_a_snapshot() {
 }
 
 #[test]
+fn forced_move_takes_coupled_streams_along() {
+    let mut catalog = catalog_with(3);
+    let streams = ["a", "b", "c", "d", "e"].map(|name| {
+        let home = Some(v1::HomeSettings { region: "us".to_owned(), ..Default::default() });
+        let create = v1::CatalogCreateHomeStream {
+            tenant_id: TenantId::DEFAULT.0,
+            name: name.to_owned(),
+            settings: Some(v1::StreamSettings { partitions: 2, home, ..Default::default() }),
+        };
+        change(&mut catalog, HomeChange::CreateStream(create)).unwrap();
+        catalog.homes().iter().map(|(id, _)| id).max().unwrap()
+    });
+    for (pair, changed) in [([2_usize, 3], true), ([0, 1], true), ([1, 3], true), ([0, 2], false)] {
+        let coupled = v1::CatalogCoupleStreams { stream_ids: pair.map(|index| streams[index].0).to_vec() };
+        assert_eq!(change(&mut catalog, HomeChange::CoupleStreams(coupled)), Ok(changed));
+    }
+    let targets = |catalog: &Catalog| streams.map(|id| home(catalog, id).pending_move.map(|it| it.to));
+
+    begin(&mut catalog, streams[3], UK, false).unwrap();
+    assert_eq!(targets(&catalog), [None, None, None, Some(UK), None]);
+    assert!(end(&mut catalog, streams[3], 1, Some(5)));
+    begin(&mut catalog, streams[2], EU, true).unwrap();
+    assert_eq!(targets(&catalog), [Some(EU), Some(EU), Some(EU), None, None]);
+}
+
+#[test]
 fn home_region_cannot_be_removed() {
     let mut catalog = catalog_with(3);
     let stream = create(&mut catalog, "us", false, &["us", "eu"]).unwrap();

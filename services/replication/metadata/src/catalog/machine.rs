@@ -63,7 +63,8 @@ impl StateMachine for Catalog {
             Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
             Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
             Ok(Some(Change::ChangeHomes(v1::CatalogHomeChange {
-                change: Some(HomeChange::MoveTogether(_) | HomeChange::Domain(_)),
+                change:
+                    Some(HomeChange::MoveTogether(_) | HomeChange::CoupleStreams(_) | HomeChange::Domain(_)),
             }))) => MAX_MOVE_COMMAND_BYTES,
             _ => MAX_COMMAND_BYTES,
         }

@@ -29,7 +29,14 @@ pub async fn handle_peer_group_request(
         _ if is_same_region => manager.handle_as_coordinator(id, request).await,
         // The coordinator rejects this request unless it is in the home of the group's failover domain.
         _ if request.domain_term > 0 => manager.send_to_coordinator(&id, request).await,
-        Some(Ask::Get(_) | Ask::HandOver(_)) => manager.send_to_coordinator(&id, request).await,
+        Some(
+            Ask::Get(_)
+            | Ask::HandOver(_)
+            | Ask::Transaction(v1::TransactionRequest {
+                ask: Some(v1::transaction_request::Ask::AbortForFailover(_)),
+                ..
+            }),
+        ) => manager.send_to_coordinator(&id, request).await,
         Some(Ask::MoveGroup(request)) => {
             Ok(Answer::GroupMove(Box::pin(attempt_move_here(manager, &id, *request)).await))
         }

@@ -2,6 +2,7 @@
 //! that this region does not store are omitted, and so are the groups that move with a failover domain.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
@@ -17,8 +18,10 @@ use crate::lookup::{GroupRecord, is_group_record_superseded};
 use crate::manager::GroupManager;
 use crate::protection::scan_groups;
 use crate::region_failover::ActiveGlobalGroup;
+use crate::routing::build_coordinator_request;
 
 const TRANSACTION_ROWS_PER_PAGE: usize = 100;
+const ABORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ActiveGlobalGroup {
     /// Returns the key under which the catalog records the group's failovers.
@@ -97,6 +100,29 @@ pub async fn conflicting_groups(
         }
     }
     Ok(conflicts)
+}
+
+/// Asks `region` to abort a listed transaction, unless it has been decided since. A later list shows the result.
+pub async fn request_abort(
+    manager: &GroupManager,
+    region: RegionId,
+    tenant: TenantId,
+    listed: &v1::StoredTransaction,
+) {
+    let id = GroupId { tenant, name: TRANSACTION_COORDINATOR_GROUP_NAME.to_owned(), stream: StreamId(0) };
+    let abort = v1::TransactionRequest {
+        id: listed.id.clone(),
+        producer: listed.producer,
+        ask: Some(v1::transaction_request::Ask::AbortForFailover(listed.number)),
+        ..Default::default()
+    };
+    let request = build_coordinator_request(&id, v1::ask_group_request::Ask::Transaction(abort));
+    if region == manager.shard_host().local_origin().region {
+        let call = Box::pin(manager.send_to_coordinator(&id, request));
+        let _ = tokio::time::timeout(ABORT_REQUEST_TIMEOUT, call).await;
+    } else {
+        Box::pin(manager.ask_region(region, request, ABORT_REQUEST_TIMEOUT)).await;
+    }
 }
 
 /// Returns the transactions of `origin` that are open, or whose outcome has not reached all their lanes and groups.

@@ -420,6 +420,23 @@ async fn commits_behind_an_open_transaction_survive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planned_failover_aborts_a_transaction_that_stays_open() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 1, None)).await;
+    let mut producer = Producer::init(&bank, bank.us(), "processor").await;
+    producer.transfer(1).await;
+    producer.send_events(2).await;
+    producer.send_offset(2).await;
+    let request = v1::FailOverRegionRequest { from: "us".into(), to: "eu".into(), ..Default::default() };
+    let response = bank.eu().topology().fail_over_region(request).await.unwrap().into_inner();
+    assert_eq!((response.left_behind_count, response.moved_group_count), (0, 1), "{response:?}");
+
+    pause(bank.eu()).await;
+    assert_eq!(producer.commit().await, Err(ResponseError::ProducerFenced));
+    Box::pin(bank.assert_transfers(bank.eu(), 1, "after the move")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unmirrored_commit_with_min_regions_is_not_confirmed_and_is_aborted() {
     simulate!();
     let bank = Box::pin(Bank::start("us", 2, None)).await;

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use meridian_coordination::stored::GroupId;
-use meridian_groups::region_inventory::list_unfinished_transactions;
-use meridian_metadata::catalog::{Catalog, RegionRow};
+use meridian_groups::region_inventory::{list_unfinished_transactions, request_abort};
+use meridian_metadata::catalog::{Catalog, FeatureLevel, RegionRow};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
 use meridian_reads::residency::stores_tenant;
-use meridian_types::{Lane, RegionId, StreamId, TenantId};
+use meridian_types::{Lane, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::v1::left_behind::Kind;
 use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, sleep};
@@ -16,6 +18,9 @@ use crate::admin::Admin;
 
 /// How long a planned failover waits for open transactions to end.
 const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it then waits for their aborts, and again for their markers to be mirrored.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_ABORTS: usize = 256;
 const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn tenant_name(catalog: &Catalog, tenant: TenantId) -> String {
@@ -47,7 +52,8 @@ pub(super) fn regional_groups(
 }
 
 /// Returns the open transactions of `region` that wrote to `streams`, or all of them. Except in a dry run, first waits
-/// briefly for them to end, and ignores those that begin meanwhile.
+/// briefly for them to end, and ignores those that begin meanwhile. It then aborts those that wrote to a stream whose home
+/// has left, because the readers in the new home would depend on `region` to end them.
 pub(super) async fn open_transactions(
     admin: &Admin,
     region: &RegionRow,
@@ -55,14 +61,26 @@ pub(super) async fn open_transactions(
     dry_run: bool,
 ) -> Result<Vec<v1::LeftBehind>, ApiError> {
     let deadline = Instant::now() + OPEN_TRANSACTION_TIMEOUT;
-    let mut open = open_transaction_keys(admin, region, streams).await?;
-    while !dry_run && !open.is_empty() && Instant::now() < deadline {
+    let mut open = unfinished_transactions(admin, region, streams).await?;
+    while !dry_run && !open.is_empty() && Instant::now() < deadline + COMPLETION_TIMEOUT {
+        if Instant::now() >= deadline {
+            let (catalog, mut aborts) = (admin.catalog().state(), Vec::new());
+            for ((tenant, ..), stored) in &open {
+                if wrote_to_other_home(&catalog, region.id, stored) {
+                    aborts.push(request_abort(admin.groups(), region.id, *tenant, stored));
+                }
+            }
+            if aborts.is_empty() || !catalog.has_feature_level(FeatureLevel::V0_4) {
+                break;
+            }
+            futures::stream::iter(aborts).buffer_unordered(MAX_CONCURRENT_ABORTS).collect::<()>().await;
+        }
         sleep(TRANSACTION_POLL_INTERVAL).await;
-        let still_open = open_transaction_keys(admin, region, streams).await?;
-        open.retain(|key| still_open.contains(key));
+        let still_open = unfinished_transactions(admin, region, streams).await?;
+        open.retain(|key, _| still_open.contains_key(key));
     }
     let catalog = admin.catalog().state();
-    let entries = open.into_iter().map(|(tenant, name, _)| v1::LeftBehind {
+    let entries = open.into_keys().map(|(tenant, name, _)| v1::LeftBehind {
         kind: Kind::Transaction.into(),
         tenant: tenant_name(&catalog, tenant),
         stream: String::new(),
@@ -71,12 +89,49 @@ pub(super) async fn open_transactions(
     Ok(entries.collect())
 }
 
-/// Returns the tenant, the transactional ID and the start time of each open transaction.
-async fn open_transaction_keys(
+fn wrote_to_other_home(catalog: &Catalog, region: RegionId, transaction: &v1::StoredTransaction) -> bool {
+    let mut homes = transaction.lanes.iter().filter_map(|lane| catalog.homes().get(StreamId(lane.stream_id)));
+    homes.any(|home| home.origin.region != region)
+}
+
+/// Waits until `to` has the markers that `from` wrote after the cut of the `moved` streams. Returns a warning otherwise.
+pub(super) async fn wait_for_markers(
+    admin: &Admin,
+    (from, to): (&RegionRow, &RegionRow),
+    moved: Vec<StreamId>,
+) -> Option<String> {
+    let (catalog, reads, mut shards) = (admin.catalog().state(), admin.reads(), BTreeSet::<ShardId>::new());
+    for stream in moved {
+        if let Some(row) = catalog.stream(stream)
+            && catalog.homes().has_journal(stream)
+            && catalog.domain_of(stream).is_none()
+            && catalog.homes().get(stream).is_some_and(|home| home.origin.region == to.id)
+        {
+            shards.extend(reads.shards_of_stream(row));
+        }
+    }
+    shards.retain(|shard| shard.origin == from.origin());
+    let wanted = log_ends_in(reads, from.id, &shards, SURVEY_TIMEOUT).await;
+    let deadline = Instant::now() + COMPLETION_TIMEOUT;
+    while wanted.confirmed == shards && Instant::now() < deadline {
+        let mirrored = log_ends_in(reads, to.id, &shards, SURVEY_TIMEOUT).await.ends;
+        if wanted.ends.iter().all(|(shard, end)| mirrored.get(shard) >= Some(end)) {
+            return None;
+        }
+        sleep(TRANSACTION_POLL_INTERVAL).await;
+    }
+    Some(format!(
+        "region {} may lack the outcomes of the last transactions; keep region {} running until `meridian lag` shows no backlog",
+        to.name, from.name
+    ))
+}
+
+/// Returns the transactions by tenant, transactional ID and start time.
+async fn unfinished_transactions(
     admin: &Admin,
     region: &RegionRow,
     streams: Option<&BTreeSet<StreamId>>,
-) -> Result<BTreeSet<(TenantId, String, u64)>, ApiError> {
+) -> Result<BTreeMap<(TenantId, String, u64), v1::StoredTransaction>, ApiError> {
     let mut transactions = Box::pin(list_unfinished_transactions(admin.groups(), region.origin())).await?;
     // The transactions of a failover domain move with it.
     transactions.retain(|(tenant, _)| admin.catalog().state().homes().domain(*tenant).is_none());
@@ -85,7 +140,10 @@ async fn open_transaction_keys(
             |lane: &v1::Lane| Lane::try_from(lane).is_ok_and(|lane| streams.contains(&lane.stream));
         transactions.retain(|(_, stored)| stored.lanes.iter().any(is_selected));
     }
-    Ok(transactions.into_iter().map(|(tenant, stored)| (tenant, stored.id, stored.began_ms)).collect())
+    Ok(transactions
+        .into_iter()
+        .map(|(tenant, stored)| ((tenant, stored.id.clone(), stored.began_ms), stored))
+        .collect())
 }
 
 /// Returns a warning if this node cannot see the groups of a tenant that `from` and `to` both store.

@@ -17,7 +17,9 @@ use meridian_types::{RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
 
-use super::left_behind::{hidden_tenants_warning, open_transactions, regional_groups, tenant_name};
+use super::left_behind::{
+    hidden_tenants_warning, open_transactions, regional_groups, tenant_name, wait_for_markers,
+};
 use crate::admin::Admin;
 use crate::homes::domain_mover::{check_domain_move, move_domain};
 use crate::homes::failover_records::{RegionGroups, are_failovers_recorded, record_group_locations};
@@ -160,6 +162,8 @@ impl Transfer<'_> {
                     response.warnings.push(format!("cannot list the open transactions: {}", error.message))
                 }
             }
+            let markers = wait_for_markers(self.admin, (self.from, self.to), homes.keys().copied().collect());
+            response.warnings.extend(Box::pin(markers).await);
         }
         response.left_behind.extend(regional_groups(self.catalog, &groups.stored, streams.as_ref()));
         response.left_behind_count = response.left_behind.len() as u64;

@@ -7,7 +7,7 @@ use super::*;
 const TENANT: TenantId = TenantId(3);
 
 fn wrote(stream_id: u64, producer: i64, stable: u64, end: u64) -> CommitPart {
-    let lane = LaneCommits { stable, end, producer_ends: [(producer, end)].into() };
+    let lane = LaneCommits { stable, end, producer_ends: [(producer, end)].into(), ..Default::default() };
     CommitPart { stream_id, term: 1, lanes: [(0, lane)].into(), ..CommitPart::default() }
 }
 
@@ -70,7 +70,10 @@ fn settled_lane_lists_the_commits_behind_an_open_transaction() {
     assert!(log.settle(4, Verdict::Exclude).is_empty());
     let journal = log.journal();
     let settled = journal.settled(StreamId(1), "").unwrap();
-    assert_eq!(settled.lanes[&0], LaneCommits { stable: 3, end: 6, producer_ends: [(7, 6), (8, 5)].into() });
+    assert_eq!(
+        settled.lanes[&0],
+        LaneCommits { stable: 3, end: 6, producer_ends: [(7, 6), (8, 5)].into(), ..Default::default() }
+    );
     assert_eq!((settled.number, journal.last_number()), (3, 4));
     log.write(log.journal().forget_streams(|_| true));
     assert_eq!(log.journal().settled(StreamId(1), ""), None);

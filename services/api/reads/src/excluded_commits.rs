@@ -96,7 +96,9 @@ fn candidate_ranges(catalog: &Catalog, home: &StreamHome, lane: Lane, first_term
         .homes()
         .transaction_cuts(lane.stream, lane.origin)
         .filter(|cut| cut.term >= u32::from(first_term));
-    let in_cuts = cuts.filter_map(|cut| cut.lanes.get(&lane.partition.0)).map(|cut| cut.stable..cut.end);
+    let in_cuts = cuts
+        .filter_map(|cut| cut.lanes.get(&lane.partition.0))
+        .map(|cut| cut.open_starts.values().copied().fold(cut.stable, u64::min)..cut.end);
     let late = home.spans(lane.partition).filter(|span| {
         span.is_late && span.origin == lane.origin && home.segments[span.segment_index].term >= first_term
     });

@@ -184,7 +184,7 @@ fn homes_move_together_or_not_at_all_and_their_cuts_survive_a_snapshot() {
     assert_eq!(catalog.homes, before);
     assert_eq!(change(&mut catalog, begin_both(EU, 0)), Ok(true));
 
-    let commits = v1::LaneCommits { stable: 2, producer_ends: [(7, 5)].into(), end: 8 };
+    let commits = v1::LaneCommits { stable: 2, producer_ends: [(7, 5)].into(), end: 8, ..Default::default() };
     let cut = v1::CatalogTransactionCut {
         origin: Some(origin.into()),
         term: 1,

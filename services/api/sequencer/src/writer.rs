@@ -94,7 +94,9 @@ async fn write_next_order_record(
     if has_restored_lanes && catalog.domain_of(row.id).is_none() {
         let check = Box::pin(recovered_logs.check(reads, &row, restored_lanes)).await;
         if !check.recovered_ends.is_empty() {
-            *stable_ends = state.stable_end_offsets().await?;
+            // The recovered events may have arrived after the ends were read.
+            state.writer_wakeup.notify_one();
+            return Ok(Duration::ZERO);
         }
         waiting_lanes.extend(check.waiting_lanes.iter().map(|lane| (lane.origin, lane.partition)));
     }

@@ -123,6 +123,10 @@ impl CommitJournal {
         self.settled.get(&(stream.0, group.to_owned()))
     }
 
+    pub fn into_settled(self) -> impl Iterator<Item = CommitPart> {
+        self.settled.into_values()
+    }
+
     pub fn set_log_ends(&mut self, number: u64, log_ends: BTreeMap<ShardId, Seq>) {
         if let Some(commit) = self.pending.get_mut(&number) {
             commit.log_ends.get_or_insert(log_ends);
@@ -270,6 +274,9 @@ fn merge_part(merged: &mut CommitPart, later: CommitPart) {
             .positions
             .remove(&partition)
             .filter(|earlier| earlier.id.is_some_and(|id| id.group_term == later.term));
+        // Another home may have moved the group between two terms of a domain.
+        let earlier = earlier
+            .filter(|earlier| earlier.id.map(|id| id.domain_term) == commit.id.map(|id| id.domain_term));
         let mut other_lanes = earlier.map(|earlier| earlier.lanes).unwrap_or_default();
         other_lanes.retain(|other| commit.lanes.iter().all(|position| position.lane != other.lane));
         commit.lanes.extend(other_lanes);

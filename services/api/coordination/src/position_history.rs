@@ -8,7 +8,7 @@ use crate::group::Group;
 
 /// Whether the numbers of the two commits are comparable.
 fn is_same_series(one: &CommitId, other: &CommitId) -> bool {
-    one.origin == other.origin && one.group_term == other.group_term
+    one.origin == other.origin && one.group_term == other.group_term && one.domain_term == other.domain_term
 }
 
 impl Group {
@@ -29,7 +29,7 @@ impl Group {
             let positions = self.committed_positions.entry(partition).or_default();
             let last = positions.history.as_ref().and_then(|history| history.last);
             let last_number = last.filter(|last| is_same_series(last, &id)).map_or(0, |last| last.number);
-            if id.number <= last_number {
+            if id.number <= last_number || last.is_some_and(|last| id.domain_term < last.domain_term) {
                 continue;
             }
             let history = positions.history.get_or_insert_default();
@@ -140,6 +140,16 @@ mod tests {
         let mut reset = group_after(&[1]);
         reset.reset_to(Cursor::start(LANE.stream));
         assert!(reset.apply_commits(&commit(2), Timestamp(0)).is_empty());
+    }
+
+    #[test]
+    fn commit_of_an_earlier_domain_term_does_not_rewind_the_group() {
+        let (mut group, mut later) = (group_after(&[1, 2]), commit(3));
+        later.positions.get_mut(&0).unwrap().id.as_mut().unwrap().domain_term = 9;
+        group.apply_commits(&later, Timestamp(0));
+        assert!(group.apply_commits(&commit(1), Timestamp(0)).is_empty());
+        group.undo_commits(LANE.partition, Some(&commit(1)));
+        assert_eq!(offset(&group), 20);
     }
 
     #[test]

@@ -159,6 +159,7 @@ impl TransactionTable {
             positions.commit =
                 part.and_then(|part| Some(v1::CommitId { number, ..part.positions.values().next()?.id? }));
         }
+        stored.commit_number = number;
         stored.awaits_regions = !record.waiting_id.is_empty();
         stored.journalled_streams = written_parts(&record).map(|part| part.stream_id).collect();
         let rows = self.journal(key.0).append(record);
@@ -613,6 +614,7 @@ impl TransactionTable {
         if is_in_domain && stored.state() == State::Aborted && !stored.fences {
             stored.aborted_lanes = std::mem::take(&mut stored.lanes);
         }
+        stored.commit_number = 0;
         (stored.lanes, stored.positions, stored.home_terms, stored.journalled_streams) = Default::default();
         self.update(key, stored, now);
     }

@@ -143,6 +143,34 @@ impl TestCoordinator {
 const NO_ERROR: Refusal = Refusal::Unspecified;
 
 #[test]
+fn lost_home_fences_every_producer_and_keeps_only_whole_commits() {
+    // The survivor has the first `mirrored` requests of the transaction.
+    for (mirrored, is_commit_lost, outcome) in [
+        (0, false, None),
+        (1, false, Some(State::Aborting)),
+        (2, true, Some(State::Aborting)),
+        (2, false, Some(State::Committing)),
+    ] {
+        let mut coordinator = TestCoordinator::new();
+        let producer = coordinator.init_producer(None).unwrap();
+        for operation in [add_lane_request(0), Ask::Commit(true)].into_iter().take(mirrored) {
+            assert_eq!(coordinator.request(producer, operation), NO_ERROR);
+        }
+        let mut rows = coordinator.transactions.rows(TENANT);
+        // An interrupted adoption is repeated.
+        (0..2).for_each(|_| adoption::fence_after_loss(&mut rows[0], is_commit_lost));
+        coordinator.adopt(rows, 9);
+        if let Some(outcome) = outcome {
+            assert_eq!(coordinator.complete_decided_transaction().state(), outcome);
+        }
+        for operation in [add_lane_request(1), Ask::Commit(true)] {
+            assert_eq!(coordinator.request(producer, operation), Refusal::Fenced);
+        }
+        assert_ne!(coordinator.init_producer(Some(producer)).unwrap().id, producer.id);
+    }
+}
+
+#[test]
 fn next_coordinator_completes_decided_transaction() {
     let mut coordinator = TestCoordinator::new();
     let producer = coordinator.init_producer(None).unwrap();

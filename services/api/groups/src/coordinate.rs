@@ -101,6 +101,9 @@ impl GroupManager {
             return Err(not_leader_error());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
+        // The answer is used only within this term of the domain, so it need not survive a cut.
+        let is_term_query = domain_term.is_some()
+            && matches!(&request.ask, Some(Ask::JournalledCommit(commit)) if commit.positions.is_empty());
         let ticket_at_start = domain_term.map(|_| coordinator.row_writer.last_queued_ticket());
         let result =
             Box::pin(self.run_operation(coordinator.clone(), id.clone(), domain_term, request)).await;
@@ -108,7 +111,7 @@ impl GroupManager {
             // The queue confirms leases itself, so that it can release them if that fails.
             Ok(Answer::Received(response)) => response.events.is_empty(),
             Ok(Answer::Transaction(response)) => !response.is_confirmed,
-            Ok(_) => true,
+            Ok(_) => !is_term_query,
             Err(error) => !is_temporary(error),
         };
         if needs_confirmation {
@@ -226,7 +229,9 @@ impl GroupManager {
                 call.commit_transactional(&commit, request.transaction_leader_epoch).await.map(Answer::Commit)
             }
             Ask::JournalledCommit(commit) => {
-                apply_journalled_commit(&call, commit).await.map(Answer::GroupTerm)
+                apply_journalled_commit(&call, commit, request.transaction_leader_epoch)
+                    .await
+                    .map(Answer::GroupTerm)
             }
             Ask::Transaction(_) | Ask::KafkaMembership(_) => {
                 Err(invalid_argument("invalid request: this operation must not specify a stream"))

@@ -14,7 +14,7 @@ use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT, extents_on, log_ends_by_region, scan_rows_on};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
+use meridian_types::{Cursor, Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
 
@@ -109,6 +109,55 @@ pub(super) async fn find_forced_cut(
         });
     }
     Ok(commands)
+}
+
+/// Adds the greatest set of whole transactions to the cut of a failover domain whose home `origin` was lost while out
+/// of sync. `replicas` must cover the domain's shards in `origin`.
+pub(super) async fn cut_lost_commits(
+    admin: &Admin,
+    catalog: &Catalog,
+    (tenant, origin): (TenantId, Origin),
+    replicas: &BTreeMap<ShardId, NodeId>,
+    streams: &mut [v1::CatalogEndMove],
+) -> Result<(), ApiError> {
+    let logs = MirroredLogs { admin, catalog, tenant, origin, replicas: replicas.clone() };
+    let rows = logs.rows(journal_shard(admin, origin, tenant), journal_key_prefix(tenant)).await?;
+    let mut journal = CommitJournal::from_rows(tenant, &rows);
+    let (mut queries, mut cursors) = (Vec::new(), BTreeMap::new());
+    for end in &*streams {
+        let Some(row) = catalog.stream(StreamId(end.stream_id)) else { continue };
+        let shards = shards_of_stream(admin, row, |other| other == origin);
+        queries.extend(shards.into_iter().map(|shard| (row.id, shard)));
+        cursors.insert(row.id, Cursor::from_bytes(&end.ends).expect("this node encoded the cursor"));
+    }
+    let mut extents = logs.extents(queries).await?;
+    // The mirrors may have grown since the lanes were cut. A cursor omits the lanes without new events.
+    for (lane, extent) in &mut extents {
+        let earlier = catalog.homes().get(lane.stream).map(|home| home.ordered_end(lane.partition, origin));
+        let end = cursors[&lane.stream].next(origin, lane.partition);
+        extent.end_offset = end.max(earlier.unwrap_or_default());
+    }
+    logs.settle_complete_commits(&mut journal, &extents).await?;
+    for end in streams {
+        let stream = StreamId(end.stream_id);
+        let (Some(home), Some(cursor)) = (catalog.homes().get(stream), cursors.get(&stream)) else {
+            continue;
+        };
+        let mut cut = transaction_cut(catalog, (stream, home), &journal, &[]);
+        for (lane, lane_end) in cursor.lanes().filter(|(lane, _)| lane.origin == origin) {
+            let settled = journal.settled(stream, "").and_then(|part| part.lanes.get(&lane.partition.0));
+            let mut commits = settled.cloned().unwrap_or_default();
+            // Other homes decided the transactions of earlier terms, whatever this journal says.
+            let stable = commits.stable.max(catalog.homes().journal_start(lane).0);
+            commits.producer_ends.retain(|_, end| *end > stable);
+            (commits.stable, commits.end) = (stable, lane_end.0);
+            if stable < commits.end {
+                cut.lanes.insert(lane.partition.0, commits);
+            }
+        }
+        end.transactions = Some(cut);
+    }
+    Ok(())
 }
 
 /// Waits until this region has everything of `shards` that the surviving regions report. With `needs_quorum`, so many

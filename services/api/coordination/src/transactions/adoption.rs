@@ -51,6 +51,21 @@ pub fn merge_tables(mut rows: Vec<StoredTransaction>) -> Vec<StoredTransaction> 
     rows
 }
 
+/// Fences the producer of a row that may lack its last changes, and aborts a transaction that may lack events.
+///
+/// Even an idle row can hide an open transaction, or later epochs. The row therefore takes the last epoch, so that the
+/// next producer gets a new producer id.
+pub fn fence_after_loss(row: &mut StoredTransaction, is_commit_lost: bool) {
+    if row.state() == State::Open || (row.state() == State::Committing && is_commit_lost) {
+        row.set_state(State::Aborting);
+    }
+    if !std::mem::replace(&mut row.fences, true) {
+        row.before = row.producer;
+    }
+    row.producer.get_or_insert_default().epoch = i16::MAX.into();
+    row.aborted_lanes.clear();
+}
+
 impl TransactionTable {
     pub fn version(&self, tenant: TenantId) -> TransactionTableVersion {
         self.versions.get(&tenant).copied().unwrap_or_default()
@@ -114,13 +129,15 @@ impl TransactionTable {
         }
     }
 
-    /// Returns, by producer id, whether each transaction that awaits the catalog has committed.
-    pub fn outcomes_to_record(&self, tenant: TenantId) -> BTreeMap<i64, bool> {
+    /// Returns, by producer id, whether each transaction that awaits the catalog has committed, and its `commit_number`.
+    pub fn outcomes_to_record(&self, tenant: TenantId) -> BTreeMap<i64, (bool, u64)> {
         self.stages
             .iter()
             .filter(|(key, stage)| key.0 == tenant && **stage == CompletionStage::AwaitsCatalog)
             .filter_map(|(key, _)| self.get(key))
-            .map(|row| (row.producer.unwrap_or_default().id, row.state() == State::Committing))
+            .map(|row| {
+                (row.producer.unwrap_or_default().id, (row.state() == State::Committing, row.commit_number))
+            })
             .collect()
     }
 }

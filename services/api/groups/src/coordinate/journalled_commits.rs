@@ -25,11 +25,16 @@ fn excluded_commits(catalog: &Catalog, group: &Group) -> Vec<(Partition, v1::Com
 pub(super) async fn apply_journalled_commit(
     call: &GroupRequestContext<'_>,
     mut commit: v1::CommitPart,
+    leader_epoch: u32,
 ) -> Result<u64, ApiError> {
     let forced_term = last_forced_home_term(call, StreamId(commit.stream_id));
     let (term, ticket) = {
         let mut state = call.state()?;
         if state.queue_state.is_some() || call.remote_active_region_name(&state).is_some() {
+            return Ok(0);
+        }
+        // The query for the term created the group, so it has been deleted since.
+        if call.is_covered() && state.group.is_none() && !commit.positions.is_empty() {
             return Ok(0);
         }
         let (group, existed) =
@@ -43,11 +48,15 @@ pub(super) async fn apply_journalled_commit(
         }
         let (term, changed) = (group.term, group.apply_commits(&commit, call.manager.clock().now()));
         let min_term = group_term_after_forced_move(group.effective_term(), forced_term);
-        let raises_term = group.is_global && group.effective_term() < min_term;
+        let raises_term = !call.is_covered() && group.is_global && group.effective_term() < min_term;
         if raises_term {
             group.min_term = min_term;
         }
-        if !existed || raises_term {
+        let raises_epoch = call.is_covered() && leader_epoch > group.transaction_leader_epoch;
+        if raises_epoch {
+            group.transaction_leader_epoch = leader_epoch;
+        }
+        if !existed || raises_term || raises_epoch {
             call.coordinator.persist_group(&call.id, &mut state, &call.group_cell);
         }
         persist_positions(call, &mut state, &changed);
@@ -104,7 +113,10 @@ pub(super) async fn align_with_cuts(
     }
     let outputs = group.transactional_commits().map(|(_, id)| id.stream_id).collect();
     let kept = kept_commits(call, &catalog, origin, outputs).await?.unwrap_or_default();
-    group.apply_commits(&kept, call.manager.clock().now());
+    // The next home of a domain has completed or aborted the commits of an earlier term.
+    let (domain_term, mut missing) = (catalog.homes().cut_lanes().last_term(call.id.tenant), kept.clone());
+    missing.positions.retain(|_, commit| commit.id.is_some_and(|id| id.domain_term >= domain_term));
+    group.apply_commits(&missing, call.manager.clock().now());
     for (partition, id) in excluded_commits(&catalog, group) {
         if id.origin == Some(origin.into()) {
             group.undo_commits(partition, Some(&kept));

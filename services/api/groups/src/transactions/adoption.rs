@@ -1,7 +1,7 @@
 //! Makes a region's transaction table follow the tenant's failover domain: seals it for the first move, adopts it in a
 //! new home, and empties it in the other regions once the domain is deleted (docs/internals/transactions.md).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix};
@@ -16,6 +16,7 @@ use v1::stored_transaction::State;
 use v1::{StoredTransaction, TransactionTableVersion};
 
 use super::journal::is_excluded;
+use super::lost_home::LostHomes;
 use super::markers::{bounded_marker, write_markers};
 use super::role::{Role, coordinator_id};
 use super::{check_not_aborted_by_home_move, home_terms};
@@ -42,8 +43,10 @@ pub(super) async fn follow_domain(
         let started = domain.filter(|domain| domain.has_started());
         let current = started.unwrap_or(last);
         let rows = if current.is_active_in(local) {
-            let rows = Box::pin(read_latest_table(manager, coordinator, &catalog, current)).await?;
-            Box::pin(abort_hanging_transactions(manager, &catalog, current, &rows)).await?;
+            let (mut rows, lost) =
+                Box::pin(read_latest_table(manager, coordinator, &catalog, current)).await?;
+            Box::pin(end_hanging_transactions(manager, &catalog, current, &rows, &lost)).await?;
+            Box::pin(lost.complete_kept_commits(manager, &catalog, current, &mut rows)).await?;
             rows
         } else if started.is_none() && has_home_adopted(manager, &catalog, last).await? {
             Vec::new()
@@ -70,7 +73,7 @@ pub(super) async fn follow_domain(
     Ok(())
 }
 
-/// The journal lacks the offsets of a domain's commits, so they must be confirmed before a forced move can rely on it.
+/// The journal lacks the offsets of adopted commits, so they must be confirmed before a forced move can rely on it.
 async fn delete_domain_if_drained(
     manager: &GroupManager,
     coordinator: &Arc<Coordinator>,
@@ -94,7 +97,7 @@ fn outcomes_to_record(
     manager: &GroupManager,
     table: &Mutex<TransactionTable>,
     domain: &FailoverDomain,
-) -> BTreeMap<i64, bool> {
+) -> BTreeMap<i64, (bool, u64)> {
     let table = table.lock();
     match Role::of(manager, &table, domain.tenant) {
         Role::Home(term) if term == domain.term => table.outcomes_to_record(domain.tenant),
@@ -102,20 +105,29 @@ fn outcomes_to_record(
     }
 }
 
-/// Proposes, in one command, all outcomes that `has_committed` knows. Returns whether there were any.
+/// Proposes, in one command, all known outcomes: whether a transaction committed, and its `commit_number`. Returns
+/// whether there were any.
 async fn record_outcomes(
     manager: &GroupManager,
     catalog: &Catalog,
     domain: &FailoverDomain,
-    has_committed: impl Fn(Lane, i64) -> Option<bool>,
+    outcome_of: impl Fn(Lane, i64) -> Option<(bool, u64)>,
 ) -> Result<bool, ApiError> {
     let mut lanes = Vec::new();
     for (lane, row) in catalog.homes().cut_lanes().undecided(domain.tenant) {
-        let [committed, aborted]: [Vec<i64>; 2] = [true, false].map(|outcome| {
-            row.undecided.iter().copied().filter(|id| has_committed(lane, *id) == Some(outcome)).collect()
-        });
-        if !committed.is_empty() || !aborted.is_empty() {
-            lanes.push(v1::CatalogCutLane { lane: row.lane, committed, aborted, ..Default::default() });
+        let mut outcomes = v1::CatalogCutLane { lane: row.lane, ..Default::default() };
+        for &producer in &row.undecided {
+            match outcome_of(lane, producer) {
+                Some((true, number)) => {
+                    outcomes.committed.push(producer);
+                    outcomes.commit_numbers.extend((number > 0).then_some((producer, number)));
+                }
+                Some((false, _)) => outcomes.aborted.push(producer),
+                None => {}
+            }
+        }
+        if !outcomes.committed.is_empty() || !outcomes.aborted.is_empty() {
+            lanes.push(outcomes);
         }
     }
     if lanes.is_empty() {
@@ -127,19 +139,25 @@ async fn record_outcomes(
 }
 
 /// Aborts the batches that were open at a cut but belong to no transaction, before their producers can begin one.
-async fn abort_hanging_transactions(
+/// After the loss of a home, also records the commits that were kept.
+async fn end_hanging_transactions(
     manager: &GroupManager,
     catalog: &Catalog,
     domain: &FailoverDomain,
     rows: &[StoredTransaction],
+    lost: &LostHomes,
 ) -> Result<(), ApiError> {
-    let mut added: BTreeSet<(i64, u64, u32)> = BTreeSet::new();
+    let mut added: BTreeMap<(i64, u64, u32), State> = BTreeMap::new();
     for row in rows {
         let producer = row.producer.unwrap_or_default().id;
-        added.extend(row.lanes.iter().map(|lane| (producer, lane.stream_id, lane.partition)));
+        added.extend(row.lanes.iter().map(|lane| ((producer, lane.stream_id, lane.partition), row.state())));
     }
-    let outcome = |lane: Lane, producer: i64| {
-        (!added.contains(&(producer, lane.stream.0, lane.partition.0))).then_some(false)
+    let outcome = |lane: Lane, producer: i64| match added.get(&(producer, lane.stream.0, lane.partition.0)) {
+        None => Some((false, 0)),
+        Some(State::Committing) => {
+            lost.began_before_loss(catalog, lane, producer).map(|is_kept| (is_kept, 0))
+        }
+        Some(_) => None,
     };
     // Write markers only for what the catalog has accepted, because this term may be over.
     if record_outcomes(manager, catalog, domain, outcome).await? {
@@ -160,7 +178,7 @@ async fn read_latest_table(
     coordinator: &Coordinator,
     catalog: &Catalog,
     domain: &FailoverDomain,
-) -> Result<Vec<StoredTransaction>, ApiError> {
+) -> Result<(Vec<StoredTransaction>, LostHomes), ApiError> {
     let (tenant, writer) = (domain.tenant, &coordinator.row_writer);
     writer.wait_committed(writer.last_queued_ticket()).await.map_err(commit_error_to_api)?;
     wait_until_commits_applied(&coordinator.shard_leader).await?;
@@ -175,15 +193,17 @@ async fn read_latest_table(
         return Err(ApiError::new(Reason::NotReady, "another region has the transactions of a later term"));
     }
     versions.retain(|(_, version)| version.revision == latest);
-    let mut rows = Vec::new();
+    let (mut rows, lost) = (Vec::new(), LostHomes::since(catalog, tenant, latest));
     for (log, version) in versions {
-        rows.extend(match version.is_sealed {
+        let mut table = match version.is_sealed {
             true => read_sealed_table(manager, catalog, tenant, log).await?,
             false => read_transactions(manager, tenant, log).await?,
-        });
+        };
+        lost.fence_producers(catalog, log.0.origin, &mut table);
+        rows.extend(table);
     }
     rows.iter_mut().for_each(|row| move_to_home(catalog, row, domain.home));
-    Ok(merge_tables(rows))
+    Ok((merge_tables(rows), lost))
 }
 
 /// Reads a table from before the domain, and applies the forced moves of that time to it.
@@ -216,6 +236,9 @@ fn move_to_home(catalog: &Catalog, row: &mut StoredTransaction, home: Origin) {
         lane.origin = Some(home.into());
     }
     row.home_terms = home_terms(catalog, &row.lanes);
+    // These refer to the old home's journal, and to group terms that it may not have confirmed.
+    row.commit_number = 0;
+    row.positions.iter_mut().for_each(|positions| positions.commit = None);
 }
 
 /// Whether the last home of a deleted domain no longer needs this region's rows.

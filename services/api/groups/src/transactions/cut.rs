@@ -132,6 +132,7 @@ pub async fn find_cut_lanes(
     {
         let row = rows.entry(lane).or_default();
         (row.lane, row.end) = (Some(lane.into()), end);
+        row.first_offsets.insert(producer.0, first.0);
         match catalog.homes().cut_lanes().transaction(lane, producer, first) {
             Some((CutTransaction::Committed, _)) => row.committed.push(producer.0),
             Some((CutTransaction::Aborted, _)) => row.aborted.push(producer.0),

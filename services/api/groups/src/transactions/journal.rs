@@ -21,6 +21,7 @@ use v1::ask_group_response::Answer;
 
 use crate::group_service::unexpected_response_error;
 use crate::manager::GroupManager;
+use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
 
 /// Returns the highest `min_regions` of the streams.
@@ -39,7 +40,7 @@ pub fn is_excluded(catalog: &Catalog, origin: Origin, record: &v1::CommitRecord)
 
 fn commit_id(origin: Origin, written: &v1::CommitPart) -> v1::CommitId {
     let v1::CommitPart { stream_id, term, number, .. } = *written;
-    v1::CommitId { origin: Some(origin.into()), number, stream_id, home_term: term, group_term: 0 }
+    v1::CommitId { origin: Some(origin.into()), number, stream_id, home_term: term, ..Default::default() }
 }
 
 /// Returns the end offsets that a cut of `origin` must reach to contain a record's events and input.
@@ -59,13 +60,12 @@ pub fn needed_lane_ends(catalog: &Catalog, origin: Origin, record: &v1::CommitRe
 
 /// Describes an open transaction for the journal. Returns `None` if it writes to no stream that has one.
 ///
-/// The cut of a failover domain does not use the journal. A domain records only the events, so that a forced move keeps
-/// them after the domain has been deleted.
+/// A failover domain needs the record if its home is lost while out of sync, or after the domain has been deleted.
 pub(super) async fn describe_commit(
     manager: &GroupManager,
     tenant: TenantId,
     transaction: &v1::StoredTransaction,
-    is_in_domain: bool,
+    domain_term: Option<u64>,
 ) -> Result<Option<v1::CommitRecord>, ApiError> {
     let (catalog, origin) = (manager.catalog().state(), manager.shard_host().local_origin());
     let mut written: BTreeMap<StreamId, BTreeSet<u32>> = BTreeMap::new();
@@ -84,18 +84,34 @@ pub(super) async fn describe_commit(
     };
     let mut parts = try_join_all(written.into_iter().map(describe_events)).await?;
     let Some(id) = parts.first().map(|part| commit_id(origin, part)) else { return Ok(None) };
-    if is_in_domain {
-        return Ok(Some(v1::CommitRecord { parts, ..Default::default() }));
-    }
-    let must_wait = required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1
+    let id = v1::CommitId { domain_term: catalog.homes().cut_lanes().last_term(tenant), ..id };
+    let must_wait = domain_term.is_none()
+        && required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1
         && !NodeMutant::CommitWithoutMajority.is_enabled();
     let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();
     groups.retain(|part| !part.positions.is_empty() && !catalog.is_stream_deleted(StreamId(part.stream_id)));
     parts.extend(
-        try_join_all(groups.into_iter().map(|part| describe_positions(manager, tenant, part, id))).await?,
+        try_join_all(
+            groups.into_iter().map(|part| describe_positions(manager, tenant, part, id, domain_term)),
+        )
+        .await?,
     );
     let waiting_id = if must_wait { transaction.id.clone() } else { String::new() };
     Ok(Some(v1::CommitRecord { number: 0, parts, waiting_id }))
+}
+
+/// Applies the positions of `commit`, if any, and asks for the group's term.
+pub(super) async fn send_to_group(
+    manager: &GroupManager,
+    group: &GroupId,
+    commit: v1::CommitPart,
+    domain_term: Option<u64>,
+) -> Result<Answer, ApiError> {
+    let request = v1::AskGroupRequest {
+        transaction_term: domain_term,
+        ..build_coordinator_request(group, Ask::JournalledCommit(commit))
+    };
+    Box::pin(manager.send_to_coordinator(group, request)).await
 }
 
 async fn describe_positions(
@@ -103,12 +119,13 @@ async fn describe_positions(
     tenant: TenantId,
     mut part: v1::CommitPart,
     id: v1::CommitId,
+    domain_term: Option<u64>,
 ) -> Result<v1::CommitPart, ApiError> {
     let stream = StreamId(part.stream_id);
     let group = GroupId { tenant, name: part.group.clone(), stream };
     let output = v1::CommitPart { stream_id: id.stream_id, ..Default::default() };
-    part.term = match manager.call_coordinator(&group, Vec::new(), Ask::JournalledCommit(output)).await? {
-        Answer::GroupTerm(0) => {
+    part.term = match send_to_group(manager, &group, output, domain_term).await? {
+        Answer::GroupTerm(0) if domain_term.is_none() => {
             let message = format!(
                 "cannot commit the transaction: group {} has moved to another region; abort it, and join the group again",
                 group.name

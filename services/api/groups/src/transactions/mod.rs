@@ -8,6 +8,7 @@ mod adoption;
 mod completion;
 pub mod cut;
 pub mod journal;
+mod lost_home;
 mod markers;
 pub mod monitor;
 mod role;
@@ -156,7 +157,7 @@ impl GroupManager {
                     .iter()
                     .try_for_each(|lane| self.check_knows_stream(&catalog, StreamId(lane.stream_id)))?;
             }
-            record = Box::pin(describe_commit(self, tenant, open, role != Role::Regional)).await?;
+            record = Box::pin(describe_commit(self, tenant, open, role.term())).await?;
         }
         let mut apply_request = || {
             self.update_transactions(coordinator, transactions, |table, now| {

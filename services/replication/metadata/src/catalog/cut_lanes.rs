@@ -1,7 +1,7 @@
 //! Stores the transactions that were open when a failover domain moved, and their outcomes. An outcome stands in for the
 //! marker that only the lane's origin can write (docs/internals/transactions.md).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::{Lane, Offset, Origin, ProducerId, TenantId};
@@ -26,6 +26,8 @@ pub struct LastCut {
     pub domain: Arc<FailoverDomain>,
     /// The origins whose open transactions this cut or an earlier one of the domain has listed.
     pub listed_origins: BTreeSet<Origin>,
+    /// The homes that were lost while out of sync, by their last term.
+    pub lost_homes: BTreeMap<u64, Origin>,
 }
 
 /// The lanes that had open transactions at the last cut of their origin.
@@ -44,6 +46,11 @@ pub(super) fn parse_lane(row: &CatalogCutLane) -> Result<Lane, CatalogError> {
 impl CutLanes {
     pub fn last_cut(&self, tenant: TenantId) -> Option<&LastCut> {
         self.last_cuts.get(&tenant)
+    }
+
+    /// Returns the current or last term of the tenant's failover domain, or 0 if it never had one.
+    pub fn last_term(&self, tenant: TenantId) -> u64 {
+        self.last_cut(tenant).map_or(0, |cut| cut.domain.term)
     }
 
     /// Iterates over the tenants that have, or once had, a started failover domain.
@@ -108,7 +115,7 @@ impl CutLanes {
         self.last_cuts.insert_mut(cut.domain.tenant, cut);
     }
 
-    /// Applies the outcomes of one lane. A recorded outcome never changes.
+    /// Applies the outcomes of one lane. Only the loss of an out-of-sync home revokes a recorded outcome.
     pub(super) fn record_outcomes(
         &mut self,
         tenant: TenantId,
@@ -116,6 +123,8 @@ impl CutLanes {
     ) -> Result<(), CatalogError> {
         let lane = parse_lane(outcomes)?;
         if let Some((_, mut row)) = self.lanes.get(&lane).filter(|(owner, _)| *owner == tenant).cloned() {
+            let numbers = outcomes.commit_numbers.iter().filter(|(id, _)| row.undecided.contains(id));
+            row.commit_numbers.extend(numbers);
             row.committed.extend(row.undecided.extract_if(.., |id| outcomes.committed.contains(id)));
             row.aborted.extend(row.undecided.extract_if(.., |id| outcomes.aborted.contains(id)));
             self.insert(tenant, lane, row);
@@ -127,6 +136,7 @@ impl CutLanes {
         let to_wire = |cut: &LastCut| v1::CatalogLastCut {
             domain: Some(cut.domain.to_wire()),
             listed_origins: cut.listed_origins.iter().map(|origin| (*origin).into()).collect(),
+            lost_homes: cut.lost_homes.iter().map(|(term, home)| (*term, (*home).into())).collect(),
             lanes: self.of_tenant(cut.domain.tenant).map(|(_, row)| row.clone()).collect(),
         };
         self.last_cuts.values().map(to_wire).collect()
@@ -141,7 +151,11 @@ impl CutLanes {
             }
             let listed_origins =
                 cut.listed_origins.iter().map(Some).map(origin_from_wire).collect::<Result<_, _>>()?;
-            state.set_last_cut(LastCut { domain, listed_origins });
+            let mut lost_homes = BTreeMap::new();
+            for (term, home) in &cut.lost_homes {
+                lost_homes.insert(*term, origin_from_wire(Some(home))?);
+            }
+            state.set_last_cut(LastCut { domain, listed_origins, lost_homes });
         }
         Ok(state)
     }

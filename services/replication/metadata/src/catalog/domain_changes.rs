@@ -203,8 +203,13 @@ fn store_cut_lanes(
     domain: &FailoverDomain,
     origins: &[v1::Origin],
     lanes: Vec<v1::CatalogCutLane>,
+    lost_home: Option<(u64, Origin)>,
 ) -> Result<(), CatalogError> {
     let tenant = domain.tenant;
+    catalog.homes.settle_recorded_commits(tenant, lost_home.map(|(_, home)| home));
+    let mut lost_homes =
+        catalog.homes.cut_lanes.last_cut(tenant).map(|cut| cut.lost_homes.clone()).unwrap_or_default();
+    lost_homes.extend(lost_home);
     let mut listed_origins: BTreeSet<Origin> =
         origins.iter().map(Some).map(origin_from_wire).collect::<Result<_, _>>()?;
     catalog
@@ -225,7 +230,11 @@ fn store_cut_lanes(
     {
         listed_origins.extend(&previous.listed_origins);
     }
-    catalog.homes.cut_lanes.set_last_cut(LastCut { domain: Arc::new(domain.clone()), listed_origins });
+    catalog.homes.cut_lanes.set_last_cut(LastCut {
+        domain: Arc::new(domain.clone()),
+        listed_origins,
+        lost_homes,
+    });
     Ok(())
 }
 
@@ -255,12 +264,14 @@ fn end_move(
         .map(|region| region.origin());
     let (mut ends, mut transactions) = (None, None);
     if let Some((cut, target)) = cut.zip(target) {
+        let is_lossy = cut.streams.iter().any(|end| end.transactions.is_some());
+        let lost_home = is_lossy.then_some((domain.term, domain.home));
         (domain.home, domain.term, domain.log_ends) =
             (target, catalog.revision + 1, log_ends_from_wire(&cut.log_ends)?);
         if requested.is_forced && regions.len() <= 2 {
             (domain.required_copies, domain.guaranteed_copies) = (1, 1);
         }
-        transactions = Some((cut.listed_origins, cut.lanes));
+        transactions = Some((cut.listed_origins, cut.lanes, lost_home));
         ends = Some(
             cut.streams.into_iter().map(|end| (StreamId(end.stream_id), end)).collect::<BTreeMap<_, _>>(),
         );
@@ -282,8 +293,8 @@ fn end_move(
             return Err(malformed_error(format!("stream {} cannot follow the home of its tenant", row.name)));
         }
     }
-    if let Some((origins, lanes)) = transactions {
-        store_cut_lanes(catalog, &domain, &origins, lanes)?;
+    if let Some((origins, lanes, lost_home)) = transactions {
+        store_cut_lanes(catalog, &domain, &origins, lanes, lost_home)?;
     }
     if domain.has_started() {
         store_domain(catalog, domain);

@@ -79,6 +79,7 @@ impl TestDomain {
             lane: Some(self.lane().into()),
             end: 99,
             undecided: open.to_vec(),
+            first_offsets: open.iter().map(|producer| (*producer, 2)).collect(),
             ..Default::default()
         };
         let cut = v1::CatalogDomainCut {
@@ -191,6 +192,39 @@ fn lost_home_leaves_a_hole_only_if_it_was_out_of_sync() {
         let home = test.catalog.homes().get(test.streams[0]).unwrap();
         assert_eq!(home.stream_offset(Partition(0), EU, Offset::ZERO), Some(Offset(5 + hole)));
     }
+}
+
+#[test]
+fn commit_that_is_lost_with_its_home_is_revoked_in_earlier_lanes() {
+    let mut test = TestDomain::started();
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[7, 8]);
+    let lanes = vec![v1::CatalogCutLane {
+        lane: Some(test.lane().into()),
+        committed: vec![7, 8],
+        commit_numbers: [(7, 1), (8, 2)].into(),
+        ..Default::default()
+    }];
+    test.change(DomainChange::RecordOutcomes(v1::CatalogOutcomes { lanes })).unwrap();
+
+    let lost_term = test.domain().term;
+    test.begin_move(US);
+    let kept = v1::CatalogTransactionCut { origin: Some(EU.into()), last_commit: 1, ..Default::default() };
+    let streams = vec![v1::CatalogEndMove {
+        stream_id: test.streams[0].0,
+        ends: Cursor::start(test.streams[0]).to_bytes().into(),
+        transactions: Some(kept),
+        ..Default::default()
+    }];
+    test.change(DomainChange::EndMove(v1::CatalogDomainCut { streams, ..Default::default() })).unwrap();
+    assert_eq!([7, 8].map(|id| test.outcome(id, 2)), [CutOutcome::CommittedIfOpen, CutOutcome::Excluded]);
+
+    test.begin_move(EU);
+    test.end_move(&[(US, 9)], &[]);
+    let is_excluded = |offset| test.outcome(8, offset) == CutOutcome::Excluded;
+    assert_eq!([1, 2, 4, 5].map(is_excluded), [false, true, true, false]);
+    let last_cut = test.catalog.homes().cut_lanes().last_cut(TENANT).unwrap();
+    assert_eq!(Vec::from_iter(&last_cut.lost_homes), [(&lost_term, &EU)]);
 }
 
 #[test]

@@ -221,7 +221,7 @@ pub(super) fn start_journalled_term(
     cut: Option<v1::CatalogTransactionCut>,
 ) {
     if catalog.has_feature_level(FeatureLevel::V0_4) && !home.is_ordered() {
-        let first = v1::CatalogTransactionCuts { first_term: home.term.into(), cuts: Vec::new() };
+        let first = v1::CatalogTransactionCuts { first_term: home.term.into(), ..Default::default() };
         let mut history = catalog.homes.transaction_cuts.get(&stream).cloned().unwrap_or(first);
         history.cuts.extend(cut);
         catalog.homes.transaction_cuts.insert_mut(stream, history);

@@ -1,8 +1,8 @@
 //! Decides the outcome of the transactions that a move has cut (docs/internals/transactions.md).
 
 use meridian_types::home::{Segment, SegmentKind};
-use meridian_types::{Lane, Offset, Origin, ProducerId, StreamId};
-use meridian_wire::v1::{CatalogTransactionCut, CommitId, LaneCommits};
+use meridian_types::{Lane, Offset, Origin, ProducerId, StreamId, TenantId};
+use meridian_wire::v1::{CatalogRevokedCommit, CatalogTransactionCut, CommitId, LaneCommits};
 
 use super::cut_lanes::CutTransaction;
 use super::homes::StreamHomes;
@@ -62,6 +62,18 @@ impl StreamHomes {
         offset: Offset,
         stored_end: Offset,
     ) -> CutOutcome {
+        let has_batch = |commit: &CatalogRevokedCommit| {
+            commit.producer_id == producer.0
+                && commit.lane == Some(lane.into())
+                && (commit.first..commit.end).contains(&offset.0)
+        };
+        if self
+            .transaction_cuts
+            .get(&lane.stream)
+            .is_some_and(|history| history.revoked.iter().any(has_batch))
+        {
+            return CutOutcome::Excluded;
+        }
         match self.lane_cuts(lane).find(|cut| offset.0 < cut.end) {
             Some(cut) if cut.producer_ends.get(&producer.0).is_some_and(|end| offset.0 < *end) => {
                 if stored_end.0 >= cut.end {
@@ -84,12 +96,43 @@ impl StreamHomes {
 
     /// Returns the offset before which the cuts have decided all transactions, in a replica that ends at `stored_end`.
     pub fn decided_end(&self, lane: Lane, stored_end: Offset) -> Offset {
+        // The cut of a lost home does not decide the transactions that began in its earlier terms.
+        let undecided = self.cut_lanes.get(lane).filter(|row| !row.undecided.is_empty());
         self.lane_cuts(lane)
+            .filter(|cut| undecided.is_none_or(|row| cut.end < row.end))
             .map(|cut| Offset(cut.end))
             .chain(self.cut_lanes.get(lane).filter(|row| row.undecided.is_empty()).map(|row| Offset(row.end)))
             .filter(|end| *end <= stored_end)
             .max()
             .unwrap_or_default()
+    }
+
+    /// Whether the cut of a domain's `lost_home` has excluded its commit `number`, which wrote to `stream`.
+    pub fn is_commit_lost(&self, stream: StreamId, lost_home: Origin, number: u64) -> bool {
+        self.transaction_cuts(stream, lost_home).last().is_some_and(|cut| number > cut.last_commit)
+    }
+
+    /// At the end of a domain's term, revokes the commits that it recorded for earlier cuts and then lost. The others
+    /// become final.
+    pub(super) fn settle_recorded_commits(&mut self, tenant: TenantId, lost_home: Option<Origin>) {
+        let cut_lanes = self.cut_lanes.clone();
+        for (lane, row) in cut_lanes.of_tenant(tenant).filter(|(_, row)| !row.commit_numbers.is_empty()) {
+            let mut row = row.clone();
+            for (producer_id, number) in std::mem::take(&mut row.commit_numbers) {
+                if lost_home.is_some_and(|home| self.is_commit_lost(lane.stream, home, number))
+                    && let Some(&first) = row.first_offsets.get(&producer_id)
+                    && let Some(history) = self.transaction_cuts.get_mut(&lane.stream)
+                {
+                    history.revoked.push(CatalogRevokedCommit {
+                        lane: row.lane,
+                        producer_id,
+                        first,
+                        end: row.end,
+                    });
+                }
+            }
+            self.cut_lanes.insert(tenant, lane, row);
+        }
     }
 
     /// Whether a forced move has excluded the commit from the stream that `id` names.
@@ -122,9 +165,10 @@ mod tests {
             lanes,
         };
         let mut homes = StreamHomes::default();
-        homes
-            .transaction_cuts
-            .insert_mut(LANE.stream, CatalogTransactionCuts { first_term: 1, cuts: vec![cut] });
+        homes.transaction_cuts.insert_mut(
+            LANE.stream,
+            CatalogTransactionCuts { first_term: 1, cuts: vec![cut], ..Default::default() },
+        );
         homes
     }
 
@@ -145,7 +189,13 @@ mod tests {
     fn cut_does_not_exclude_commits_of_later_terms() {
         let origin = Some(LANE.origin.into());
         let excludes = |(number, home_term)| {
-            homes().excludes_commit(&CommitId { origin, number, stream_id: 1, home_term, group_term: 0 })
+            homes().excludes_commit(&CommitId {
+                origin,
+                number,
+                stream_id: 1,
+                home_term,
+                ..Default::default()
+            })
         };
         assert_eq!([(4, 2), (5, 1), (5, 2), (5, 3)].map(excludes), [false, true, true, false]);
     }

@@ -143,13 +143,7 @@ pub(super) async fn cut_lost_commits(
         let (Some(home), Some(cursor)) = (catalog.homes().get(stream), cursors.get(&stream)) else {
             continue;
         };
-        let mut cut = v1::CatalogTransactionCut {
-            origin: Some(origin.into()),
-            term: home.term.into(),
-            last_commit: journal.settled(stream, "").map_or(0, |part| part.number),
-            journal_end: journal.last_number(),
-            lanes: BTreeMap::new(),
-        };
+        let mut cut = transaction_cut(catalog, (stream, home), &journal, &[]);
         for (lane, lane_end) in cursor.lanes().filter(|(lane, _)| lane.origin == origin) {
             let settled = journal.settled(stream, "").and_then(|part| part.lanes.get(&lane.partition.0));
             let mut commits = settled.cloned().unwrap_or_default();

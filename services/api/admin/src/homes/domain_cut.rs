@@ -16,6 +16,7 @@ use meridian_types::{Cursor, NodeId, Origin, RegionId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
 use super::cut::wait_for_replicas;
+use super::forced_cut::cut_lost_commits;
 use crate::admin::Admin;
 
 const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -83,7 +84,11 @@ pub(super) async fn find_domain_cut(
 
     let shards = origins.iter().copied().flat_map(shards_of).chain(ended.into_keys()).collect();
     let replicas = wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards).await).await;
-    let streams = cut_streams(admin, catalog, domain, &origins, &replicas).await?;
+    let mut streams = cut_streams(admin, catalog, domain, &origins, &replicas).await?;
+    if domain.has_started() && !domain.is_in_sync() && catalog.origin_has_ended(domain.home) {
+        Box::pin(cut_lost_commits(admin, catalog, (domain.tenant, domain.home), &replicas, &mut streams))
+            .await?;
+    }
     let lanes =
         Box::pin(find_cut_lanes(admin.groups(), catalog, domain.tenant, &coordinators, &replicas)).await?;
     // The mirrors may have grown meanwhile, and the next home needs every event of the segments.

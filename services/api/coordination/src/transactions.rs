@@ -61,6 +61,8 @@ pub enum FenceCause {
     BatchOutsideTransaction,
     /// A forced move excluded the commit before it was confirmed.
     ExcludedByMove,
+    /// The transaction stayed open after a planned failover had moved a stream that it wrote to.
+    OpenAtFailover,
 }
 
 /// A report, for operators, that the coordinator has aborted a transaction and fenced its producer.
@@ -257,6 +259,15 @@ impl TransactionTable {
                     lingering,
                     now,
                 );
+                Ok(())
+            }
+            Some(Ask::AbortForFailover(number)) => {
+                if let Some(stored) = self.get(&key).cloned()
+                    && (stored.state(), stored.producer, stored.number)
+                        == (State::Open, request.producer, *number)
+                {
+                    self.fence(key, stored, request.producer, FenceCause::OpenAtFailover, now);
+                }
                 Ok(())
             }
             None => Err(Refusal::WrongState),

@@ -201,7 +201,8 @@ pub(super) async fn find_planned_cut(
     // The journal has the offsets of these streams' transactions, in case the old home fails before its groups move.
     let (tenant, origin) = (streams[0].0.tenant, streams[0].1.origin);
     if has_commits(admin, origin, tenant).await? {
-        let shards = journal_shard(admin, origin, tenant).into_iter().collect();
+        let mut shards = shards_of_shared_commits(admin, streams);
+        shards.extend(journal_shard(admin, origin, tenant));
         let journal = log_ends_in(admin.reads(), origin.region, &shards, SHARD_QUERY_TIMEOUT).await;
         if let Some(shard) = shards.difference(&journal.confirmed).next() {
             return Err(admin.reads().shard_unreachable_error(*shard));
@@ -209,6 +210,27 @@ pub(super) async fn find_planned_cut(
         wait_for_replicas(admin, &journal.ends).await;
     }
     Ok(commands)
+}
+
+/// Returns the shards with the other parts of the streams' commits, if coupled streams stay in the old home. A later
+/// forced move of those would exclude the parts that were not mirrored.
+fn shards_of_shared_commits(
+    admin: &Admin,
+    streams: &[(Arc<StreamRow>, Arc<StreamHome>)],
+) -> BTreeSet<ShardId> {
+    let (catalog, local, origin) =
+        (admin.catalog().state(), admin.shard_host().local_origin(), streams[0].1.origin);
+    let moving: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();
+    if origin == local || catalog.homes().coupled_streams(&moving).is_empty() {
+        return BTreeSet::new();
+    }
+    let mut shards: BTreeSet<ShardId> = catalog.shards_of(origin).collect();
+    shards.retain(|shard| {
+        catalog.may_store_shard(origin.region, shard.no)
+            && catalog.may_store_shard(local.region, shard.no)
+            && !catalog.shard_has_ended(*shard)
+    });
+    shards
 }
 
 pub(super) fn journal_shard(admin: &Admin, origin: Origin, tenant: TenantId) -> Option<ShardId> {

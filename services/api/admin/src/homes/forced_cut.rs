@@ -11,6 +11,7 @@ use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_groups::transactions::journal::{is_excluded, needed_lane_ends};
 use meridian_metadata::catalog::{Catalog, FeatureLevel, StreamRow, regions_of_shard};
 use meridian_reads::extents::StoredLaneExtent;
+use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT, extents_on, log_ends_by_region, scan_rows_on};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
@@ -95,7 +96,10 @@ pub(super) async fn find_forced_cut(
     for (row, home) in streams {
         let mut extents = extents_by_stream.remove(&row.id).unwrap_or_default();
         let has_journal = catalog.homes().has_journal(row.id);
-        let transactions = has_journal.then(|| transaction_cut(catalog, (row.id, home), &journal, &extents));
+        let transactions = match has_journal {
+            true => Some(transaction_cut(&logs, (row.id, home), &journal, &extents).await?),
+            false => None,
+        };
         let origins = home.origins();
         let earlier_homes = shards_of_stream(admin, row, |other| other != origin && origins.contains(&other));
         extents.extend(admin.reads().lane_extents(row.id, earlier_homes, None).await?);
@@ -143,7 +147,7 @@ pub(super) async fn cut_lost_commits(
         let (Some(home), Some(cursor)) = (catalog.homes().get(stream), cursors.get(&stream)) else {
             continue;
         };
-        let mut cut = transaction_cut(catalog, (stream, home), &journal, &[]);
+        let mut cut = transaction_cut(&logs, (stream, home), &journal, &[]).await?;
         for (lane, lane_end) in cursor.lanes().filter(|(lane, _)| lane.origin == origin) {
             let settled = journal.settled(stream, "").and_then(|part| part.lanes.get(&lane.partition.0));
             let mut commits = settled.cloned().unwrap_or_default();
@@ -243,6 +247,26 @@ impl MirroredLogs<'_> {
         Ok(extents.try_concat().await?.into_iter().map(|extent| (extent.lane, extent)).collect())
     }
 
+    /// Returns the first offset of each open transaction by producer ID, in a lane that had one when it ended at `end`.
+    async fn open_starts(&self, lane: Lane, end: u64) -> Result<BTreeMap<i64, u64>, ApiError> {
+        let retry = || ApiError::new(Reason::NotReady, "cannot list the open transactions at the cut yet");
+        let node =
+            *self.catalog.shard_of(lane).and_then(|shard| self.replicas.get(&shard)).ok_or_else(retry)?;
+        let reads = self.admin.reads();
+        let request = v1::ReadLaneIndexRequest { lists_open_transactions: true, ..Default::default() };
+        let response = if node == reads.local_node().node {
+            query_local_lane_index(reads, lane, &request).await?
+        } else {
+            Box::pin(reads.peers().query_lane_index(node, lane, &request)).await.map_err(|_| retry())?
+        };
+        let mut transactions = response.open_transactions;
+        transactions.retain(|open| open.lane == Some(lane.into()) && open.lane_end == end);
+        if transactions.is_empty() {
+            return Err(retry());
+        }
+        Ok(transactions.iter().map(|open| (open.producer_id, open.first)).collect())
+    }
+
     /// Settles the commits whose events, input and groups are all mirrored.
     async fn settle_complete_commits(
         &self,
@@ -286,29 +310,33 @@ impl MirroredLogs<'_> {
 }
 
 /// Describes the settled commits of one stream for the catalog.
-fn transaction_cut(
-    catalog: &Catalog,
+async fn transaction_cut(
+    logs: &MirroredLogs<'_>,
     (stream, home): (StreamId, &StreamHome),
     journal: &CommitJournal,
     extents: &[StoredLaneExtent],
-) -> v1::CatalogTransactionCut {
+) -> Result<v1::CatalogTransactionCut, ApiError> {
     let settled = journal.settled(stream, "");
     let mut lanes = BTreeMap::new();
     for StoredLaneExtent { lane, end_offset, last_stable_offset, .. } in extents {
         let mut commits =
             settled.and_then(|part| part.lanes.get(&lane.partition.0)).cloned().unwrap_or_default();
-        // A transaction from before the journal can still be open.
-        commits.stable = commits.stable.max(catalog.homes().journal_start(*lane).0).min(last_stable_offset.0);
-        commits.end = end_offset.0;
-        if commits.stable < commits.end {
+        let stable = commits.stable.max(logs.catalog.homes().journal_start(*lane).0).min(end_offset.0);
+        (commits.stable, commits.end) = (stable, end_offset.0);
+        // A transaction from before the journal can still be open. The commits behind it have only their markers.
+        if last_stable_offset.0 < stable {
+            commits.open_starts = logs.open_starts(*lane, end_offset.0).await?;
+            commits.open_starts.retain(|_, first| *first < stable);
+        }
+        if stable.min(last_stable_offset.0) < commits.end {
             lanes.insert(lane.partition.0, commits);
         }
     }
-    v1::CatalogTransactionCut {
+    Ok(v1::CatalogTransactionCut {
         origin: Some(home.origin.into()),
         term: home.term.into(),
         last_commit: settled.map_or(0, |part| part.number),
         journal_end: journal.last_number(),
         lanes,
-    }
+    })
 }

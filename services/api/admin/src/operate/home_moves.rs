@@ -1,5 +1,6 @@
 //! Implements `MoveHome`, which moves a stream's home to another region.
 
+use meridian_access::Resource;
 use meridian_gateway::catalog_changes::DEFAULT_NODE_CONFIRMATION_TIMEOUT;
 use meridian_metadata::catalog::{
     CatalogChange, CommandOutcome, FailoverChange, HomeChange, RegionRow, check_home_region,
@@ -70,6 +71,15 @@ pub(super) async fn move_home(
     if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination)
     {
         check_stream_moves_alone(&catalog, &stream)?;
+        if request.force {
+            // A forced move takes these streams along.
+            let coupled = catalog.homes().coupled_streams(&[stream.id].into());
+            for row in coupled.into_iter().filter_map(|id| catalog.stream(id)) {
+                admin
+                    .gateway()
+                    .authorize(&Resource::Stream(principal.tenant_name.clone(), row.name.clone()))?;
+            }
+        }
         check_target_reachable(admin, target).await?;
         if !request.force && !home.is_ordered() && !is_region_reachable(admin, home.origin.region).await {
             let message = format!(

@@ -9,7 +9,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::{TransactionKey, TransactionTable, positions_to_part};
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::publish::durability::FramePosition;
-use meridian_metadata::catalog::{Catalog, regions_of_shard};
+use meridian_metadata::catalog::{Catalog, CatalogChange, HomeChange, regions_of_shard};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Origin, Partition, Seq, ShardId, StreamId, TenantId};
@@ -31,6 +31,43 @@ pub(super) fn required_regions(catalog: &Catalog, streams: impl Iterator<Item = 
         .map(|row| row.settings.min_regions)
         .max()
         .unwrap_or(1)
+}
+
+/// Whether a stream's home has left `origin`, or is leaving it.
+pub(super) fn has_left(catalog: &Catalog, origin: Origin, stream: u64) -> bool {
+    catalog.homes().get(StreamId(stream)).is_some_and(|home| {
+        home.origin != origin
+            || home.pending_move.is_some_and(|pending_move| pending_move.to != origin.region)
+    })
+}
+
+/// Couples a transaction's home streams, so that no forced move cuts only some of them. A commit that waits for other
+/// regions does not need this, because it has no markers while a cut can exclude it.
+///
+/// # Errors
+/// NOT_READY until this node's catalog shows the coupling, and therefore any move that began before it.
+pub(super) async fn couple_streams(
+    manager: &GroupManager,
+    transaction: &v1::StoredTransaction,
+) -> Result<(), ApiError> {
+    let catalog = manager.catalog().state();
+    let mut stream_ids: Vec<u64> = transaction.lanes.iter().map(|lane| lane.stream_id).collect();
+    stream_ids.dedup();
+    stream_ids.retain(|id| catalog.homes().has_journal(StreamId(*id)));
+    let are_coupled = |catalog: &Catalog| {
+        let set_of = |id: u64| catalog.homes().coupled_set(StreamId(id));
+        stream_ids.iter().all(|id| set_of(*id) == set_of(stream_ids[0]))
+    };
+    if are_coupled(&catalog) || required_regions(&catalog, stream_ids.iter().copied()) > 1 {
+        return Ok(());
+    }
+    let change = HomeChange::CoupleStreams(v1::CatalogCoupleStreams { stream_ids: stream_ids.clone() });
+    let result = manager.gateway().propose_change(CatalogChange::from_home_change(change)).await;
+    if result.is_ok() && are_coupled(&manager.catalog().state()) {
+        return Ok(());
+    }
+    let message = "the first commit to this combination of home streams needs the catalog, which is unavailable; repeat the commit";
+    Err(ApiError::new(Reason::NotReady, message))
 }
 
 /// Whether a forced move has excluded a record of `origin` from any of its streams.
@@ -85,8 +122,11 @@ pub(super) async fn describe_commit(
     let mut parts = try_join_all(written.into_iter().map(describe_events)).await?;
     let Some(id) = parts.first().map(|part| commit_id(origin, part)) else { return Ok(None) };
     let id = v1::CommitId { domain_term: catalog.homes().cut_lanes().last_term(tenant), ..id };
+    // After a planned move of some of the streams, a forced move would cut only the others.
+    let moved_count = parts.iter().filter(|part| has_left(&catalog, origin, part.stream_id)).count();
     let must_wait = domain_term.is_none()
-        && required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1
+        && ((1..parts.len()).contains(&moved_count)
+            || required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1)
         && !NodeMutant::CommitWithoutMajority.is_enabled();
     let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();
     groups.retain(|part| !part.positions.is_empty() && !catalog.is_stream_deleted(StreamId(part.stream_id)));
@@ -158,7 +198,7 @@ async fn lane_bounds(
     let extents = Box::pin(manager.reads().leader_confirmed_extents(stream, shards)).await?.into_iter();
     let bounds = extents.filter(|extent| partitions.contains(&extent.lane.partition.0)).map(|extent| {
         let (stable, end) = (extent.last_stable_offset.0, extent.end_offset.0);
-        (extent.lane.partition.0, v1::LaneCommits { stable, end, producer_ends: BTreeMap::new() })
+        (extent.lane.partition.0, v1::LaneCommits { stable, end, ..Default::default() })
     });
     Ok(bounds.collect())
 }

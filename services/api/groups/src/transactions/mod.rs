@@ -35,7 +35,7 @@ use v1::transaction_response::Refusal;
 
 use self::completion::{complete_transaction, unconfirmed_commit_error};
 use self::cut::check_streams_move_with_domain;
-use self::journal::{describe_commit, required_regions, settle_waiting_commit};
+use self::journal::{couple_streams, describe_commit, required_regions, settle_waiting_commit};
 use self::role::{Role, coordinator_id};
 use super::errors::{commit_error_to_api, home_unavailable_error};
 use super::group_service::unexpected_response_error;
@@ -152,6 +152,8 @@ impl GroupManager {
         if let Some(open) = committed.as_ref().filter(|stored| stored.state() == State::Open) {
             if role == Role::Regional {
                 self.check_may_commit(&catalog, open)?;
+                Box::pin(couple_streams(self, open)).await?;
+                check_not_aborted_by_home_move(&self.catalog().state(), open)?;
             } else {
                 open.lanes
                     .iter()

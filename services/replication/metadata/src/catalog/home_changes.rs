@@ -1,6 +1,6 @@
 //! Validates and applies the commands for home streams and ordered streams.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::feature_level::FeatureLevel;
@@ -176,14 +176,21 @@ pub fn require_stream_home(
 /// Applies any `HomeChange` except the creation of a stream and the change of a domain.
 pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, now: Timestamp) -> Reply {
     let changed = match change {
-        Some(HomeChange::BeginMove(begin)) => begin_home_move(catalog, begin)?,
+        Some(HomeChange::BeginMove(begin)) => {
+            let changed = begin_home_move(catalog, begin)?;
+            if changed {
+                force_coupled_moves(catalog, &[begin]);
+            }
+            changed
+        }
+        Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
         Some(HomeChange::EndMove(end))
             if catalog.domain_of_home_stream(StreamId(end.stream_id)).is_some() =>
         {
             false
         }
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
-        Some(HomeChange::MoveTogether(moves)) => move_together(catalog, moves, now)?,
+        Some(HomeChange::MoveTogether(moves)) => move_together(catalog, &moves, now)?,
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
             let (stream, home) = require_stream_home(catalog, StreamId(stream_id))?;
             let changed = home.automatic_failover != enabled;
@@ -231,17 +238,18 @@ pub(super) fn start_journalled_term(
 /// Applies all changes or none. Deleted streams are ignored.
 fn move_together(
     catalog: &mut Catalog,
-    moves: v1::CatalogMoveTogether,
+    moves: &v1::CatalogMoveTogether,
     now: Timestamp,
 ) -> Result<bool, CatalogError> {
     let revision_of = |stream| catalog.homes.get(StreamId(stream)).map(|home| home.revision);
     let (mut changed_catalog, mut changed) = (catalog.clone(), false);
-    for begin in moves.begin.into_iter().filter(|begin| revision_of(begin.stream_id).is_some()) {
+    for &begin in moves.begin.iter().filter(|begin| revision_of(begin.stream_id).is_some()) {
         if begin.revision.is_some() && begin.revision != revision_of(begin.stream_id) {
             return Ok(false);
         }
         changed |= begin_home_move(&mut changed_catalog, begin)?;
     }
+    force_coupled_moves(&mut changed_catalog, &moves.begin);
     for end in moves.end.iter().filter(|end| revision_of(end.stream_id).is_some()) {
         changed = catalog.domain_of_home_stream(StreamId(end.stream_id)).is_none()
             && end_home_move(&mut changed_catalog, end, now)?;
@@ -259,6 +267,24 @@ fn move_together(
     }
     *catalog = changed_catalog;
     Ok(changed)
+}
+
+/// Extends the forced moves in `begun` to the coupled streams, which would otherwise keep parts of excluded commits.
+fn force_coupled_moves(catalog: &mut Catalog, begun: &[v1::CatalogBeginMove]) {
+    let mut streams_by_target: BTreeMap<u32, BTreeSet<StreamId>> = BTreeMap::new();
+    for begin in begun.iter().filter(|begin| begin.forced) {
+        streams_by_target.entry(begin.region).or_default().insert(StreamId(begin.stream_id));
+    }
+    for (region, streams) in streams_by_target {
+        for stream in catalog.homes.coupled_streams(&streams) {
+            if catalog.domain_of_home_stream(stream).is_none() {
+                let begin =
+                    v1::CatalogBeginMove { stream_id: stream.0, region, forced: true, revision: None };
+                // A stream that the target does not store must not block the failover of the others.
+                let _ = begin_home_move(catalog, begin);
+            }
+        }
+    }
 }
 
 /// Invalidates the cuts that are being found for a tenant, because they may keep a commit that has just been excluded.

@@ -1,5 +1,7 @@
 //! Decides the outcome of the transactions that a move has cut (docs/internals/transactions.md).
 
+use std::collections::BTreeSet;
+
 use meridian_types::home::{Segment, SegmentKind};
 use meridian_types::{Lane, Offset, Origin, ProducerId, StreamId, TenantId};
 use meridian_wire::v1::{CatalogRevokedCommit, CatalogTransactionCut, CommitId, LaneCommits};
@@ -24,6 +26,32 @@ impl StreamHomes {
     /// Whether the commits to a stream are recorded in the commit journal.
     pub fn has_journal(&self, stream: StreamId) -> bool {
         self.transaction_cuts.contains_key(&stream)
+    }
+
+    /// Identifies the set of streams that share transactions with `stream`, directly or through other streams.
+    pub fn coupled_set(&self, stream: StreamId) -> StreamId {
+        self.transaction_cuts.get(&stream).and_then(|history| history.coupled_set).map_or(stream, StreamId)
+    }
+
+    /// Returns the other streams that are coupled with one of `streams`, and have the same home as that one.
+    pub fn coupled_streams(&self, streams: &BTreeSet<StreamId>) -> Vec<StreamId> {
+        let key = |stream: &StreamId| Some((self.coupled_set(*stream), self.get(*stream)?.origin));
+        let keys: BTreeSet<_> = streams.iter().filter_map(key).collect();
+        let others = self.transaction_cuts.keys().copied().filter(|stream| !streams.contains(stream));
+        others.filter(|stream| key(stream).is_some_and(|key| keys.contains(&key))).collect()
+    }
+
+    /// Merges the streams' coupled sets. Returns whether they differed.
+    pub(super) fn couple_streams(&mut self, stream_ids: &[u64]) -> bool {
+        let sets: BTreeSet<StreamId> = stream_ids.iter().map(|id| self.coupled_set(StreamId(*id))).collect();
+        let mut members: Vec<StreamId> = self.transaction_cuts.keys().copied().collect();
+        members.retain(|stream| sets.len() > 1 && sets.contains(&self.coupled_set(*stream)));
+        for stream in &members {
+            if let Some(history) = self.transaction_cuts.get_mut(stream) {
+                history.coupled_set = sets.first().map(|set| set.0);
+            }
+        }
+        !members.is_empty()
     }
 
     /// Iterates over the cuts of a stream's forced moves from `origin`, oldest first.
@@ -82,7 +110,9 @@ impl StreamHomes {
                     CutOutcome::AsMarked
                 }
             }
-            Some(cut) if offset.0 >= cut.stable => CutOutcome::Excluded,
+            Some(cut) if offset.0 >= *cut.open_starts.get(&producer.0).unwrap_or(&cut.stable) => {
+                CutOutcome::Excluded
+            }
             _ => {
                 match self.cut_lanes.transaction(lane, producer, offset).filter(|(_, end)| stored_end >= *end)
                 {
@@ -156,7 +186,16 @@ mod tests {
         Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
 
     fn homes() -> StreamHomes {
-        let lanes = [(0, LaneCommits { stable: 3, producer_ends: [(7, 6)].into(), end: 9 })].into();
+        let lanes = [(
+            0,
+            LaneCommits {
+                stable: 3,
+                producer_ends: [(7, 6)].into(),
+                end: 9,
+                open_starts: [(6, 1), (7, 0)].into(),
+            },
+        )]
+        .into();
         let cut = CatalogTransactionCut {
             origin: Some(LANE.origin.into()),
             term: 2,
@@ -183,6 +222,16 @@ mod tests {
             [CommittedIfOpen, AsMarked, Excluded]
         );
         assert_eq!([8, 9, 10].map(|end| homes().decided_end(LANE, Offset(end)).0), [0, 9, 9]);
+    }
+
+    #[test]
+    fn transaction_from_before_the_journal_is_excluded_alone() {
+        let outcome =
+            |(producer, offset)| homes().cut_outcome(LANE, ProducerId(producer), Offset(offset), Offset(9));
+        assert_eq!(
+            [(6, 0), (6, 1), (8, 2), (7, 0)].map(outcome),
+            [AsMarked, Excluded, AsMarked, CommittedIfOpen]
+        );
     }
 
     #[test]

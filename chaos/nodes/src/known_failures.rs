@@ -19,13 +19,6 @@ struct KnownFailure {
 /// `--survive region` excludes these, unless the plan switches it off.
 const FAILOVER: &[KnownFailure] = &[
     KnownFailure {
-        name: "a region whose catalog lags behind its mirrors shows events at other Kafka offsets",
-        invariants: &[ReadersAgree],
-        trigger: |_, failure| {
-            failure.follows(ForcedMove) && failure.violation.detail.contains("at other offsets")
-        },
-    },
-    KnownFailure {
         name: "a retry across a forced move is delivered twice if it changed partition or was deleted",
         invariants: &[RetriesAreStoredOnce],
         trigger: |plan, failure| {
@@ -83,8 +76,8 @@ mod tests {
 
     #[test]
     fn a_forced_move_excuses_nothing_in_a_surviving_plan() {
-        let mut failure = Failure::from(ReadersAgree.violated("the same entries at other offsets"));
-        failure.circumstances.insert(ForcedMove);
+        let mut failure = Failure::from(InputIsProcessedOnce.violated("a request was settled twice"));
+        failure.circumstances.extend([ForcedMove, ConsumersChangedRegion]);
         for survives in [false, true] {
             assert_eq!(matching(&Plan { survives, ..Plan::from_seed(0) }, &failure).is_empty(), survives);
         }

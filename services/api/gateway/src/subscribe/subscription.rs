@@ -678,8 +678,12 @@ impl Subscription {
                         return result.err().unwrap_or_else(|| no_quorum_error_for(&self.gateway, self.stream).into());
                     }
                     self.resume_after_skipped_transactions();
-                    if self.reported_stalled_transactions != self.stalled_transactions() {
-                        let cursor_mark = self.build_mark();
+                    let warning = self.order_state.as_mut().and_then(|state| state.unsent_warning.take());
+                    if warning.is_some() || self.reported_stalled_transactions != self.stalled_transactions() {
+                        let mut cursor_mark = self.build_mark();
+                        if let ResponseKind::Mark(mark) = &mut cursor_mark {
+                            mark.warning = warning.unwrap_or_default();
+                        }
                         if let Err(reason) = self.send(out, cursor_mark).await {
                             return reason;
                         }

@@ -528,6 +528,9 @@ impl Consumer {
             Some(Response::Mark(mark)) => {
                 self.position.on_mark(&parse_cursor(&mark.cursor)?)?;
                 self.stall_reporter.report(mark.stalled);
+                if !mark.warning.is_empty() {
+                    tracing::warn!("{}", mark.warning);
+                }
                 let cursor = self.position.cursor().cloned();
                 Ok(cursor.map(|cursor| ReceivedItem::Mark(Mark { cursor, caught_up: mark.caught_up })))
             }

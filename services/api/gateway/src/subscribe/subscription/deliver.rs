@@ -481,7 +481,7 @@ impl Subscription {
                 () = out.sender.closed() => return Err(CloseReason::Disconnected),
                 () = tokio::time::sleep_until(self.next_keepalive_at()) => {
                     let cursor = self.plan.cursor().to_bytes().into();
-                    let mark = v1::Mark { cursor, caught_up: false, stalled: self.reported_stalled_transactions.clone() };
+                    let mark = v1::Mark { cursor, caught_up: false, stalled: self.reported_stalled_transactions.clone(), warning: String::new() };
                     self.send_keepalive(out, ResponseKind::Mark(mark));
                 }
             }
@@ -504,6 +504,7 @@ impl Subscription {
             cursor,
             caught_up,
             stalled: self.reported_stalled_transactions.clone(),
+            warning: String::new(),
         })
     }
 

@@ -86,6 +86,7 @@ pub(super) async fn find_domain_cut(
     let replicas = wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards).await).await;
     let mut streams = cut_streams(admin, catalog, domain, &origins, &replicas).await?;
     if domain.has_started() && !domain.is_in_sync() && catalog.origin_has_ended(domain.home) {
+        add_idle_streams(&mut streams, catalog.home_streams_of_domain(domain.tenant).map(|(row, _)| row.id));
         Box::pin(cut_lost_commits(admin, catalog, (domain.tenant, domain.home), &replicas, &mut streams))
             .await?;
     }
@@ -171,12 +172,17 @@ async fn cut_streams(
             add_grown_lanes(&mut cuts, home, stored_ends);
         }
     }
-    let to_wire = |ends: Cursor| v1::CatalogEndMove {
-        stream_id: ends.stream.0,
-        ends: ends.to_bytes().into(),
-        ..Default::default()
-    };
-    Ok(cuts.into_values().map(to_wire).collect())
+    Ok(cuts.values().map(cut_to_wire).collect())
+}
+
+fn cut_to_wire(ends: &Cursor) -> v1::CatalogEndMove {
+    v1::CatalogEndMove { stream_id: ends.stream.0, ends: ends.to_bytes().into(), ..Default::default() }
+}
+
+/// Adds the streams that `cuts` omits. A lost home's commits may have read them, or written events that were lost.
+fn add_idle_streams(cuts: &mut Vec<v1::CatalogEndMove>, streams: impl Iterator<Item = StreamId>) {
+    let grown: BTreeSet<u64> = cuts.iter().map(|cut| cut.stream_id).collect();
+    cuts.extend(streams.filter(|id| !grown.contains(&id.0)).map(|id| cut_to_wire(&Cursor::start(id))));
 }
 
 /// Groups streams, each given with its partition count, so that one query can read a group.
@@ -210,6 +216,13 @@ mod tests {
     use meridian_types::{Offset, Partition};
 
     use super::*;
+
+    #[test]
+    fn cut_of_a_lost_home_names_each_stream_once() {
+        let mut cuts = vec![cut_to_wire(&Cursor::start(StreamId(2)))];
+        add_idle_streams(&mut cuts, (1..=3).map(StreamId));
+        assert_eq!(Vec::from_iter(cuts.iter().map(|cut| cut.stream_id)), [2, 1, 3]);
+    }
 
     #[test]
     fn ten_thousand_streams_take_ten_queries() {

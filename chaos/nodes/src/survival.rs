@@ -48,7 +48,9 @@ pub async fn is_only_copy(cluster: &Cluster, region: &str, observer: &str) -> bo
             sleep(STATUS_POLL_INTERVAL).await;
             let Some(statuses) = statuses(&admin).await else { continue };
             if cluster.plan.regions == 2
-                && statuses.iter().any(|status| status.home == region && !status.in_sync)
+                && statuses
+                    .iter()
+                    .any(|status| status.home == region && !status.in_sync && !status.awaits_majority)
             {
                 return true;
             }

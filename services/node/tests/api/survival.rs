@@ -54,7 +54,12 @@ fn assert_refused<T: Debug>(result: Result<T, SdkError>, expected: &str) {
 }
 
 async fn wait_for_status(node: &TestNode, home: &str, moving_to: &str, in_sync: bool) {
-    let expected = Some(v1::SurvivalStatus { home: home.into(), moving_to: moving_to.into(), in_sync });
+    let (home, moving_to) = (home.to_owned(), moving_to.to_owned());
+    wait_until_listed(node, v1::SurvivalStatus { home, moving_to, in_sync, awaits_majority: false }).await;
+}
+
+async fn wait_until_listed(node: &TestNode, status: v1::SurvivalStatus) {
+    let expected = Some(status);
     let admin = admin(node);
     wait_until(&format!("{expected:?}"), async || {
         let tenants = Box::pin(admin.list_tenants()).await.unwrap();
@@ -255,7 +260,8 @@ async fn tenant_without_a_majority_is_out_of_sync() {
     set(&nodes[0], survival_request("us")).await.unwrap();
     stop(&mut nodes[1]).await;
     stop(&mut nodes[2]).await;
-    wait_for_status(&nodes[0], "us", "", false).await;
+    let status = v1::SurvivalStatus { home: "us".into(), awaits_majority: true, ..Default::default() };
+    wait_until_listed(&nodes[0], status).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

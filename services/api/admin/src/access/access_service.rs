@@ -250,7 +250,11 @@ impl AccessApi {
             survival: state.homes().domain(row.id).map(|domain| survival_to_wire(&state, domain)),
             survival_status: state.homes().domain(row.id).map(|domain| {
                 let status = survival_status(&state, domain);
-                v1::SurvivalStatus { in_sync: status.in_sync && has_majority, ..status }
+                v1::SurvivalStatus {
+                    in_sync: status.in_sync && has_majority,
+                    awaits_majority: status.in_sync && !has_majority,
+                    ..status
+                }
             }),
         });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());

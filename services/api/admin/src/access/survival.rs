@@ -54,6 +54,7 @@ pub(crate) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1:
         in_sync: domain.is_in_sync()
             && survives_region_loss(catalog)
             && can_ordered_streams_fail_over(catalog, domain.tenant),
+        awaits_majority: false,
     }
 }
 

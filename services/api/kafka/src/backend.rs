@@ -165,8 +165,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::ready(Ok(Cursor::start(lane.stream)))
     }
 
-    /// Whether no other node can know of a later move of the home of a topic's lane.
-    fn knows_latest_move(&self, _lane: Lane) -> impl Future<Output = bool> + Send {
+    /// Whether an offset past the end of `extent` is also invalid on nodes that know of a later move of the home.
+    fn is_invalid_everywhere(
+        &self,
+        _extent: LaneOffsets,
+        _offset: Offset,
+    ) -> impl Future<Output = bool> + Send {
         std::future::ready(true)
     }
 
@@ -449,6 +453,8 @@ pub struct LaneOffsets {
     pub offset_at_time: Option<Offset>,
     /// Total size of the batches that this region retains.
     pub retained_bytes: u64,
+    /// Whether the end may lie past the cut of a planned move, at offsets that the new home reuses.
+    pub is_end_provisional: bool,
 }
 
 /// A request to read part of a lane.

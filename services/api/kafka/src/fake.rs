@@ -392,6 +392,7 @@ impl Caller for FakeCaller {
                     end_offset: log.end_offset,
                     stable_offset: log.end_offset,
                     offset_at_time: record_at_time.map(|record| record.offset),
+                    is_end_provisional: false,
                     retained_bytes: log.batches.iter().map(|(_, batch)| batch.len() as u64).sum(),
                 }
             })
@@ -513,6 +514,7 @@ mod tests {
                 end_offset: Offset(3),
                 stable_offset: Offset(3),
                 offset_at_time: Some(Offset(1)),
+                is_end_provisional: false,
                 retained_bytes
             }
         );

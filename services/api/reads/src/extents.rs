@@ -24,6 +24,8 @@ pub struct StoredLaneExtent {
     pub last_stable_offset: Offset,
     /// Set for the home streams of a failover domain.
     pub visibility: Option<LaneVisibility>,
+    /// The home's revision in the shard's last move fence for the stream, or 0.
+    pub fenced_revision: u32,
 }
 
 impl StoredLaneExtent {
@@ -37,6 +39,7 @@ impl StoredLaneExtent {
             offset_at_time: Offset::ZERO,
             last_stable_offset: Offset::ZERO,
             visibility: None,
+            fenced_revision: 0,
         }
     }
 
@@ -200,6 +203,7 @@ pub(crate) fn extent_from_wire(extent: &v1::ReadExtent) -> Result<StoredLaneExte
         start_offset: Offset(extent.start),
         end_offset,
         retained_bytes: extent.bytes,
+        fenced_revision: extent.fenced_revision,
         offset_at_time: extent.at.map_or(end_offset, Offset),
         last_stable_offset: extent.stable.map_or(end_offset, Offset),
         visibility: extent.visibility.map(|visibility| LaneVisibility {
@@ -216,6 +220,7 @@ pub fn extents_to_wire(extents: Vec<StoredLaneExtent>) -> Vec<v1::ReadExtent> {
         start: extent.start_offset.0,
         end: extent.end_offset.0,
         bytes: extent.retained_bytes,
+        fenced_revision: extent.fenced_revision,
         at: Some(extent.offset_at_time.0),
         stable: (extent.last_stable_offset < extent.end_offset).then_some(extent.last_stable_offset.0),
         visibility: extent.visibility.map(|visibility| v1::ReadVisibility {

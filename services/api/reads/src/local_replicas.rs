@@ -1,5 +1,6 @@
 //! Reads this node's local replicas on behalf of clients and other nodes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_batch::BatchView;
@@ -7,6 +8,7 @@ use meridian_metadata::catalog::CutOutcome;
 use meridian_shard::ReadError;
 use meridian_storage::FrameKind;
 use meridian_storage::index::TransactionStatus;
+use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
@@ -31,6 +33,17 @@ impl ReadRouter {
         run_blocking(move || {
             let (lanes, catalog, mut extents) =
                 (reader.lanes_of(stream)?, reads.catalog().state(), Vec::new());
+            // Read the fences after the lanes, so that no end is past an unreported fence.
+            let mut fenced_revisions = BTreeMap::new();
+            if catalog.homes().get(stream).is_some() {
+                let prefix = BarrierRowKind::MoveFence.stream_prefix(stream);
+                for &shard in &shards {
+                    let rows = reader.state_rows(shard, &prefix, None, usize::MAX)?;
+                    if let Some((_, revision)) = rows.last().and_then(|row| parse_barrier_key(&row.key)) {
+                        fenced_revisions.insert(shard, revision);
+                    }
+                }
+            }
             for (lane, state) in lanes {
                 if !shards.contains(&state.shard) || lane.partition == ORDER_PARTITION {
                     continue;
@@ -61,6 +74,7 @@ impl ReadRouter {
                     offset_at_time,
                     last_stable_offset,
                     visibility: lane_visibility(&reads, &catalog, lane, state.end_offset)?,
+                    fenced_revision: fenced_revisions.get(&state.shard).copied().unwrap_or(0),
                 });
             }
             Ok(extents)

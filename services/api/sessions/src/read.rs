@@ -114,6 +114,8 @@ pub struct LaneExtent {
     pub offset_at_time: Option<Offset>,
     /// Size of the batches that this region retains.
     pub retained_bytes: u64,
+    /// Whether the end may lie past the cut of a planned move, at offsets that the new home reuses.
+    pub is_end_provisional: bool,
 }
 
 /// A lane's start offset, last stable offset (as in Kafka) and end offset, or the error from looking them up.
@@ -573,6 +575,7 @@ async fn current_lane_extents(
     } else {
         MissingOlderEvents::default()
     };
+    let home_revision = state.homes().get(stream_row.id).map_or(0, |home| home.revision);
     let resolved_extents = futures::stream::iter(extents).map(
         |(
             lane,
@@ -582,6 +585,7 @@ async fn current_lane_extents(
                 offset_at_time,
                 last_stable_offset,
                 retained_bytes,
+                fenced_revision,
                 ..
             },
         )| async move {
@@ -605,6 +609,7 @@ async fn current_lane_extents(
                 stable_offset: last_stable_offset.max(readable_start),
                 offset_at_time,
                 retained_bytes,
+                is_end_provisional: fenced_revision > 0 && u64::from(fenced_revision) >= home_revision,
             })
         },
     );

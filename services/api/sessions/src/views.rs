@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_batch::{BatchView, is_after_home_revision};
+use meridian_metadata::catalog::{FeatureLevel, survives_region_loss};
 use meridian_order::Cut;
 use meridian_sequencer::{OffsetBounds, StreamOrder};
 use meridian_types::home::{HOLE_LENGTH, StreamHome};
@@ -58,6 +59,17 @@ impl ProtocolSession {
             }
         }
         Ok(order)
+    }
+
+    /// Whether no node can have served `offset`, which is past `end` in the home region. `end` must not be provisional.
+    /// Unlike [`ProtocolSession::confirm_view`], this needs no majority.
+    pub fn is_offset_unused(&self, view: Lane, end: Offset, offset: Offset) -> bool {
+        let catalog = self.0.read_call.gateway().catalog().state();
+        let Ok(Some(home)) = self.home_if_home_stream(view) else { return false };
+        // Moves leave neither a fence nor a hole below this level, or in a failover domain, which needs a larger cluster.
+        catalog.has_feature_level(FeatureLevel::V0_4)
+            && !survives_region_loss(&catalog)
+            && home.needs_fence_to_reach(view.partition, end, offset)
     }
 
     /// If `lane` is the view of a home stream, confirms with the catalog's leader that the home has not moved.
@@ -263,6 +275,7 @@ async fn view_extents(
             stable_offset: stable,
             offset_at_time: at_time.map(|offset| offset.max(start_offset)).filter(|offset| *offset < end),
             retained_bytes: lanes.iter().map(|stored| stored.retained_bytes).sum(),
+            is_end_provisional: lanes.iter().any(|stored| stored.is_end_provisional),
         });
     }
     Ok(views)

@@ -312,6 +312,16 @@ impl StreamHome {
         })
     }
 
+    /// Whether later moves can give `offset` to another lane's event only after the home's lane, which ends at stream
+    /// offset `end`, has reported a move fence. An empty lane reports none, and late events need not follow a hole.
+    pub fn needs_fence_to_reach(&self, partition: Partition, end: Offset, offset: Offset) -> bool {
+        let start = self.find_span_or_last(partition, |_| false).stream_start;
+        self.pending_move.is_none()
+            && (self.segments.is_empty() || self.segments.iter().any(Segment::is_hole))
+            && start < end
+            && offset < start.plus(HOLE_LENGTH)
+    }
+
     /// Starts a move, or replaces the one in progress.
     pub fn begin_move(&mut self, pending_move: Move) {
         self.pending_move = Some(pending_move);
@@ -410,6 +420,14 @@ mod tests {
         assert!(home.was_moved_by_force());
         move_home(&mut home, US, false, &cursor(13, 5));
         home
+    }
+
+    #[test]
+    fn offsets_past_a_possible_hole_need_no_fence() {
+        let home = StreamHome::new(US, false);
+        let needs_fence = |end, offset| home.needs_fence_to_reach(P0, Offset(end), Offset(offset));
+        assert!(needs_fence(3, 5) && !needs_fence(0, 5) && !needs_fence(3, HOLE_LENGTH));
+        assert!(!home_after_failback().needs_fence_to_reach(P0, Offset(30), Offset(31)));
     }
 
     #[test]

@@ -305,6 +305,7 @@ impl Caller for AuthenticatedNodeBackend {
                      stable_offset,
                      offset_at_time,
                      retained_bytes,
+                     is_end_provisional,
                  }| LaneOffsets {
                     lane,
                     start_offset,
@@ -312,6 +313,7 @@ impl Caller for AuthenticatedNodeBackend {
                     stable_offset,
                     offset_at_time,
                     retained_bytes,
+                    is_end_provisional,
                 },
             )
             .collect())
@@ -325,8 +327,9 @@ impl Caller for AuthenticatedNodeBackend {
         Box::pin(self.session.producers(lane)).await
     }
 
-    async fn knows_latest_move(&self, lane: Lane) -> bool {
-        self.session.confirm_view(lane).await.is_ok()
+    async fn is_invalid_everywhere(&self, extent: LaneOffsets, offset: Offset) -> bool {
+        (!extent.is_end_provisional && self.session.is_offset_unused(extent.lane, extent.end_offset, offset))
+            || self.session.confirm_view(extent.lane).await.is_ok()
     }
 
     async fn cursor_at(&self, lane: Lane, offset: Offset) -> Result<Cursor, ApiError> {

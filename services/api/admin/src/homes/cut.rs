@@ -309,6 +309,7 @@ mod tests {
             offset_at_time: Offset(9),
             last_stable_offset: Offset(4),
             visibility: None,
+            fenced_revision: 0,
         }];
         let home = StreamHome::new(lane.origin, false);
         let cut = |is_forced| {

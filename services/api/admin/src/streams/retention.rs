@@ -428,6 +428,7 @@ mod tests {
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
             visibility: None,
+            fenced_revision: 0,
         }
     }
 

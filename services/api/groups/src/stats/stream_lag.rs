@@ -294,6 +294,7 @@ mod tests {
             offset_at_time: Offset(now.1),
             last_stable_offset: Offset(now.0),
             visibility: None,
+            fenced_revision: 0,
         };
         NextDeliverableEvent {
             offset: Offset(offset),

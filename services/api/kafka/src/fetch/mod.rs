@@ -216,8 +216,9 @@ async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCol
         let extents = caller.lane_offsets(past_end.topic.stream(), None).await;
         let ends_before_offset =
             |extent: &LaneOffsets| extent.lane == past_end.lane && extent.end_offset < past_end.fetch_offset;
-        if extents.is_ok_and(|extents| extents.iter().any(ends_before_offset))
-            && caller.knows_latest_move(past_end.lane).await
+        let extent = extents.unwrap_or_default().into_iter().find(ends_before_offset);
+        if let Some(extent) = extent
+            && caller.is_invalid_everywhere(extent, past_end.fetch_offset).await
         {
             collector.reject_offset(&past_end);
         }

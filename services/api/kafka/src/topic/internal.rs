@@ -68,6 +68,7 @@ pub(crate) async fn lane_offsets<C: Caller>(
         stable_offset: Offset::ZERO,
         offset_at_time: None,
         retained_bytes: 0,
+        is_end_provisional: false,
     }])
 }
 

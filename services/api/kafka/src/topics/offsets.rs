@@ -180,6 +180,7 @@ async fn find_offset<C: Caller>(
 ) -> Result<(i64, i64), ResponseError> {
     let extent = extent?;
     let found_event = match requested_timestamp {
+        LATEST_TIMESTAMP if extent.is_end_provisional => return Err(ResponseError::NotLeaderOrFollower),
         LATEST_TIMESTAMP => return Ok((extent.end_offset.0.cast_signed(), -1)),
         EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => {
             return Ok((extent.start_offset.0.cast_signed(), -1));
@@ -361,6 +362,7 @@ mod tests {
             stable_offset: Offset(9),
             offset_at_time: None,
             retained_bytes: 0,
+            is_end_provisional: false,
         }]);
         let query_epoch_end = |epoch, current_epoch| {
             let requested = OffsetForLeaderPartition::default()

@@ -198,6 +198,7 @@ mod tests {
                 stable_offset: end_offset,
                 offset_at_time: None,
                 retained_bytes: 0,
+                is_end_provisional: false,
             };
             let found_event = max_timestamp_event(&backend.caller(), extent).await.unwrap();
             assert_eq!(

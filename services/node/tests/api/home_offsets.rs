@@ -24,9 +24,9 @@ async fn wait_for_term(nodes: &[TestNode], term: u32) {
     }
 }
 
-async fn start_with_home_in_us() -> Vec<TestNode> {
+async fn start_with_home_in(region: &str) -> Vec<TestNode> {
     let nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
-    let home = Some(v1::HomeSettings { region: "us".into(), ..Default::default() });
+    let home = Some(v1::HomeSettings { region: region.into(), ..Default::default() });
     let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
     let request = v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
     nodes[1].streams().create_stream(request).await.unwrap();
@@ -37,7 +37,7 @@ async fn start_with_home_in_us() -> Vec<TestNode> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fenced_lane_has_no_end_offset_until_the_move_ends() {
     simulate!();
-    let nodes = start_with_home_in_us().await;
+    let nodes = start_with_home_in("us").await;
     let (us, eu) = (&nodes[0], &nodes[1]);
     let mut kafka = KafkaClient::connect(us).await;
     pause(eu).await;
@@ -60,20 +60,20 @@ async fn fenced_lane_has_no_end_offset_until_the_move_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn home_rejects_an_offset_past_the_end_without_the_other_region() {
+async fn home_rejects_an_offset_past_the_end_without_a_majority() {
     simulate!();
-    let mut nodes = start_with_home_in_us().await;
-    let mut kafka = KafkaClient::connect(&nodes[0]).await;
-    nodes[0].publish_values(STREAM, 0, &["only"]).await;
-    nodes[1].request_stop();
-    nodes[1].wait_stopped().await;
+    let mut nodes = start_with_home_in("eu").await;
+    let mut kafka = KafkaClient::connect(&nodes[1]).await;
+    nodes[1].publish_values(STREAM, 0, &["only"]).await;
+    nodes[0].request_stop();
+    nodes[0].wait_stopped().await;
     assert_eq!(kafka.fetch(STREAM, 5).await, Err(ResponseError::OffsetOutOfRange));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_past_a_forced_cut_skips_no_event() {
     simulate!();
-    let nodes = start_with_home_in_us().await;
+    let nodes = start_with_home_in("us").await;
     let (us, eu) = (&nodes[0], &nodes[1]);
     let mut kafka = KafkaClient::connect(eu).await;
     us.publish_values(STREAM, 0, &["mirrored"]).await;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use meridian_coordination::commit_journal::{PendingCommit, Verdict, written_parts};
@@ -9,7 +10,9 @@ use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::{TransactionKey, TransactionTable, positions_to_part};
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::publish::durability::FramePosition;
-use meridian_metadata::catalog::{Catalog, CatalogChange, HomeChange, regions_of_shard};
+use meridian_metadata::catalog::{
+    Catalog, CatalogChange, HomeChange, regions_of_shard, survives_region_loss,
+};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Origin, Partition, Seq, ShardId, StreamId, TenantId};
@@ -24,6 +27,8 @@ use crate::manager::GroupManager;
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
 
+const COUPLING_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Returns the highest `min_regions` of the streams.
 pub(super) fn required_regions(catalog: &Catalog, streams: impl Iterator<Item = u64>) -> u32 {
     streams
@@ -33,41 +38,74 @@ pub(super) fn required_regions(catalog: &Catalog, streams: impl Iterator<Item = 
         .unwrap_or(1)
 }
 
-/// Whether a stream's home has left `origin`, or is leaving it.
+/// Whether a stream's home has left `origin`, or is leaving it, in a cluster that can force a move without `origin`.
+/// In any other, nothing could release a commit that waits for a failed region.
 pub(super) fn has_left(catalog: &Catalog, origin: Origin, stream: u64) -> bool {
     catalog.homes().get(StreamId(stream)).is_some_and(|home| {
         home.origin != origin
             || home.pending_move.is_some_and(|pending_move| pending_move.to != origin.region)
+    }) && survives_region_loss(catalog)
+}
+
+/// Returns the home streams of a commit, if a forced move could cut only some of them. A commit that waits for other
+/// regions is safe, because it has no markers while a cut can exclude it.
+fn uncoupled_streams(catalog: &Catalog, written: impl Iterator<Item = u64>) -> Option<BTreeSet<u64>> {
+    let homes = catalog.homes();
+    let ids: BTreeSet<u64> = written
+        .filter(|id| homes.has_journal(StreamId(*id)) && catalog.domain_of(StreamId(*id)).is_none())
+        .collect();
+    let sets: BTreeSet<StreamId> = ids.iter().map(|id| homes.coupled_set(StreamId(*id))).collect();
+    (sets.len() > 1 && required_regions(catalog, ids.iter().copied()) <= 1).then_some(ids)
+}
+
+fn first_pending_coupling(
+    catalog: &Catalog,
+    table: &Mutex<TransactionTable>,
+    tenant: TenantId,
+) -> Option<BTreeSet<u64>> {
+    table.lock().journal(tenant).pending().find_map(|commit| {
+        uncoupled_streams(catalog, written_parts(&commit.record).map(|part| part.stream_id))
     })
 }
 
-/// Couples a transaction's home streams, so that no forced move cuts only some of them. A commit that waits for other
-/// regions does not need this, because it has no markers while a cut can exclude it.
-///
-/// # Errors
-/// NOT_READY until this node's catalog shows the coupling, and therefore any move that began before it.
+async fn propose_coupling(manager: &GroupManager, streams: BTreeSet<u64>) -> bool {
+    let change =
+        HomeChange::CoupleStreams(v1::CatalogCoupleStreams { stream_ids: streams.into_iter().collect() });
+    Box::pin(manager.gateway().propose_change(CatalogChange::from_home_change(change))).await.is_ok()
+}
+
+/// Tries to couple a transaction's home streams before it commits. A region must be able to commit without the catalog,
+/// so after one failure this is left to [`couple_pending_commits`].
 pub(super) async fn couple_streams(
     manager: &GroupManager,
+    table: &Mutex<TransactionTable>,
+    tenant: TenantId,
     transaction: &v1::StoredTransaction,
-) -> Result<(), ApiError> {
+) {
     let catalog = manager.catalog().state();
-    let mut stream_ids: Vec<u64> = transaction.lanes.iter().map(|lane| lane.stream_id).collect();
-    stream_ids.dedup();
-    stream_ids.retain(|id| catalog.homes().has_journal(StreamId(*id)));
-    let are_coupled = |catalog: &Catalog| {
-        let set_of = |id: u64| catalog.homes().coupled_set(StreamId(id));
-        stream_ids.iter().all(|id| set_of(*id) == set_of(stream_ids[0]))
-    };
-    if are_coupled(&catalog) || required_regions(&catalog, stream_ids.iter().copied()) > 1 {
-        return Ok(());
+    let streams = uncoupled_streams(&catalog, transaction.lanes.iter().map(|lane| lane.stream_id));
+    if let Some(streams) = streams
+        && first_pending_coupling(&catalog, table, tenant).is_none()
+    {
+        let _ = tokio::time::timeout(COUPLING_TIMEOUT, propose_coupling(manager, streams)).await;
     }
-    let change = HomeChange::CoupleStreams(v1::CatalogCoupleStreams { stream_ids: stream_ids.clone() });
-    let result = manager.gateway().propose_change(CatalogChange::from_home_change(change)).await;
-    if result.is_ok() && are_coupled(&manager.catalog().state()) {
-        return Ok(());
+}
+
+/// Couples the streams of the commits that were decided while the catalog was unavailable.
+pub(super) async fn couple_pending_commits(
+    manager: &GroupManager,
+    table: &Mutex<TransactionTable>,
+    tenant: TenantId,
+) {
+    loop {
+        let Some(streams) = first_pending_coupling(&manager.catalog().state(), table, tenant) else { return };
+        // The barrier keeps proposals from piling up in the log of a leader that has no majority.
+        if manager.catalog().read_barrier(COUPLING_TIMEOUT).await.is_err()
+            || !propose_coupling(manager, streams).await
+        {
+            return;
+        }
     }
-    let message = "the first commit to this combination of home streams needs the catalog, which is unavailable; repeat the commit";
-    Err(ApiError::new(Reason::NotReady, message))
 }
 
 /// Whether a forced move has excluded a record of `origin` from any of its streams.

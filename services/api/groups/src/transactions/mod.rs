@@ -152,7 +152,7 @@ impl GroupManager {
         if let Some(open) = committed.as_ref().filter(|stored| stored.state() == State::Open) {
             if role == Role::Regional {
                 self.check_may_commit(&catalog, open)?;
-                Box::pin(couple_streams(self, open)).await?;
+                Box::pin(couple_streams(self, transactions, tenant, open)).await;
                 check_not_aborted_by_home_move(&self.catalog().state(), open)?;
             } else {
                 open.lanes

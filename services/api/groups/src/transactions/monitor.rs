@@ -16,7 +16,7 @@ use v1::transaction_request::{Ask, Lingering};
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
 use super::adoption::follow_domain;
-use super::journal::{has_left, look_up_log_ends, required_regions, settle_commits};
+use super::journal::{couple_pending_commits, has_left, look_up_log_ends, required_regions, settle_commits};
 use super::markers::write_missing_markers;
 use super::role::Role;
 use crate::manager::GroupManager;
@@ -130,6 +130,7 @@ impl GroupManager {
                 });
                 for tenant in tenants {
                     tasks.push(async move {
+                        Box::pin(couple_pending_commits(self, table, tenant)).await;
                         look_up_log_ends(self, coordinator, table, tenant).await;
                         settle_commits(self, coordinator, table, tenant).await;
                     });

@@ -272,14 +272,14 @@ fn move_together(
 /// Extends the forced moves in `begun` to the coupled streams, which would otherwise keep parts of excluded commits.
 fn force_coupled_moves(catalog: &mut Catalog, begun: &[v1::CatalogBeginMove]) {
     let mut streams_by_target: BTreeMap<u32, BTreeSet<StreamId>> = BTreeMap::new();
-    for begin in begun.iter().filter(|begin| begin.forced) {
+    for begin in begun.iter().filter(|begin| begin.forced && !begin.alone) {
         streams_by_target.entry(begin.region).or_default().insert(StreamId(begin.stream_id));
     }
     for (region, streams) in streams_by_target {
         for stream in catalog.homes.coupled_streams(&streams) {
             if catalog.domain_of_home_stream(stream).is_none() {
                 let begin =
-                    v1::CatalogBeginMove { stream_id: stream.0, region, forced: true, revision: None };
+                    v1::CatalogBeginMove { stream_id: stream.0, region, forced: true, ..Default::default() };
                 // A stream that the target does not store must not block the failover of the others.
                 let _ = begin_home_move(catalog, begin);
             }

@@ -60,7 +60,8 @@ fn change(catalog: &mut Catalog, change: HomeChange) -> Result<bool, String> {
 }
 
 fn begin(catalog: &mut Catalog, stream: StreamId, to: RegionId, forced: bool) -> Result<bool, String> {
-    let begin = v1::CatalogBeginMove { stream_id: stream.0, region: to.0.into(), forced, revision: None };
+    let begin =
+        v1::CatalogBeginMove { stream_id: stream.0, region: to.0.into(), forced, ..Default::default() };
     change(catalog, HomeChange::BeginMove(begin))
 }
 
@@ -175,6 +176,7 @@ fn homes_move_together_or_not_at_all_and_their_cuts_survive_a_snapshot() {
                 region: to.0.into(),
                 forced: true,
                 revision: Some(revision),
+                alone: false,
             });
         HomeChange::MoveTogether(v1::CatalogMoveTogether { begin: moves.to_vec(), end: Vec::new() })
     };
@@ -236,6 +238,15 @@ fn forced_move_takes_coupled_streams_along() {
     begin(&mut catalog, streams[3], UK, false).unwrap();
     assert_eq!(targets(&catalog), [None, None, None, Some(UK), None]);
     assert!(end(&mut catalog, streams[3], 1, Some(5)));
+    let alone = v1::CatalogBeginMove {
+        stream_id: streams[0].0,
+        region: EU.0.into(),
+        forced: true,
+        revision: None,
+        alone: true,
+    };
+    change(&mut catalog, HomeChange::BeginMove(alone)).unwrap();
+    assert_eq!(targets(&catalog), [Some(EU), None, None, None, None]);
     begin(&mut catalog, streams[2], EU, true).unwrap();
     assert_eq!(targets(&catalog), [Some(EU), Some(EU), Some(EU), None, None]);
 }

@@ -52,8 +52,8 @@ pub(super) fn regional_groups(
 }
 
 /// Returns the open transactions of `region` that wrote to `streams`, or all of them. Except in a dry run, first waits
-/// briefly for them to end, and ignores those that begin meanwhile. It then aborts those that wrote to a stream whose home
-/// has left, because the readers in the new home would depend on `region` to end them.
+/// briefly for them to end, and ignores those that begin meanwhile. It then aborts those with offsets that wrote to a stream
+/// whose home has left, because the readers in the new home would depend on `region` to end them.
 pub(super) async fn open_transactions(
     admin: &Admin,
     region: &RegionRow,
@@ -66,7 +66,8 @@ pub(super) async fn open_transactions(
         if Instant::now() >= deadline {
             let (catalog, mut aborts) = (admin.catalog().state(), Vec::new());
             for ((tenant, ..), stored) in &open {
-                if wrote_to_other_home(&catalog, region.id, stored) {
+                // Only a transaction with offsets is sure to be repeated. Another may belong to a completed Flink checkpoint.
+                if !stored.positions.is_empty() && wrote_to_other_home(&catalog, region.id, stored) {
                     aborts.push(request_abort(admin.groups(), region.id, *tenant, stored));
                 }
             }

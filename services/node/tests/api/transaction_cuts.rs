@@ -367,8 +367,14 @@ impl<'a> Producer<'a> {
             .with_transactional_id(self.name.clone())
             .with_producer_id(self.id)
             .with_producer_epoch(self.epoch)
-            .with_group_id(group.clone());
+            .with_group_id(group);
         assert_eq!(self.client.call(3, request).await.error_code, 0);
+        assert_eq!(self.try_offset(offset).await, 0);
+    }
+
+    /// Returns the error code.
+    async fn try_offset(&mut self, offset: i64) -> i16 {
+        let group = GroupId(self.bank.group.clone().into());
         let topic = TxnOffsetCommitRequestTopic::default()
             .with_name(to_topic_name(self.bank.requests))
             .with_partitions(vec![TxnOffsetCommitRequestPartition::default().with_committed_offset(offset)]);
@@ -379,7 +385,7 @@ impl<'a> Producer<'a> {
             .with_group_id(group)
             .with_generation_id(-1)
             .with_topics(vec![topic]);
-        assert_eq!(self.client.call(3, request).await.topics[0].partitions[0].error_code, 0);
+        self.client.call(3, request).await.topics[0].partitions[0].error_code
     }
 
     async fn commit(&mut self) -> Result<(), ResponseError> {
@@ -417,6 +423,26 @@ async fn commits_behind_an_open_transaction_survive() {
     assert_eq!(read_natively(&mut blocked_reader, "3").await, [2, 3]);
     assert!(!slow.commit().await.unwrap_err().is_retriable());
     Box::pin(bank.assert_transfers(bank.eu(), 3, "after the move")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commit_needs_its_group_but_not_the_catalog() {
+    simulate!();
+    let mut bank = Box::pin(Bank::start("us", 1, None)).await;
+    bank.nodes[1].request_stop();
+    bank.nodes[1].wait_stopped().await;
+    Producer::init(&bank, bank.us(), "processor").await.transfer(1).await;
+    bank.nodes[1].restart().await;
+
+    // A transaction that writes to no home stream has no record in the journal.
+    let mut producer = Producer::init(&bank, bank.us(), "processor").await;
+    producer.send_offset(2).await;
+    bank.wait_until_mirrored(bank.us(), Shard::ALL).await;
+    pause(bank.eu()).await;
+    bank.force_failover("us", bank.eu(), 2).await;
+    wait_until("the old region knows that the group has moved", async || producer.try_offset(2).await != 0)
+        .await;
+    assert_eq!(producer.commit().await, Err(ResponseError::PolicyViolation));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

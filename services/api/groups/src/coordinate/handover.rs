@@ -19,6 +19,7 @@ use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument, n
 use crate::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, GroupState};
+use crate::transactions::journal::MOVED_TO_KEY;
 
 fn response(status: Status, handover: Option<v1::GroupHandover>) -> v1::HandOverGroupResponse {
     v1::HandOverGroupResponse { status: status.into(), handover }
@@ -161,7 +162,9 @@ impl GroupRequestContext<'_> {
             let state = self.state()?;
             if let Some(region) = self.remote_active_region_name(&state) {
                 let message = format!("group {} has moved to region {region}", self.id.name);
-                return Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY));
+                return Err(ApiError::new(Reason::NotReady, message)
+                    .with(MOVED_TO_KEY, region)
+                    .retry_after(CLIENT_RETRY_DELAY));
             }
             state.group.as_ref().is_some_and(|group| group.is_global)
         };

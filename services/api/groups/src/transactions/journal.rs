@@ -27,6 +27,8 @@ use crate::manager::GroupManager;
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
 
+/// The error detail that names the region to which a group has moved.
+pub(crate) const MOVED_TO_KEY: &str = "moved_to";
 const COUPLING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the highest `min_regions` of the streams.
@@ -192,6 +194,39 @@ pub(super) async fn send_to_group(
     Box::pin(manager.send_to_coordinator(group, request)).await
 }
 
+fn group_moved_error(group: &GroupId) -> ApiError {
+    let message = format!(
+        "cannot commit the transaction: group {} has moved to another region; abort it, and join the group again",
+        group.name
+    );
+    ApiError::new(Reason::PlacementRefused, message)
+}
+
+/// Rejects a commit without a record if one of its groups has moved, and would therefore ignore the offsets.
+pub(super) async fn check_groups_have_not_moved(
+    manager: &GroupManager,
+    tenant: TenantId,
+    transaction: &v1::StoredTransaction,
+) -> Result<(), ApiError> {
+    let (catalog, mut calls) = (manager.catalog().state(), Vec::new());
+    if transaction.positions.is_empty() || !manager.supports_handovers() || catalog.regions().count() < 2 {
+        return Ok(());
+    }
+    for positions in &transaction.positions {
+        let Some(lane) = positions.lanes.first().and_then(|first| first.lane) else { continue };
+        let group = GroupId { tenant, name: positions.group.clone(), stream: StreamId(lane.stream_id) };
+        if !catalog.is_stream_deleted(group.stream) {
+            calls.push(async move {
+                match manager.call_coordinator(&group, Vec::new(), Ask::ConfirmActive(true)).await {
+                    Err(error) if error.details.contains_key(MOVED_TO_KEY) => Err(group_moved_error(&group)),
+                    result => result.map(drop),
+                }
+            });
+        }
+    }
+    try_join_all(calls).await.map(drop)
+}
+
 async fn describe_positions(
     manager: &GroupManager,
     tenant: TenantId,
@@ -203,13 +238,7 @@ async fn describe_positions(
     let group = GroupId { tenant, name: part.group.clone(), stream };
     let output = v1::CommitPart { stream_id: id.stream_id, ..Default::default() };
     part.term = match send_to_group(manager, &group, output, domain_term).await? {
-        Answer::GroupTerm(0) if domain_term.is_none() => {
-            let message = format!(
-                "cannot commit the transaction: group {} has moved to another region; abort it, and join the group again",
-                group.name
-            );
-            return Err(ApiError::new(Reason::PlacementRefused, message));
-        }
+        Answer::GroupTerm(0) if domain_term.is_none() => return Err(group_moved_error(&group)),
         Answer::GroupTerm(term) => term,
         other => return Err(unexpected_response_error(&other)),
     };

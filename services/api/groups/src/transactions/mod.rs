@@ -35,7 +35,9 @@ use v1::transaction_response::Refusal;
 
 use self::completion::{complete_transaction, unconfirmed_commit_error};
 use self::cut::check_streams_move_with_domain;
-use self::journal::{couple_streams, describe_commit, required_regions, settle_waiting_commit};
+use self::journal::{
+    check_groups_have_not_moved, couple_streams, describe_commit, required_regions, settle_waiting_commit,
+};
 use self::role::{Role, coordinator_id};
 use super::errors::{commit_error_to_api, home_unavailable_error};
 use super::group_service::unexpected_response_error;
@@ -160,6 +162,9 @@ impl GroupManager {
                     .try_for_each(|lane| self.check_knows_stream(&catalog, StreamId(lane.stream_id)))?;
             }
             record = Box::pin(describe_commit(self, tenant, open, role.term())).await?;
+            if record.is_none() && role == Role::Regional {
+                Box::pin(check_groups_have_not_moved(self, tenant, open)).await?;
+            }
         }
         let mut apply_request = || {
             self.update_transactions(coordinator, transactions, |table, now| {

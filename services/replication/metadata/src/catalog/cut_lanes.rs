@@ -98,6 +98,32 @@ impl CutLanes {
         self.lanes.insert_mut(lane, (tenant, row));
     }
 
+    /// Lists the transactions of a lost home that were undecided `before` its cut again, even if they have a marker now.
+    /// The rest of such a commit may be lost, which only the next coordinator can tell.
+    pub(super) fn keep_undecided(&mut self, before: &Self, tenant: TenantId, lost_home: Origin) {
+        for (lane, earlier) in before.undecided(tenant).filter(|(lane, _)| lane.origin == lost_home) {
+            let mut row = self.get(lane).unwrap_or(earlier).clone();
+            row.undecided.retain(|id| !earlier.undecided.contains(id));
+            row.undecided.extend(&earlier.undecided);
+            row.first_offsets
+                .extend(earlier.first_offsets.iter().filter(|(id, _)| earlier.undecided.contains(id)));
+            row.undecided_at_loss.clone_from(&earlier.undecided);
+            self.insert(tenant, lane, row);
+        }
+    }
+
+    /// Whether the batch belongs to a transaction of [`Self::keep_undecided`] that was aborted.
+    pub(super) fn is_aborted_after_loss(&self, lane: Lane, producer: ProducerId, offset: Offset) -> bool {
+        self.get(lane).is_some_and(|row| {
+            row.undecided_at_loss.contains(&producer.0)
+                && row.aborted.contains(&producer.0)
+                && row
+                    .first_offsets
+                    .get(&producer.0)
+                    .is_some_and(|first| (*first..row.end).contains(&offset.0))
+        })
+    }
+
     pub(super) fn remove_lanes(&mut self, is_removed: impl Fn(TenantId, Lane) -> bool) {
         let lanes = self.lanes.clone();
         for (lane, _) in lanes.iter().filter(|(lane, (tenant, _))| is_removed(*tenant, **lane)) {

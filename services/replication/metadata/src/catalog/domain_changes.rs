@@ -210,6 +210,7 @@ fn store_cut_lanes(
     let mut lost_homes =
         catalog.homes.cut_lanes.last_cut(tenant).map(|cut| cut.lost_homes.clone()).unwrap_or_default();
     lost_homes.extend(lost_home);
+    let before = catalog.homes.cut_lanes.clone();
     let mut listed_origins: BTreeSet<Origin> =
         origins.iter().map(Some).map(origin_from_wire).collect::<Result<_, _>>()?;
     catalog
@@ -224,6 +225,9 @@ fn store_cut_lanes(
         if catalog.stream(lane.stream).is_some() {
             catalog.homes.cut_lanes.insert(tenant, lane, row);
         }
+    }
+    if let Some((_, home)) = lost_home {
+        catalog.homes.cut_lanes.keep_undecided(&before, tenant, home);
     }
     if catalog.homes.domain(tenant).is_some_and(|previous| previous.has_started())
         && let Some(previous) = catalog.homes.cut_lanes.last_cut(tenant)

@@ -228,6 +228,29 @@ fn commit_that_is_lost_with_its_home_is_revoked_in_earlier_lanes() {
 }
 
 #[test]
+fn marker_of_a_lost_home_does_not_decide_a_transaction_of_its_earlier_term() {
+    let mut test = TestDomain::started();
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[7, 8]);
+    test.begin_move(US);
+    test.end_move(&[], &[]);
+
+    // Both commit markers are mirrored, so this cut lists no open transaction.
+    test.begin_move(EU);
+    let streams = vec![v1::CatalogEndMove {
+        stream_id: test.streams[0].0,
+        ends: Cursor::start(test.streams[0]).to_bytes().into(),
+        transactions: Some(v1::CatalogTransactionCut { origin: Some(US.into()), ..Default::default() }),
+        ..Default::default()
+    }];
+    let cut = v1::CatalogDomainCut { streams, listed_origins: vec![US.into()], ..Default::default() };
+    test.change(DomainChange::EndMove(cut)).unwrap();
+    assert!(test.record(vec![7], vec![8]));
+    assert_eq!([7, 8].map(|id| test.outcome(id, 2)), [CutOutcome::CommittedIfOpen, CutOutcome::Excluded]);
+    assert_ne!(test.outcome(8, 1), CutOutcome::Excluded);
+}
+
+#[test]
 fn closing_outlives_a_move_and_is_cancelled_by_the_setting() {
     let mut test = TestDomain::started();
     test.change(DomainChange::Close(true)).unwrap();

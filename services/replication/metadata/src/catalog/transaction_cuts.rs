@@ -99,6 +99,7 @@ impl StreamHomes {
             .transaction_cuts
             .get(&lane.stream)
             .is_some_and(|history| history.revoked.iter().any(has_batch))
+            || self.cut_lanes.is_aborted_after_loss(lane, producer, offset)
         {
             return CutOutcome::Excluded;
         }

@@ -254,6 +254,41 @@ async fn transaction_spans_the_start_and_several_moves_and_its_commit_outlives_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_transaction_aborts_whole_if_its_out_of_sync_home_is_removed() {
+    simulate!();
+    let mut us = TestNode::start_with(add_kafka_listener).await;
+    let eu = us.add_region("eu").await;
+    let request = v1::AddRegionRequest { name: "tiebreak".into(), witness: true, ..Default::default() };
+    let witness = us.add_region_with(request).await;
+    crate::witness::wait_for_voters(&us, &[&us, &eu, &witness]).await;
+    make_home(&us).await;
+    us.create_stream(STREAM, 1).await;
+    let mut producer = Producer::init(&eu, "processor").await;
+    producer.send(1).await;
+    producer.send_offset(1).await;
+    producer.end(true).await.unwrap();
+    producer.send(90).await;
+    producer.send_offset(2).await;
+    pause(&eu).await;
+    // The home acknowledges this batch once it is out of sync.
+    let produce = async |client: &mut KafkaClient| {
+        client.produce(STREAM, producer.batch(91), 5000).await.err().as_ref().map_or(0, ResponseError::code)
+    };
+    retry(&us, produce).await.unwrap();
+    us.request_stop();
+    us.wait_stopped().await;
+
+    let removal = v1::RemoveRegionRequest { name: "us".into(), force: true, ..Default::default() };
+    wait_until("us is removed", async || eu.topology().remove_region(removal.clone()).await.is_ok()).await;
+    let request = batch_request(STREAM, 0, batch_of(&["moved"], None));
+    wait_until("eu is the home", async || eu.publish_batch(request.clone()).await.is_ok()).await;
+    assert_eq!(producer.end(true).await, Err(ResponseError::ProducerFenced));
+    Producer::init(&eu, "processor").await.commit(2).await;
+    Box::pin(assert_committed(std::slice::from_ref(&eu), &[1, 2])).await;
+    assert_eq!(stable_offset(&eu).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn id_fences_across_regions_and_moves_and_excluded_streams_are_refused() {
     simulate!();
     let nodes = start(false).await;

@@ -218,7 +218,7 @@ pub(super) async fn check_groups_have_not_moved(
         if !catalog.is_stream_deleted(group.stream) {
             calls.push(async move {
                 match manager.call_coordinator(&group, Vec::new(), Ask::ConfirmActive(true)).await {
-                    Err(error) if error.details.contains_key(MOVED_TO_KEY) => Err(group_moved_error(&group)),
+                    Err(error) if error.metadata.contains_key(MOVED_TO_KEY) => Err(group_moved_error(&group)),
                     result => result.map(drop),
                 }
             });

@@ -17,6 +17,7 @@ use crate::subscribe::latest::latest_cursor_and_blocking_offsets;
 use crate::subscribe::subscription::{
     DeliveryOrder, SubscriptionOutput, open_auto_credit_subscription, open_subscription,
 };
+use meridian_reads::withheld_events::lower_to_deliverable_ends;
 use meridian_transport::exchange::CallResetHandle;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemoryReservation, ResponseMessages};
@@ -156,7 +157,10 @@ impl v1::event_service_server::EventService for EventApi {
         let result = async {
             gateway.check_ready()?;
             let row = gateway.resolve_locally_stored_stream(request.get_ref().stream.as_ref(), 0).await?;
-            let (cursor, open_positions) = latest_cursor_and_blocking_offsets(gateway, &row).await?;
+            let (mut cursor, open_positions) = latest_cursor_and_blocking_offsets(gateway, &row).await?;
+            if gateway.sequencer().ordered_stream(row.id).is_none() {
+                Box::pin(lower_to_deliverable_ends(gateway.reads(), &row, &mut cursor)).await;
+            }
             let open_positions = open_positions.into_iter().map(|(lane, first_offset)| v1::Position {
                 lane: Some(lane.into()),
                 offset: first_offset.0,

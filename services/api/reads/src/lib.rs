@@ -46,3 +46,4 @@ pub mod skipped_history;
 pub mod state_rows;
 pub mod unreachable_nodes;
 pub mod visibility;
+pub mod withheld_events;

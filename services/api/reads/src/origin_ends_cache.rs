@@ -34,6 +34,11 @@ impl OriginLaneEnds {
         Self { end_offsets: Cursor::start(stream), deliverable_up_to_hlc }
     }
 
+    /// Whether the origin did not respond, so that a batch with this HLC no longer waits for its ends.
+    pub fn is_unanswered_for(&self, hlc: Hlc) -> bool {
+        hlc <= self.deliverable_up_to_hlc && self.end_offsets.lanes().next().is_none()
+    }
+
     /// Returns a lower bound for the HLC of a lane's batches from `next_offset` on.
     pub fn hlc_lower_bound(&self, lane: Lane, next_offset: Offset) -> Hlc {
         let has_unread_events = next_offset < self.end_offsets.next(lane.origin, lane.partition);

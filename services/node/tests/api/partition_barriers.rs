@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use meridian_types::{Clock, Partition, StreamId, SystemClock, Timestamp, shard_of};
+use meridian_types::{Clock, Cursor, Partition, StreamId, SystemClock, Timestamp, shard_of};
 use meridian_wire::v1;
 use meridian_wire::v1::subscribe_response::Response;
 
@@ -134,6 +134,22 @@ async fn forced_move_and_removal_release_the_events_after_a_lost_origins_barrier
     tokio::time::sleep(Duration::from_secs(35)).await;
     ap.publish_values("ordinary", 0, &["from ap"]).await;
     assert_eq!(read_values(&mut ordinary, 1).await, ["from ap"]);
+
+    // Readers and backups finish, with cursors that stay before the withheld event.
+    let caught_up = async {
+        loop {
+            match ordinary.next().await.unwrap() {
+                Response::Mark(mark) if mark.caught_up => break mark.cursor,
+                response => assert!(!matches!(response, Response::Events(_))),
+            }
+        }
+    };
+    let caught_up = tokio::time::timeout(TEST_TIMEOUT, caught_up).await.unwrap();
+    let request = v1::LatestRequest { stream: Some(stream_ref("ordinary")) };
+    let latest = eu.events().latest(request).await.unwrap().into_inner().cursor;
+    for cursor in [caught_up, latest] {
+        assert_eq!(Cursor::from_bytes(&cursor).unwrap().lanes().map(|(_, next)| next.0).sum::<u64>(), 1);
+    }
 
     let stream = Some(stream_ref("home"));
     let request = v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() };

@@ -12,12 +12,11 @@ use meridian_types::merge::{Head, LaneMerge, Rank};
 use meridian_types::{Hlc, Lane, Origin, Partition, RegionId, StreamId, Timestamp};
 
 use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::withheld_events::family_count;
 
 /// How long a publisher may keep using the old partition count after an increase: twice Kafka's default
 /// `metadata.max.age.ms`.
 const MAX_PUBLISHER_METADATA_AGE_MS: u64 = 10 * 60 * 1000;
-/// The catalog keeps only this many earlier partition counts.
-const MAX_PAST_PARTITION_COUNTS: usize = 16;
 
 fn rank_in_family(lane: Lane, hlc: Hlc) -> Rank {
     Rank { stage: lane.origin.incarnation.0.into(), hlc }
@@ -55,9 +54,7 @@ impl KeyOrderMerge {
         }
         (self.partition_count, self.origin_count) = (partitions, origins.len());
         self.first_added_partition = past_partition_counts.last().copied();
-        let is_history_complete = past_partition_counts.len() < MAX_PAST_PARTITION_COUNTS;
-        self.partition_count_gcd =
-            if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
+        self.partition_count_gcd = family_count(partitions, past_partition_counts);
         self.merge_end_hlc_by_origin.clear();
         let previous_heads: BTreeMap<Lane, Head> =
             self.lanes_sharing_keys.values().flat_map(LaneMerge::lanes).collect();
@@ -186,10 +183,6 @@ impl KeyOrderMerge {
         let lanes = self.lanes_sharing_keys.values().flat_map(LaneMerge::lanes);
         lanes.filter(|(_, head)| head.is_read).map(|(lane, _)| lane)
     }
-}
-
-fn gcd(a: u32, b: u32) -> u32 {
-    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 #[cfg(test)]

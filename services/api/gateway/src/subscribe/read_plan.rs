@@ -452,8 +452,13 @@ impl ReadPlan {
 
     /// Whether the reader has been sent every event that its source replicas last reported.
     pub fn has_caught_up(&self) -> bool {
+        self.has_caught_up_except(|_| false)
+    }
+
+    /// Like [`ReadPlan::has_caught_up`], but ignores the lagging lanes that are withheld.
+    pub fn has_caught_up_except(&self, is_withheld: impl Fn(Lane) -> bool) -> bool {
         self.lanes_to_read.is_empty()
-            && self.lagging_lanes.is_empty()
+            && self.lagging_lanes.iter().copied().all(is_withheld)
             && self.shards_awaiting_replica_confirmation.is_empty()
     }
 }

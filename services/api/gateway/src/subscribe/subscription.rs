@@ -392,8 +392,8 @@ impl Subscription {
     /// Whether the reader has caught up and has not yet been told so. Always false on a node that is cut off from its
     /// region, because that node's data may be stale.
     fn needs_caught_up_mark(&self) -> bool {
-        self.plan.has_caught_up()
-            && !self.has_sent_caught_up_mark
+        !self.has_sent_caught_up_mark
+            && self.has_sent_deliverable_events()
             && self.gateway.is_ready()
             && self.order_state.as_ref().is_none_or(OrderState::has_caught_up)
     }

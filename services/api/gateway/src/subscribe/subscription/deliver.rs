@@ -497,7 +497,8 @@ impl Subscription {
     /// Builds a mark: a progress message with the cursor and whether the reader has caught up.
     pub(super) fn build_mark(&mut self) -> ResponseKind {
         self.last_mark_at = Instant::now();
-        let caught_up = self.has_sent_caught_up_mark && self.plan.has_caught_up() && self.gateway.is_ready();
+        let caught_up =
+            self.has_sent_caught_up_mark && self.has_sent_deliverable_events() && self.gateway.is_ready();
         self.reported_stalled_transactions = self.stalled_transactions();
         let cursor = self.plan.cursor().to_bytes().into();
         ResponseKind::Mark(v1::Mark {

@@ -24,6 +24,7 @@ use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
 use meridian_reads::recovered_logs::{RecoveredLogs, is_restored};
 use meridian_reads::visibility::started_domain;
+use meridian_reads::withheld_events::is_origin_unreachable;
 use meridian_transport::byte_budget::BytePermit;
 
 /// Total bytes to read for one lane family (the lanes that may hold the same keys). The family's lanes share this
@@ -198,6 +199,28 @@ impl Subscription {
                     &self.reported_stalled_transactions,
                 ),
             )
+        })
+    }
+
+    /// Whether every stored event was sent, except those that wait for earlier events of an unreachable origin. In a
+    /// failover domain these count too, because they may be acknowledged.
+    pub(super) fn has_sent_deliverable_events(&self) -> bool {
+        let Some(merge) = &self.merge_state else { return self.plan.has_caught_up() };
+        let bounds = &merge.undelivered_hlc_bounds;
+        self.plan.has_caught_up_except(|lane| {
+            if merge.lanes_awaiting_recovery.contains(&lane) {
+                return is_origin_unreachable(self.gateway.reads(), lane.origin);
+            }
+            let Some(hlc) = merge.key_order_merge.held_back_hlc(lane) else { return false };
+            let mirror = bounds.end_offsets_by_origin.get(&lane.origin);
+            let barrier_bound = |other: Lane| {
+                let min_hlc = self.local_lane_watch.next_hlc_lower_bound(self.plan.shard(other)?);
+                let next_offset = self.plan.cursor().next(other.origin, other.partition);
+                bounds.barriers.first_blocked_hlc(other, next_offset, min_hlc)
+            };
+            mirror.is_some_and(|mirror| mirror.origin_ends_snapshot.is_unanswered_for(hlc))
+                && merge.key_order_merge.must_wait(lane, barrier_bound)
+                && started_domain(&self.gateway.catalog().state(), self.stream).is_none()
         })
     }
 

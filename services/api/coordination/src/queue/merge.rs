@@ -5,7 +5,7 @@
 //! There are two exceptions:
 //!
 //! - A lane that is stalled, rather than merely unread, holds back only the lanes that are expected to share its keys.
-//!   These are the lanes of the same partition, or all lanes if partitions were added.
+//!   These are the lanes of the same partition, or all lanes if partitions were added. So does an open transaction.
 //! - The lanes of an origin that no worker requests hold back nothing, because a share group need not subscribe to
 //!   every region's topic.
 
@@ -22,7 +22,37 @@ use super::{
 };
 use crate::group::CurrentTime;
 
+/// The oldest open transaction of a lane. It hides the keys of the lane's remaining events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockingTransaction {
+    pub lane: Lane,
+    pub first_offset: Offset,
+    pub rank: Rank,
+    /// Set if its origin is unreachable. Other origins' events then treat it like an event that is not mirrored yet.
+    pub blocks_only_own_origin: bool,
+}
+
 impl Queue {
+    /// Replaces the open transactions. They must come from the same lookup as the ends for [`Queue::set_end_offsets`].
+    pub fn set_blocking_transactions(&mut self, mut transactions: Vec<BlockingTransaction>) {
+        transactions.sort_unstable_by_key(|transaction| transaction.rank);
+        self.blocking_transactions = transactions;
+    }
+
+    pub fn blocking_transactions(&self) -> &[BlockingTransaction] {
+        &self.blocking_transactions
+    }
+
+    /// Whether an open transaction in another lane may hide an earlier event with the same key.
+    fn waits_for_transaction(&self, lane: Lane, rank: Rank) -> bool {
+        self.blocking_transactions.iter().take_while(|open| open.rank < rank).any(|open| {
+            open.lane != lane
+                && (self.has_added_partitions || open.lane.partition == lane.partition)
+                && (!open.blocks_only_own_origin || open.lane.origin == lane.origin)
+                && self.requested_lanes.is_origin_requested(open.lane.origin)
+        })
+    }
+
     /// Records the end offsets of the lanes, and whether partitions were ever added to the stream.
     ///
     /// Call this before passing new events to [`Queue::on_events`]. `ends` must have been read after the new events
@@ -52,6 +82,7 @@ impl Queue {
             let (lane, head) = self.unfinished_lanes.first_after(skipped)?;
             if !stalled_partitions.contains(&lane.partition)
                 && self.requested_lanes.is_origin_requested(lane.origin)
+                && !self.waits_for_transaction(lane, head.rank)
             {
                 if !head.is_read && !self.lanes_suspended_to_free_buffer.contains_key(&lane) {
                     // This lane may hold the earliest event, so wait until it has been read.
@@ -81,10 +112,12 @@ impl Queue {
         }
         let (mut stalled_partitions, mut blocked_lanes, mut runnable_lanes) =
             (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        for (lane, _) in self.unfinished_lanes.lanes() {
+        for (lane, head) in self.unfinished_lanes.lanes() {
             let is_held_back = stalled_partitions.contains(&lane.partition)
                 || self.has_added_partitions && !stalled_partitions.is_empty();
-            if !self.requested_lanes.is_origin_requested(lane.origin) {
+            if !self.requested_lanes.is_origin_requested(lane.origin)
+                || self.waits_for_transaction(lane, head.rank)
+            {
                 blocked_lanes.insert(lane);
             } else if is_held_back
                 || self.lanes_suspended_to_free_buffer.contains_key(&lane)

@@ -120,3 +120,39 @@ fn unrequested_origin_blocks_nothing() {
         [other_region_lane]
     );
 }
+
+fn open_transaction(blocks_only_own_origin: bool) -> Vec<BlockingTransaction> {
+    vec![BlockingTransaction {
+        lane: lane(0),
+        first_offset: Offset::ZERO,
+        rank: Hlc(5).into(),
+        blocks_only_own_origin,
+    }]
+}
+
+#[test]
+fn later_event_waits_for_an_open_transaction() {
+    let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
+    queue.set_end_offsets([], true);
+    queue.set_blocking_transactions(open_transaction(false));
+    queue.on_events(lane(1), Hlc(4), vec![event(0, "a")], now);
+    queue.on_events(lane(1), Hlc(6), vec![event(1, "k")], now);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), [(1, 0)]);
+    queue.set_end_offsets([(lane(0), Offset(1))], true);
+    queue.set_blocking_transactions(Vec::new());
+    assert_eq!(lease_events(&mut queue, 9, now), []);
+    queue.on_events(lane(0), Hlc(5), vec![event(0, "k")], now);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), [(0, 0)]);
+}
+
+#[test]
+fn open_transaction_blocks_other_origins_unless_its_own_is_unreachable() {
+    let other_origin_lane = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
+    for (is_unreachable, expected) in [(false, vec![(1, 0)]), (true, vec![(0, 0), (1, 0)])] {
+        let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
+        queue.set_blocking_transactions(open_transaction(is_unreachable));
+        queue.on_events(other_origin_lane, Hlc(6), vec![event(0, "a")], now);
+        queue.on_events(lane(1), Hlc(7), vec![event(0, "b")], now);
+        assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), expected);
+    }
+}

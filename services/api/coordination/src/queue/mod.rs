@@ -42,6 +42,7 @@ use self::dead_letters::DeadLetterState;
 use self::jobs::{EventPosition, Job, JobState, JobTable, KeyHash};
 use self::keys::PerKeyOrdering;
 use self::lanes::{LaneFilter, ReadyEventList, RequestedLanes};
+pub use self::merge::BlockingTransaction;
 use self::progress::LaneProgress;
 pub use self::retention::QueueBacklog;
 pub use self::string_pool::worker_key;
@@ -245,6 +246,8 @@ pub struct Queue {
     next_batch_bytes_by_paused_lane: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_added_partitions: bool,
+    /// Sorted by rank.
+    blocking_transactions: Vec<BlockingTransaction>,
     requested_lanes: RequestedLanes,
     /// The worker that polled last, and the time of that poll.
     last_worker_poll: Option<(Arc<str>, Instant)>,
@@ -290,6 +293,7 @@ impl Queue {
             unfinished_lanes: LaneMerge::default(),
             next_batch_bytes_by_paused_lane: BTreeMap::new(),
             has_added_partitions: false,
+            blocking_transactions: Vec::new(),
             requested_lanes: RequestedLanes::default(),
             last_worker_poll: None,
             recent_workers: RecentWorkers::default(),

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_coordination::group::CurrentTime;
-use meridian_coordination::queue::{StreamReaderAction, copy_out_of_batch_buffer};
+use meridian_coordination::queue::{BlockingTransaction, StreamReaderAction, copy_out_of_batch_buffer};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::recovered_logs::RecoveredLogs;
+use meridian_reads::withheld_events::is_origin_unreachable;
 use meridian_types::merge::Rank;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -28,6 +29,8 @@ const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// be disconnected as a slow consumer.
 const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two checks whether open transactions have ended. An abort delivers no event.
+const TRANSACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Flow-control credit of the subscription.
 const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
 /// The minimum flow-control credit per lane in a key-ordered queue. Such a queue needs the next events of every lane,
@@ -42,6 +45,8 @@ struct LaneEndSnapshots {
     latest_end_offsets: Cursor,
     barriers: KnownBarriers,
     recovered_logs: RecoveredLogs,
+    /// When the next snapshot is due even without new events. Set while transactions are open.
+    refresh_at: Option<Instant>,
 }
 
 /// Lowers `lane_ends` to each origin's first partition barrier that its `mirrored` lanes have not reached. The
@@ -71,6 +76,8 @@ pub(super) async fn run_stream_reader(queue: QueueHandle) {
         latest_end_offsets: Cursor::start(queue.id.stream),
         barriers: KnownBarriers::default(),
         recovered_logs: RecoveredLogs::default(),
+        // The queue may still have the transactions that an earlier reader found.
+        refresh_at: Some(Instant::now()),
     };
     while let Some(from) = queue.wait_until_events_needed().await {
         if let Err(error) = Box::pin(queue.run_subscription(from, &mut lane_ends)).await {
@@ -156,6 +163,11 @@ impl QueueHandle {
                 }
                 Some(StreamReaderAction::Continue) => buffer_full_since = None,
             }
+            if is_ordered && lane_ends.refresh_at.is_some_and(|at| at <= Instant::now()) {
+                Box::pin(self.load_lane_ends(lane_ends)).await?;
+                self.group_cell.waiting_workers.notify_one();
+                continue;
+            }
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response,
@@ -215,7 +227,39 @@ impl QueueHandle {
         if !received.iter().any(has_newer_events) {
             return Ok(());
         }
-        let mut lane_ends = Cursor::start(self.id.stream);
+        Box::pin(self.load_lane_ends(known_ends)).await
+    }
+
+    /// Ranks the open transactions that start at `offsets`.
+    async fn rank_transactions(
+        &self,
+        offsets: Vec<(Lane, Offset)>,
+        is_ordinary_stream: bool,
+    ) -> Result<Vec<BlockingTransaction>, ApiError> {
+        let (gateway, mut transactions) = (self.manager.gateway(), Vec::new());
+        if offsets.is_empty() {
+            return Ok(transactions);
+        }
+        let (known, _) = self.update(|queue_state, _| queue_state.queue.blocking_transactions().to_vec())?;
+        let mut ranker = gateway.sequencer().ranker(self.id.stream).await?;
+        for (lane, first_offset) in offsets {
+            let previous = known.iter().find(|open| (open.lane, open.first_offset) == (lane, first_offset));
+            let hlc = match previous.filter(|open| open.rank.hlc > Hlc::ZERO) {
+                Some(open) => open.rank.hlc,
+                // A lagging replica lacks the frame. Assume the earliest time until the next check.
+                None => gateway.find_frame(lane, first_offset).await?.map_or(Hlc::ZERO, |(_, hlc)| hlc),
+            };
+            let rank = ranker.rank(lane, first_offset, hlc).await?;
+            let blocks_only_own_origin =
+                is_ordinary_stream && is_origin_unreachable(gateway.reads(), lane.origin);
+            transactions.push(BlockingTransaction { lane, first_offset, rank, blocks_only_own_origin });
+        }
+        Ok(transactions)
+    }
+
+    /// Passes the lanes' current ends and open transactions to a key-ordered queue.
+    async fn load_lane_ends(&self, known_ends: &mut LaneEndSnapshots) -> Result<(), ApiError> {
+        let (mut lane_ends, mut blocked_offsets) = (Cursor::start(self.id.stream), Vec::new());
         let order = self.manager.gateway().sequencer().order_of(self.id.stream).await?;
         let finished = order.as_ref().map(|order| order.finished_ends()).unwrap_or_default();
         finished.lane_offsets().for_each(|(origin, partition, end)| lane_ends.set(origin, partition, end));
@@ -228,10 +272,15 @@ impl QueueHandle {
         for extent in &extents {
             let Lane { origin, partition, .. } = extent.lane;
             let end = extent.end_offset.max(finished.get(origin, partition));
-            let end = reads.transaction_blocking_offset(extent).unwrap_or(end);
             // Only ordered events are delivered, so the queue must not wait for later ones.
             let ordered_end = order.as_ref().map_or(end, |order| order.ordered_end(origin, partition));
-            lane_ends.set(origin, partition, end.min(ordered_end));
+            let blocked = reads.transaction_blocking_offset(extent);
+            lane_ends.set(origin, partition, blocked.unwrap_or(end).min(ordered_end));
+            if let Some(offset) = blocked.map(|offset| offset.max(extent.start_offset))
+                && offset < extent.end_offset.min(ordered_end)
+            {
+                blocked_offsets.push((extent.lane, offset));
+            }
         }
         if order.is_none()
             && let Some(row) = self.source_stream()
@@ -258,8 +307,17 @@ impl QueueHandle {
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
+        // Without added partitions, only lanes of different origins share keys.
+        if !has_added_partitions && extents.windows(2).all(|pair| pair[0].lane.origin == pair[1].lane.origin)
+        {
+            blocked_offsets.clear();
+        }
+        let transactions = Box::pin(self.rank_transactions(blocked_offsets, order.is_none())).await?;
+        known_ends.refresh_at =
+            (!transactions.is_empty()).then(|| Instant::now() + TRANSACTION_CHECK_INTERVAL);
         self.update(|queue_state, _| {
-            queue_state.queue.set_end_offsets(lane_ends.lanes(), has_added_partitions)
+            queue_state.queue.set_end_offsets(lane_ends.lanes(), has_added_partitions);
+            queue_state.queue.set_blocking_transactions(transactions);
         })?;
         known_ends.previous_end_offsets = std::mem::replace(&mut known_ends.latest_end_offsets, lane_ends);
         Ok(())

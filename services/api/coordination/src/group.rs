@@ -102,9 +102,9 @@ pub struct PartitionOwnership {
     /// The member that should own the partition.
     target_owner: Option<Arc<str>>,
     /// Time at which the owner was asked to release the partition.
-    revoked_at: Option<Instant>,
+    pub(crate) revoked_at: Option<Instant>,
     /// Time at which the revocation was cancelled. The owner may still be releasing the partition.
-    revoke_cancelled_at: Option<Instant>,
+    pub(crate) revoke_cancelled_at: Option<Instant>,
     /// Events stored before this HLC may be redeliveries, because a previous owner disappeared without leaving the
     /// group.
     pub possible_redelivery_before: Hlc,

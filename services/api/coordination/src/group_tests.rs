@@ -224,6 +224,20 @@ fn revokes_colocated_partitions_from_all_owners_before_reassigning() {
 }
 
 #[test]
+fn next_coordinator_finishes_revoking_colocated_partitions() {
+    let mut fixture = Fixture::new(2);
+    fixture.heartbeat_and_release("a");
+    fixture.add_partitions(4, &[2]);
+    fixture.heartbeat_and_release("b");
+    fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat("b") }).unwrap();
+    fixture.fail_over(&[2]);
+    let revoked: Vec<bool> =
+        fixture.group.assignment("a").iter().map(|assigned| assigned.is_revoked).collect();
+    assert_eq!(revoked, [false, true, false, true]);
+    assert_eq!(fixture.rebalance_until_stable(["a"]), [[0, 1, 2, 3]]);
+}
+
+#[test]
 fn group_from_previous_release_keeps_assignment() {
     let mut fixture = Fixture::new(3);
     let initial_assignment = fixture.rebalance_until_stable(["a", "b"]);
@@ -322,12 +336,7 @@ proptest! {
                     fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat(names[member]) }).unwrap();
                     views[member] = MemberView::default();
                 }
-                IncreaseStep::FailOver => {
-                    // Simulate that members finish releasing their revoked partitions while the coordinator fails
-                    // over.
-                    views.iter_mut().for_each(|view| view.revoked_partitions.clear());
-                    fixture.fail_over(&previous_counts);
-                }
+                IncreaseStep::FailOver => fixture.fail_over(&previous_counts),
                 IncreaseStep::CheckIncrease => {
                     let has_handled_older_events = |from| backlog.iter().all(|(_, count)| *count > from);
                     if fixture.group.partition_colocation.oldest_increase().is_some_and(|increase| has_handled_older_events(increase.old_count)) {

@@ -153,6 +153,7 @@ impl Group {
                 .and_then(member_index_of)
                 .map_or(0, |member_index| member_index as u32 + 1),
             repeated_before_hlc: ownership.possible_redelivery_before.0,
+            releasing: ownership.revoked_at.or(ownership.revoke_cancelled_at).is_some(),
         };
         let stored = v1::StoredGroup {
             term: self.term,
@@ -223,11 +224,13 @@ impl Group {
         let decode_owner = |owner: &v1::StoredOwner| {
             let stored_member =
                 (owner.member as usize).checked_sub(1).and_then(|index| stored.members.get(index));
-            PartitionOwnership::from_stored(
+            let mut ownership = PartitionOwnership::from_stored(
                 owner.epoch,
                 stored_member.map(|member| member.member.as_str().into()),
                 Hlc(owner.repeated_before_hlc),
-            )
+            );
+            ownership.revoke_cancelled_at = owner.releasing.then_some(now);
+            ownership
         };
         group.partition_ownership = stored.owners.iter().map(decode_owner).collect();
         for row in positions {

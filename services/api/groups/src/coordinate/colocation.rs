@@ -95,8 +95,11 @@ async fn has_committed_past_partition_increase(
         .ok()?;
     // Check each origin separately, because a region that is cut off applies the partition increase later than the
     // others.
-    let origins: BTreeSet<Origin> =
+    let mut origins: BTreeSet<Origin> =
         extents.iter().map(|extent| extent.lane.origin).chain([local_origin]).collect();
+    if uses_barriers(manager.reads(), &stream_row) {
+        origins.extend(manager.catalog().state().event_storing_regions().map(|region| region.origin()));
+    }
     for origin in origins {
         let mut cursor = Cursor::start(committed_cursor.stream);
         for extent in &extents {
@@ -118,11 +121,8 @@ async fn has_committed_past_partition_increase(
         if uses_barriers(manager.reads(), &stream_row) {
             let old_count = partition_increase.old_count;
             let ends = ends_before_increase(&barriers, &local_ends, stream_row.id, origin, old_count);
-            let lacks_barrier =
-                barriers.of_origin(origin).all(|barrier| barrier.partition_count() <= old_count);
-            if lacks_barrier
-                && origin != local_origin
-                && !ends.is_empty()
+            if origin != local_origin
+                && may_lack_earlier_events(&barriers, &local_ends, origin, old_count)
                 && Box::pin(has_all_events_of(manager, &stream_row, origin, &ends)).await != Some(true)
             {
                 return Some(false);
@@ -165,6 +165,20 @@ fn ends_before_increase(
         ends.clear();
     }
     ends
+}
+
+/// Whether this region has neither an origin's barrier for the increase from `old_count`, nor events in its added
+/// partitions.
+fn may_lack_earlier_events(
+    barriers: &KnownBarriers,
+    local_ends: &LaneEndOffsets,
+    origin: Origin,
+    old_count: u32,
+) -> bool {
+    barriers.of_origin(origin).all(|barrier| barrier.partition_count() <= old_count)
+        && !local_ends
+            .iter()
+            .any(|(lane, end)| lane.origin == origin && lane.partition.0 >= old_count && *end > Offset::ZERO)
 }
 
 /// Whether `local_ends` cover all events that another region can still contribute. `None` if it is unreachable.
@@ -279,6 +293,19 @@ mod tests {
             let ends = ends_before_increase(&barriers, &local_ends, lane.stream, lane.origin, 1);
             assert_eq!(ends.get(&lane).copied(), expected.map(Offset));
         }
+    }
+
+    #[test]
+    fn origin_without_mirrored_events_is_asked_for_its_ends() {
+        let (barriers, added) =
+            (KnownBarriers::default(), Lane { partition: Partition(1), ..Lane::default() });
+        assert!(may_lack_earlier_events(&barriers, &LaneEndOffsets::new(), added.origin, 1));
+        assert!(!may_lack_earlier_events(
+            &barriers,
+            &LaneEndOffsets::from([(added, Offset(1))]),
+            added.origin,
+            1
+        ));
     }
 
     #[test]

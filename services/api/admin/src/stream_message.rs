@@ -51,7 +51,7 @@ pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::Ho
     Some(v1::HomeSettings {
         region: region_name(catalog, home.origin.region),
         automatic_failover: home.automatic_failover,
-        global_order: home.is_ordered(),
+        global_order: catalog.homes().was_created_as_ordered(row.id),
     })
 }
 

@@ -15,6 +15,16 @@ const US: Origin = Origin::first(RegionId(1));
 const EU: Origin = Origin::first(RegionId(2));
 const TENANT: TenantId = TenantId::DEFAULT;
 
+fn create_stream(catalog: &mut Catalog, name: &str, global_order: bool) -> Result<StreamId, String> {
+    let home = Some(v1::HomeSettings { region: "us".to_owned(), global_order, ..Default::default() });
+    let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+    let create = v1::CatalogCreateHomeStream { tenant_id: TENANT.0, name: name.to_owned(), settings };
+    match apply(catalog, CatalogChange::from_home_change(HomeChange::CreateStream(create)))? {
+        CommandOutcome::StreamCreated { stream, .. } => Ok(stream.id),
+        other => panic!("{other:?}"),
+    }
+}
+
 struct TestDomain {
     catalog: Catalog,
     streams: [StreamId; 2],
@@ -23,16 +33,13 @@ struct TestDomain {
 impl TestDomain {
     /// Creates a domain whose first move, to us, is pending.
     fn new() -> Self {
+        Self::with_kind(false)
+    }
+
+    fn with_kind(is_first_ordered: bool) -> Self {
         let mut catalog = catalog_with(3);
-        let streams = ["debits", "credits"].map(|name| {
-            let home = Some(v1::HomeSettings { region: "us".to_owned(), ..Default::default() });
-            let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
-            let create = v1::CatalogCreateHomeStream { tenant_id: TENANT.0, name: name.to_owned(), settings };
-            match apply(&mut catalog, CatalogChange::from_home_change(HomeChange::CreateStream(create))) {
-                Ok(CommandOutcome::StreamCreated { stream, .. }) => stream.id,
-                other => panic!("{other:?}"),
-            }
-        });
+        let streams = [("debits", is_first_ordered), ("credits", false)]
+            .map(|(name, global_order)| create_stream(&mut catalog, name, global_order).unwrap());
         let mut test = Self { catalog, streams };
         test.change(DomainChange::Put(v1::CatalogDomainSettings { home_region: 1, ..Default::default() }))
             .unwrap();
@@ -122,6 +129,18 @@ fn cancelling_the_first_move_deletes_the_domain() {
     assert!(!test.catalog.homes().has_domains());
     assert_eq!(test.catalog.homes().cut_lanes().last_cut(TENANT), None);
     assert_eq!(test.writable_streams(US), [true; 2]);
+}
+
+#[test]
+fn new_ordered_stream_is_a_home_stream_that_keeps_its_requested_kind() {
+    let mut test = TestDomain::started();
+    let stream = create_stream(&mut test.catalog, "ledger", true).unwrap();
+    test.begin_move(EU);
+    test.end_move(&[], &[]);
+    test.change(DomainChange::Delete(true)).unwrap();
+    assert!(test.catalog.homes().get(stream).unwrap().accepts_events_from(EU));
+    assert_eq!(create_stream(&mut test.catalog, "ledger", true), Ok(stream));
+    assert!(create_stream(&mut test.catalog, "ledger", false).is_err());
 }
 
 #[test]

@@ -124,8 +124,11 @@ pub(super) fn add_stream_home(
     settings: &v1::HomeSettings,
 ) -> Result<(), CatalogError> {
     let CommandOutcome::StreamCreated { stream, is_new } = outcome else { return Ok(()) };
-    if *is_new && !settings.global_order && catalog.domain_of(stream.id).is_some() {
+    if *is_new && catalog.domain_of(stream.id).is_some() {
         // The stream already has its domain's home. Ignoring the requested one lets applications start after a failover.
+        if settings.global_order {
+            catalog.homes.converted_streams.insert_mut(stream.id);
+        }
     } else if *is_new {
         catalog.homes.remove(stream.id);
         let origin = check_home_region(catalog, stream, &settings.region)?.origin();
@@ -138,10 +141,8 @@ pub(super) fn add_stream_home(
         }
         start_journalled_term(catalog, stream.id, &home, None);
         catalog.homes.insert(stream.id, home);
-    } else if catalog
-        .homes
-        .home_of_any_stream(stream.id)
-        .is_none_or(|home| home.is_ordered() != settings.global_order)
+    } else if catalog.homes.home_of_any_stream(stream.id).is_none()
+        || catalog.homes.was_created_as_ordered(stream.id) != settings.global_order
     {
         let kind = if settings.global_order { "an ordered" } else { "a home" };
         let message = format!(
@@ -194,10 +195,10 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
             let (stream, home) = require_stream_home(catalog, StreamId(stream_id))?;
             let changed = home.automatic_failover != enabled;
-            if changed && home.is_ordered() {
+            if changed && catalog.homes.was_created_as_ordered(stream.id) {
+                let reason = if home.is_ordered() { ", because moving its home loses nothing" } else { "" };
                 return Err(stream_home_error(format!(
-                    "cannot switch off the automatic failover of stream {}: an ordered stream always has it, because \
-                     moving its home loses nothing",
+                    "cannot switch off the automatic failover of stream {}: an ordered stream always has it{reason}",
                     stream.name
                 )));
             }

@@ -8,7 +8,7 @@ use meridian_types::home::{Move, Segment, SegmentKind, StreamHome};
 use meridian_types::{Lane, Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind as WireKind;
-use rpds::RedBlackTreeMapSync;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::cut_lanes::CutLanes;
 use super::domains::{FailoverDomain, origin_from_wire};
@@ -20,6 +20,8 @@ use super::fields::field_to_u16;
 pub struct StreamHomes {
     home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    /// The ordered streams that a failover domain has turned into home streams.
+    pub(super) converted_streams: RedBlackTreeSetSync<StreamId>,
     pub(super) transaction_cuts: RedBlackTreeMapSync<StreamId, v1::CatalogTransactionCuts>,
     pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
     pub(super) quarantined_terms: RedBlackTreeMapSync<StreamId, Vec<u32>>,
@@ -47,6 +49,11 @@ impl StreamHomes {
         self.get(stream).or_else(|| self.home_of_ordered_stream(stream))
     }
 
+    /// Whether the stream was requested as an ordered stream. The API reports that kind even after a conversion.
+    pub fn was_created_as_ordered(&self, stream: StreamId) -> bool {
+        self.ordered_streams.contains_key(&stream) || self.converted_streams.contains(&stream)
+    }
+
     /// Iterates over the home streams and then the ordered streams, each in id order.
     pub fn iter(&self) -> impl Iterator<Item = (StreamId, &Arc<StreamHome>)> {
         self.home_streams.iter().map(|(stream, home)| (*stream, home)).chain(self.iter_ordered_streams())
@@ -65,6 +72,7 @@ impl StreamHomes {
     pub(super) fn remove(&mut self, stream: StreamId) {
         self.home_streams.remove_mut(&stream);
         self.ordered_streams.remove_mut(&stream);
+        self.converted_streams.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);
         self.quarantined_terms.remove_mut(&stream);
         self.cut_lanes.remove_lanes(|_, lane| lane.stream == stream);
@@ -158,6 +166,9 @@ impl StreamHomes {
                 homes.quarantined_terms.insert_mut(StreamId(home.stream_id), home.quarantined_terms.clone());
             }
             homes.insert(StreamId(home.stream_id), home_from_wire(home)?);
+            if home.converted {
+                homes.converted_streams.insert_mut(StreamId(home.stream_id));
+            }
             if let Some(cuts) = &home.transaction_cuts {
                 homes.transaction_cuts.insert_mut(StreamId(home.stream_id), cuts.clone());
             }
@@ -197,6 +208,7 @@ fn home_to_wire(stream: StreamId, home: &StreamHome, homes: &StreamHomes) -> v1:
         segments: segments.collect(),
         transaction_cuts: homes.transaction_cuts.get(&stream).cloned(),
         quarantined_terms: homes.quarantined_terms.get(&stream).cloned().unwrap_or_default(),
+        converted: homes.converted_streams.contains(&stream),
         voters: home.voters.iter().map(|voter| (*voter).into()).collect(),
     }
 }

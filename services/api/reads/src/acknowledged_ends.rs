@@ -136,7 +136,11 @@ async fn confirmed_ends(
             last_stable_offset: None,
         }));
     }
-    ends.retain(|end| end.offset > Offset::ZERO);
+    // Frozen events may have been lost with their origin, and readers do not need them to find the end.
+    ends.retain(|end| match catalog.origin_has_ended(end.lane.origin) {
+        true => end.offset > home.frozen_end(end.lane.partition, end.lane.origin),
+        false => end.offset > Offset::ZERO,
+    });
     Some(ends)
 }
 

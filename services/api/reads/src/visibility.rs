@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use meridian_metadata::catalog::{Catalog, FailoverDomain};
 use meridian_shard::{LogReader, ReadError};
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Offset, Seq, ShardId, StreamId};
 
@@ -103,7 +104,7 @@ impl ReadLimit {
         lane: Lane,
         stored_end: Offset,
     ) -> Option<Self> {
-        let domain = started_domain(catalog, lane.stream)?;
+        let domain = started_domain(catalog, lane.stream).filter(|_| lane.partition != ORDER_PARTITION)?;
         let ordered_end =
             catalog.homes().get(lane.stream)?.ordered_end(lane.partition, lane.origin).min(stored_end);
         let home_shard = catalog.shard_of(lane).filter(|shard| shard.origin == domain.home);

@@ -7,6 +7,9 @@ use meridian_metadata::catalog::Catalog;
 use meridian_types::home::{Span, StreamHome};
 use meridian_types::{Offset, Origin, Partition, StreamId};
 
+use crate::ordered_stream::OrderedStream;
+use crate::state::DecidedOrder;
+
 /// The start offset, last stable offset and end offset of a lane or a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OffsetBounds {
@@ -19,16 +22,33 @@ pub struct OffsetBounds {
 pub struct HomeOrder {
     pub home: Arc<StreamHome>,
     quarantined_segments: Vec<usize>,
+    /// The cuts that order the frozen segments of a converted stream.
+    pub(crate) frozen_stream: Option<OrderedStream>,
 }
 
 impl HomeOrder {
     /// Returns `None` unless `stream` is a home stream.
-    pub fn new(catalog: &Catalog, stream: StreamId) -> Option<Self> {
+    pub(crate) fn new(catalog: &Catalog, stream: StreamId) -> Option<Self> {
         let homes = catalog.homes();
         Some(Self {
             home: homes.get(stream)?.clone(),
             quarantined_segments: homes.quarantined_segments(stream),
+            frozen_stream: None,
         })
+    }
+
+    pub(crate) fn frozen_cuts(&self) -> Option<(&OrderedStream, &DecidedOrder)> {
+        let stream = self.frozen_stream.as_ref()?;
+        Some((stream, stream.state.frozen_order.get()?))
+    }
+
+    /// Renumbers a segment's span, so that it ranks after the spans of all frozen cuts.
+    pub(crate) fn rank_after_cuts(&self, span: Span) -> Span {
+        let last_cut = self.frozen_cuts().and_then(|(_, frozen)| frozen.last_cut_entry.as_ref());
+        Span {
+            segment_index: span.segment_index + last_cut.map_or(0, |last| last.index as usize + 1),
+            ..span
+        }
     }
 
     pub(crate) fn is_quarantined(&self, span: &Span) -> bool {
@@ -67,13 +87,18 @@ impl HomeOrder {
         offset
     }
 
-    /// The partition ends at the first event that this region does not have yet.
+    /// The partition ends at the first event that this region does not have yet. Frozen events count as present,
+    /// because they can be read from another region.
     pub(crate) fn bounds(
         &self,
         partition: Partition,
         lanes: &BTreeMap<Origin, OffsetBounds>,
     ) -> OffsetBounds {
-        let lane = |span: &Span| lanes.get(&span.origin).copied().unwrap_or_default();
+        let lane = |span: &Span| {
+            let OffsetBounds { start, stable, end } = lanes.get(&span.origin).copied().unwrap_or_default();
+            let frozen_end = self.home.frozen_end(partition, span.origin);
+            OffsetBounds { start, stable: stable.max(frozen_end), end: end.max(frozen_end) }
+        };
         let end = self.first_unread_offset(partition, |span| lane(span).end);
         let start = self.first_unread_offset(partition, |span| lane(span).start).min(end);
         // Transactions among late events count as aborted, so they do not hold back the stable offset.
@@ -106,7 +131,11 @@ mod tests {
             home.begin_move(Move { to: EU.region, is_forced });
             home.finish_move(EU, &ends, Timestamp(1));
         }
-        HomeOrder { home: Arc::new(home), quarantined_segments: Vec::from_iter(is_quarantined.then_some(2)) }
+        HomeOrder {
+            home: Arc::new(home),
+            quarantined_segments: Vec::from_iter(is_quarantined.then_some(2)),
+            frozen_stream: None,
+        }
     }
 
     fn bounds_with_quarantine(us: [u64; 3], eu: [u64; 3], is_quarantined: bool) -> [u64; 3] {

@@ -59,6 +59,9 @@ impl OrderedStream {
         max_wait: Duration,
         is_enough: impl Fn(&Cut) -> bool,
     ) -> Result<DecidedOrder, ApiError> {
+        if let Some(frozen) = self.state.frozen_order.get() {
+            return Ok(frozen.clone());
+        }
         let _ = timeout(max_wait, self.wait_for_cut(is_enough)).await;
         let decided = self.decided_order_rx.borrow().clone();
         decided.ok_or_else(|| match self.state.stream_row_and_home() {

@@ -5,7 +5,7 @@ use meridian_types::merge::Rank;
 use meridian_types::{Hlc, Lane, Offset};
 use meridian_wire::ApiError;
 
-use crate::stream_order::StreamOrder;
+use crate::stream_order::{OrderPart, StreamOrder};
 
 /// Returns the [`Rank::stage`] of a span: its segment or cut (40 bits), and then its origin.
 pub fn stage_of(span: Span) -> u64 {
@@ -34,10 +34,13 @@ impl Ranker {
         let Lane { origin, partition, .. } = lane;
         let has_batch =
             |span: &Span| span.origin == origin && (span.lane_start..span.lane_end).contains(&offset);
-        let span = match &self.order {
+        let part = self.order.as_ref().map(|order| order.part(|last| offset < last.get(origin, partition)));
+        let span = match part {
             None => None,
-            Some(StreamOrder::Home(order)) => order.home.span_of(partition, origin, offset),
-            Some(StreamOrder::Ordered(stream, decided)) => {
+            Some(OrderPart::Segments(order)) => {
+                order.home.span_of(partition, origin, offset).map(|span| order.rank_after_cuts(span))
+            }
+            Some(OrderPart::Cuts(stream, decided)) => {
                 if lane != self.lane || !self.spans.iter().any(has_batch) {
                     let window =
                         stream.cut_window(decided, |cut| cut.get(origin, partition) > offset).await?;

@@ -8,7 +8,7 @@ use meridian_types::home::{SegmentKind, Span, StreamHome};
 use meridian_types::{Cursor, Lane, Offset, Partition};
 use meridian_wire::ApiError;
 
-use crate::stream_order::StreamOrder;
+use crate::stream_order::{OrderPart, StreamOrder};
 
 /// The next range of a lane that a reader may receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct OrderReader {
 impl OrderReader {
     pub fn new(order: StreamOrder, delivers_in_order: bool, is_lockstep: bool) -> Self {
         Self {
-            may_have_more_ranges: order.ordered_stream().is_some(),
+            may_have_more_ranges: order.cuts().is_some(),
             order,
             delivers_in_order,
             is_lockstep,
@@ -69,7 +69,11 @@ impl OrderReader {
         lane: Lane,
         partitions: impl Iterator<Item = Partition>,
     ) -> Option<ReadableRange> {
-        let StreamOrder::Home(order) = &self.order else { return self.loaded_ranges.get(&lane).copied() };
+        let is_before =
+            |last: &Cut| cursor.next(lane.origin, lane.partition) < last.get(lane.origin, lane.partition);
+        let OrderPart::Segments(order) = self.order.part(is_before) else {
+            return self.loaded_ranges.get(&lane).copied();
+        };
         let own_partition = self.delivers_in_order.then_some(lane.partition);
         let span = next_readable_lane_range(&order.home, cursor, lane, own_partition)?;
         if self.delivers_in_order && self.is_lockstep && span.segment_index > self.finished_segment_count {
@@ -78,7 +82,7 @@ impl OrderReader {
         }
         Some(match order.is_quarantined(&span) {
             true => ReadableRange::QuarantinedUpTo(span.lane_end),
-            false => ReadableRange::Span(span),
+            false => ReadableRange::Span(order.rank_after_cuts(span)),
         })
     }
 
@@ -95,7 +99,7 @@ impl OrderReader {
         cursor: &Cursor,
         is_read: impl Fn(Partition) -> bool + Copy,
     ) -> Result<(), ApiError> {
-        let StreamOrder::Ordered(stream, decided) = &self.order else { return Ok(()) };
+        let Some((stream, decided)) = self.order.cuts() else { return Ok(()) };
         self.loaded_ranges = if self.delivers_in_order {
             let has_unread = |cut: &Cut| unread_lanes(cut, cursor, is_read).next().is_some();
             let window = stream.cut_window(decided, has_unread).await?;

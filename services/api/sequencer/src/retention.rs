@@ -7,6 +7,7 @@ use std::time::Duration;
 use meridian_metadata::catalog::StreamRow;
 use meridian_order::Cut;
 use meridian_order::log::lane_offset_of_next_cut;
+use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::residency::stores_stream;
 use meridian_types::{Offset, StreamId};
 use meridian_wire::ApiError;
@@ -29,8 +30,8 @@ pub async fn run_order_retention(sequencer: Sequencer) {
             sequencer.read_router.catalog().state(),
             sequencer.read_router.shard_host().local_origin().region,
         );
-        deleted_counts.retain(|stream, _| catalog.homes().home_of_ordered_stream(*stream).is_some());
-        for (stream, _) in catalog.homes().iter_ordered_streams() {
+        deleted_counts.retain(|stream, _| catalog.homes().home_of_cuts(*stream).is_some());
+        for stream in catalog.homes().streams_with_cuts() {
             let Some(row) = catalog.stream(stream).filter(|row| stores_stream(&catalog, region, row)) else {
                 continue;
             };
@@ -59,6 +60,8 @@ async fn expire_order_records(
     let has_changed = starts.event_count() != deleted_counts[0];
     let Some(order) = has_changed.then(|| sequencer.ordered_stream(row.id)).flatten() else { return Ok(()) };
     let decided = order.decided_order().await?;
+    // A frozen order is known before the order lanes have been read.
+    let _ = tokio::time::timeout(SHARD_QUERY_TIMEOUT, order.wait_for_cut(|_| true)).await;
     let (window, stored_at) =
         order.cut_window_with_stored_time(&decided, |cut| !starts.has_reached(cut)).await?;
     // Also keep the preceding cut, because it marks where the first retained cut's events start.

@@ -63,15 +63,28 @@ impl Sequencer {
     pub fn order_without_cuts(&self, stream: StreamId) -> Option<StreamOrder> {
         let catalog = self.read_router.catalog().state();
         let Some(home) = catalog.homes().home_of_ordered_stream(stream).cloned() else {
-            return HomeOrder::new(&catalog, stream).map(StreamOrder::Home);
+            let mut order = HomeOrder::new(&catalog, stream)?;
+            if catalog.homes().home_of_cuts(stream).is_some() {
+                order.frozen_stream = Some(self.ordered_stream(stream)?);
+            }
+            return Some(StreamOrder::Home(order));
         };
         let decided = DecidedOrder { end_cut: Arc::default(), last_cut_entry: None, home };
-        Some(StreamOrder::Ordered(self.ordered_stream(stream)?, decided))
+        Some(StreamOrder::Ordered(self.follow(stream), decided))
     }
 
-    /// Returns a handle to an ordered stream, or `None` for any other stream.
+    /// Returns a handle to the cuts of an ordered or converted stream, or `None` if the stream has none.
     pub fn ordered_stream(&self, stream: StreamId) -> Option<OrderedStream> {
-        self.read_router.catalog().state().homes().home_of_ordered_stream(stream)?;
+        let catalog = self.read_router.catalog().state();
+        let home_of_cuts = catalog.homes().home_of_cuts(stream)?;
+        let handle = self.follow(stream);
+        if let Some(home) = catalog.homes().get(stream) {
+            handle.state.frozen_order.get_or_init(|| DecidedOrder::frozen(home_of_cuts.clone(), home));
+        }
+        Some(handle)
+    }
+
+    fn follow(&self, stream: StreamId) -> OrderedStream {
         let mut active = self.active_streams.lock();
         let OrderedStreamTask { state, .. } = active.entry(stream).or_insert_with(|| {
             let state = Arc::new(OrderedStreamState::new(self.read_router.clone(), stream));
@@ -85,7 +98,7 @@ impl Sequencer {
             OrderedStreamTask { state, task: task.abort_handle() }
         });
         state.mark_used();
-        Some(OrderedStream::new(state.clone()))
+        OrderedStream::new(state.clone())
     }
 
     pub(crate) fn active_state(&self, stream: StreamId) -> Option<Arc<OrderedStreamState>> {

@@ -1,15 +1,16 @@
 //! Defines the in-memory state that a node keeps for an ordered stream while the stream is in use.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
+use meridian_order::log::cut_count_in_finished_terms;
 use meridian_order::{Cut, LastOrderRecord, LastOrderRecords};
 use meridian_reads::reads::ReadRouter;
 use meridian_types::home::StreamHome;
-use meridian_types::{Lane, Offset, Origin, StreamId};
+use meridian_types::{Lane, Offset, Origin, Partition, StreamId};
 use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -27,6 +28,21 @@ pub struct DecidedOrder {
     pub(crate) home: Arc<StreamHome>,
 }
 
+impl DecidedOrder {
+    /// Returns the final order of a converted stream. The catalog has its last cut, so later events need no order record.
+    pub(crate) fn frozen(home_of_cuts: Arc<StreamHome>, home: &StreamHome) -> Self {
+        let ends = home.frozen_segments().flat_map(|segment| {
+            segment.ends.iter().zip(0..).map(move |(end, no)| (segment.origin, Partition(no), *end))
+        });
+        let end_cut = Arc::new(ends.collect::<Cut>());
+        let last_cut_entry = cut_count_in_finished_terms(&home_of_cuts)
+            .checked_sub(1)
+            .zip(home.segments.first())
+            .map(|(index, segment)| CutLogEntry { index, cut: end_cut.clone(), stored_at: segment.ended_at });
+        Self { end_cut, last_cut_entry, home: home_of_cuts }
+    }
+}
+
 pub(crate) struct OrderedStreamState {
     pub read_router: ReadRouter,
     pub stream: StreamId,
@@ -36,6 +52,8 @@ pub(crate) struct OrderedStreamState {
     pub has_read_order_lanes: AtomicBool,
     /// `None` until the order lanes have been read.
     pub decided_order: watch::Sender<Option<DecidedOrder>>,
+    /// Replaces `decided_order` for readers once the stream is converted to a home stream.
+    pub frozen_order: OnceLock<DecidedOrder>,
     /// Notified when an order lane has grown, or the home has changed.
     pub follower_wakeup: Notify,
     /// Notified when this region may have to write an order record (a cut or a vote).
@@ -57,6 +75,7 @@ impl OrderedStreamState {
             last_order_records: Mutex::default(),
             has_read_order_lanes: AtomicBool::new(false),
             decided_order: watch::Sender::new(None),
+            frozen_order: OnceLock::new(),
             follower_wakeup: Notify::new(),
             writer_wakeup: Notify::new(),
             last_used_at: Mutex::new(Instant::now()),
@@ -72,10 +91,8 @@ impl OrderedStreamState {
     /// Returns the stream and its home as this node's catalog has them now.
     pub fn stream_row_and_home(&self) -> Result<(Arc<StreamRow>, Arc<StreamHome>), ApiError> {
         let catalog = self.read_router.catalog().state();
-        let rows = catalog
-            .stream(self.stream)
-            .cloned()
-            .zip(catalog.homes().home_of_ordered_stream(self.stream).cloned());
+        let rows =
+            catalog.stream(self.stream).cloned().zip(catalog.homes().home_of_cuts(self.stream).cloned());
         rows.ok_or_else(|| {
             ApiError::new(Reason::StreamNotFound, format!("stream {} was deleted", self.stream))
         })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use meridian_order::Cut;
 use meridian_types::home::{Span, StreamHome};
-use meridian_types::{Offset, Origin, Partition};
+use meridian_types::{Lane, Offset, Origin, Partition};
 use meridian_wire::ApiError;
 
 use crate::home_order::{HomeOrder, OffsetBounds};
@@ -16,10 +16,17 @@ use crate::state::DecidedOrder;
 ///
 /// The async methods fail only if an ordered stream's cuts cannot be read now.
 pub enum StreamOrder {
-    /// The spans come from the catalog's segments. The last span is still growing.
+    /// The spans come from the catalog's segments. The last span is still growing. A converted ordered stream starts
+    /// with the spans of its frozen cuts.
     Home(HomeOrder),
     /// The spans come from the decided cuts.
     Ordered(OrderedStream, DecidedOrder),
+}
+
+/// The source of the spans at one position of a [`StreamOrder`].
+pub(crate) enum OrderPart<'a> {
+    Segments(&'a HomeOrder),
+    Cuts(&'a OrderedStream, &'a DecidedOrder),
 }
 
 impl StreamOrder {
@@ -30,6 +37,41 @@ impl StreamOrder {
 
     pub fn ordered_stream(&self) -> Option<&OrderedStream> {
         if let Self::Ordered(stream, _) = self { Some(stream) } else { None }
+    }
+
+    /// Returns the cuts of an ordered or converted stream.
+    pub fn cuts(&self) -> Option<(&OrderedStream, &DecidedOrder)> {
+        match self {
+            Self::Home(order) => order.frozen_cuts(),
+            Self::Ordered(stream, decided) => Some((stream, decided)),
+        }
+    }
+
+    /// Returns the cuts if they, and not the segments, order the event at a lane offset.
+    pub fn cuts_at(&self, lane: Lane, offset: Offset) -> Option<&OrderedStream> {
+        match self.part(|last| offset < last.get(lane.origin, lane.partition)) {
+            OrderPart::Segments(_) => None,
+            OrderPart::Cuts(stream, _) => Some(stream),
+        }
+    }
+
+    /// Selects the part that has a position. `is_before` says whether it precedes a converted stream's last cut.
+    pub(crate) fn part(&self, is_before: impl FnOnce(&Cut) -> bool) -> OrderPart<'_> {
+        match self {
+            Self::Home(order) => match order.frozen_cuts().filter(|(_, frozen)| is_before(&frozen.end_cut)) {
+                Some((stream, frozen)) => OrderPart::Cuts(stream, frozen),
+                None => OrderPart::Segments(order),
+            },
+            Self::Ordered(stream, decided) => OrderPart::Cuts(stream, decided),
+        }
+    }
+
+    fn part_at_offset(&self, partition: Partition, offset: Offset) -> OrderPart<'_> {
+        self.part(|last| offset < last.stream_offset(partition))
+    }
+
+    fn first_unread_part(&self, partition: Partition, position: &impl Fn(Origin) -> Offset) -> OrderPart<'_> {
+        self.part(|last| last.offsets_in_partition(partition).any(|(origin, end)| position(origin) < end))
     }
 
     /// Extends the snapshot to an ordered stream's last decided cut.
@@ -89,10 +131,10 @@ impl StreamOrder {
         from: Offset,
         max_bytes: usize,
     ) -> Result<(Vec<Span>, Offset), ApiError> {
-        match self {
-            Self::Home(order) => Ok((Vec::from_iter(order.span_at(partition, from)), from)),
-            Self::Ordered(..) if max_bytes == 0 => Ok((Vec::new(), from)),
-            Self::Ordered(stream, decided) => {
+        match self.part_at_offset(partition, from) {
+            OrderPart::Segments(order) => Ok((Vec::from_iter(order.span_at(partition, from)), from)),
+            OrderPart::Cuts(..) if max_bytes == 0 => Ok((Vec::new(), from)),
+            OrderPart::Cuts(stream, decided) => {
                 let window = stream.cut_window(decided, |cut| cut.stream_offset(partition) > from).await?;
                 let start = window.preceding_cut.stream_offset(partition).max(from);
                 let unread =
@@ -108,8 +150,7 @@ impl StreamOrder {
 
     /// Lowers the byte limit of a read that needs only `event_count` events, because an ordered stream's spans are short.
     pub fn limit_read_bytes(&self, event_count: u64, max_bytes: usize) -> usize {
-        self.ordered_stream()
-            .map_or(max_bytes, |stream| stream.estimate_read_bytes(event_count).min(max_bytes))
+        self.cuts().map_or(max_bytes, |(stream, _)| stream.estimate_read_bytes(event_count).min(max_bytes))
     }
 
     /// Whether the stream offset before `offset` is unused or quarantined.
@@ -120,12 +161,12 @@ impl StreamOrder {
 
     /// Converts a stream offset to the next offset in each lane.
     pub async fn lane_offsets_at(&self, partition: Partition, offset: Offset) -> Result<Cut, ApiError> {
-        match self {
-            Self::Home(order) => {
+        match self.part_at_offset(partition, offset) {
+            OrderPart::Segments(order) => {
                 let positions = order.home.lane_positions(partition, offset).into_iter();
                 Ok(positions.map(|(origin, position)| (origin, partition, position)).collect())
             }
-            Self::Ordered(stream, _) => stream.lane_offsets_at(partition, offset).await,
+            OrderPart::Cuts(stream, _) => stream.lane_offsets_at(partition, offset).await,
         }
     }
 
@@ -135,9 +176,11 @@ impl StreamOrder {
         partition: Partition,
         position: impl Fn(Origin) -> Offset,
     ) -> Result<Offset, ApiError> {
-        match self {
-            Self::Home(order) => Ok(order.first_unread_offset(partition, |span| position(span.origin))),
-            Self::Ordered(stream, _) => stream.first_unread_offset(partition, position).await,
+        match self.first_unread_part(partition, &position) {
+            OrderPart::Segments(order) => {
+                Ok(order.first_unread_offset(partition, |span| position(span.origin)))
+            }
+            OrderPart::Cuts(stream, _) => stream.first_unread_offset(partition, position).await,
         }
     }
 
@@ -148,12 +191,12 @@ impl StreamOrder {
         events: &BTreeMap<Origin, Offset>,
     ) -> Result<Option<Offset>, ApiError> {
         let position = |origin: Origin| events.get(&origin).copied().unwrap_or(Offset(u64::MAX));
-        match self {
-            Self::Home(order) => {
+        match self.first_unread_part(partition, &position) {
+            OrderPart::Segments(order) => {
                 let span = order.spans(partition).find(|span| position(span.origin) < span.lane_end);
                 Ok(span.map(|span| span.stream_offset(position(span.origin))))
             }
-            Self::Ordered(stream, decided) => {
+            OrderPart::Cuts(stream, decided) => {
                 let offset = stream.first_unread_offset(partition, position).await?;
                 Ok((offset < decided.end_cut.stream_offset(partition)).then_some(offset))
             }
@@ -178,11 +221,10 @@ impl StreamOrder {
         partition: Partition,
         lanes: &BTreeMap<Origin, (Offset, u64)>,
     ) -> Result<Offset, ApiError> {
-        match self {
-            Self::Home(order) => Ok(order.first_unread_offset(partition, |span| {
-                lanes.get(&span.origin).map_or(Offset::ZERO, |lane| lane.0)
-            })),
-            Self::Ordered(stream, _) => stream.start_offset(partition, lanes).await,
+        let start = |origin: Origin| lanes.get(&origin).map_or(Offset::ZERO, |lane| lane.0);
+        match self.first_unread_part(partition, &start) {
+            OrderPart::Segments(order) => Ok(order.first_unread_offset(partition, |span| start(span.origin))),
+            OrderPart::Cuts(stream, _) => stream.start_offset(partition, lanes).await,
         }
     }
 }

@@ -35,7 +35,7 @@ impl Drop for StopStreamsOnDrop {
 pub async fn run_order_watcher(sequencer: Sequencer) {
     let _stop = StopStreamsOnDrop(sequencer.clone());
     let catalog = sequencer.read_router.catalog();
-    let has_ordered_streams = |_: &u64| catalog.state().homes().iter_ordered_streams().next().is_some();
+    let has_ordered_streams = |_: &u64| catalog.state().homes().streams_with_cuts().next().is_some();
     if catalog.watch_applied_entry_count().wait_for(has_ordered_streams).await.is_err() {
         return std::future::pending().await;
     }

@@ -74,8 +74,9 @@ async fn write_next_order_record(
 ) -> Result<Duration, ApiError> {
     let (reads, (row, home)) = (&state.read_router, state.stream_row_and_home()?);
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
-    let takes_part =
-        home.voters.contains(&local) || possible_homes(&catalog, &row).any(|region| region.origin() == local);
+    let takes_part = catalog.homes().home_of_ordered_stream(row.id).is_some()
+        && (home.voters.contains(&local)
+            || possible_homes(&catalog, &row).any(|region| region.origin() == local));
     let shard = catalog
         .shard_of(order_lane(row.id, local))
         .filter(|_| takes_part && state.has_read_order_lanes.load(Ordering::Relaxed));

@@ -139,7 +139,7 @@ impl ViewRead {
             (read.batches, read.aborted_batch_offsets) =
                 resolve_late_kafka_batches(gateway, home, lane, from, stored).await?;
         }
-        let Some(stream) = self.order.ordered_stream().filter(|_| read.stable_offset <= from) else {
+        let Some(stream) = self.order.cuts_at(lane, from).filter(|_| read.stable_offset <= from) else {
             return Ok(());
         };
         for batch in stream.read_missing_events(lane, from, read.end_offset, self.fetch.max_bytes).await {
@@ -204,7 +204,7 @@ impl ViewRead {
                 });
             }
         }
-        if let Some(stream) = self.order.ordered_stream() {
+        if let Some((stream, _)) = self.order.cuts() {
             stream.update_event_size_estimate(event_count, view.batches.len(), bytes);
         }
         Ok(())

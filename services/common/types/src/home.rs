@@ -22,6 +22,10 @@ pub const ORDER_PARTITION: Partition = Partition(crate::limits::PARTITIONS);
 /// partition, yet a hole in every term still leaves offsets below 2^53, which JavaScript numbers represent exactly.
 pub const HOLE_LENGTH: u64 = 100_000_000_000;
 
+/// The term of the *frozen* segments, with which a converted ordered stream starts. They hold the events before its last
+/// cut, one segment per origin. The cuts interleave these events, so their spans do not give their stream offsets.
+const FROZEN_TERM: u16 = 0;
+
 /// The end of the current home's span, which is still growing.
 const OPEN_SPAN_END_OFFSET: Offset = Offset(u64::MAX);
 /// The region id of the placeholder origin, [`StreamHome::view_origin`]. No real region has an id this high.
@@ -143,6 +147,38 @@ impl StreamHome {
         }
     }
 
+    /// Returns the home with which this ordered stream continues as a home stream. The frozen segments end at `last_cut`.
+    /// Term 1 follows, with the events that each of `origins` stored between there and `ends`.
+    #[must_use]
+    pub fn to_home_stream(
+        &self,
+        origins: &BTreeSet<Origin>,
+        last_cut: &Cursor,
+        ends: &Cursor,
+        now: Timestamp,
+    ) -> Self {
+        let mut home = Self { term: FROZEN_TERM, revision: self.revision, ..Self::new(self.origin, true) };
+        for (cursor, mut writers) in [(last_cut, BTreeSet::new()), (ends, origins.clone())] {
+            writers.extend(last_cut.lanes().chain(cursor.lanes()).map(|(lane, _)| lane.origin));
+            for origin in writers {
+                home.append_segment(origin, SegmentKind::Planned, cursor, now);
+            }
+            home.term += 1;
+        }
+        home
+    }
+
+    /// Iterates over the segments whose events are ordered by the cuts of a converted ordered stream.
+    pub fn frozen_segments(&self) -> impl Iterator<Item = &Segment> {
+        self.segments.iter().take_while(|segment| segment.term == FROZEN_TERM)
+    }
+
+    /// Returns the lane offset at which the origin's frozen segment ends, or 0 if it has none.
+    pub fn frozen_end(&self, partition: Partition, origin: Origin) -> Offset {
+        let segment = self.frozen_segments().find(|segment| segment.origin == origin);
+        segment.map_or(Offset::ZERO, |segment| segment.end_offset(partition))
+    }
+
     /// Whether this is the home of an ordered stream, which every region writes.
     pub fn is_ordered(&self) -> bool {
         !self.voters.is_empty()
@@ -229,9 +265,11 @@ impl StreamHome {
         self.spans(partition).find(|span| span.origin == origin && lane_offset < span.lane_end)
     }
 
-    /// Returns an event's stream offset, or `None` if the event has no place in the stream's order yet.
+    /// Returns an event's stream offset, or `None` if the event is frozen or has no place in the stream's order yet.
     pub fn stream_offset(&self, partition: Partition, origin: Origin, lane_offset: Offset) -> Option<Offset> {
-        self.span_of(partition, origin, lane_offset).map(|span| span.stream_offset(lane_offset))
+        self.span_of(partition, origin, lane_offset)
+            .filter(|_| lane_offset >= self.frozen_end(partition, origin))
+            .map(|span| span.stream_offset(lane_offset))
     }
 
     /// Returns the first span that a reader has not finished. `position` gives the reader's next offset in a span's
@@ -274,7 +312,7 @@ impl StreamHome {
     }
 
     /// Returns `cursor` reduced to the longest prefix that it covers of each partition's stream order. A lane that was
-    /// read beyond that prefix is moved back.
+    /// read beyond that prefix is moved back, but not into a frozen segment.
     #[must_use]
     pub fn longest_prefix(&self, cursor: &Cursor) -> Cursor {
         let mut prefix = Cursor::start(cursor.stream);
@@ -282,7 +320,8 @@ impl StreamHome {
             let stream_offset =
                 self.first_unread_offset(partition, |span| cursor.next(span.origin, partition));
             for (origin, position) in self.lane_positions(partition, stream_offset) {
-                prefix.set(origin, partition, position);
+                let frozen = cursor.next(origin, partition).min(self.frozen_end(partition, origin));
+                prefix.set(origin, partition, position.max(frozen));
             }
         }
         prefix
@@ -290,7 +329,7 @@ impl StreamHome {
 
     /// Returns the stream offset at which the home of `term` was replaced, or `None` if the term has not ended.
     pub fn end_of_term(&self, partition: Partition, term: u16) -> Option<Offset> {
-        let index = self.segments.iter().position(|segment| segment.term == term)?;
+        let index = self.segments.iter().position(|segment| segment.term == term && term != FROZEN_TERM)?;
         self.spans(partition)
             .find(|span| span.segment_index == index)
             .map(|span| span.stream_offset(span.lane_end))
@@ -443,6 +482,22 @@ mod tests {
         for prefix in [cursor(0, 0), cursor(10, 3), cursor(12, 5), cursor(99, 5)] {
             assert_eq!(home.longest_prefix(&prefix), prefix);
         }
+    }
+
+    #[test]
+    fn converted_stream_continues_after_its_last_cut() {
+        let home = StreamHome::new(US, true).to_home_stream(
+            &[US, EU].into(),
+            &cursor(4, 3),
+            &cursor(5, 5),
+            Timestamp(1),
+        );
+        let offsets = [(EU, 2), (US, 4), (EU, 3), (US, 5), (EU, 5)]
+            .map(|(origin, offset)| home.stream_offset(P0, origin, Offset(offset)).map(|offset| offset.0));
+        assert_eq!(offsets, [None, Some(7), Some(8), Some(10), None]);
+        assert_eq!([0, 1, 2].map(|term| home.end_of_term(P0, term)), [None, Some(Offset(8)), None]);
+        assert_eq!(home.longest_prefix(&cursor(1, 2)), cursor(1, 2));
+        assert_eq!(home.longest_prefix(&cursor(1, 5)), cursor(1, 3));
     }
 
     #[test]

@@ -129,6 +129,8 @@ impl<'a> LeaderLookup<'a> {
     fn build_view(&mut self, row: &StreamRow, mut home: Option<Arc<StreamHome>>) -> StreamView {
         let (state, local_origin) =
             (self.components.catalog.state(), self.components.shard_host.local_origin());
+        // An ordered stream may have been converted since the caller looked up its home.
+        home = home.or_else(|| state.homes().get(row.id).cloned());
         let (is_home_region, mut ordered_lane_origins) =
             (home.as_ref().is_some_and(|home| home.origin == local_origin), Vec::new());
         if state.homes().home_of_ordered_stream(row.id).is_some() {

@@ -44,10 +44,10 @@ pub async fn latest_cursor_and_blocking_offsets(
                 .map(|blocked_offset| (extent.lane, blocked_offset)),
         );
     }
+    advance_to_end_of_order(gateway, &mut cursor).await?;
     if let Some(home) = gateway.catalog().state().homes().get(stream_row.id) {
         cursor = home.longest_prefix(&cursor);
     }
-    advance_to_end_of_order(gateway, &mut cursor).await?;
     Ok((cursor, open_transactions))
 }
 

@@ -621,7 +621,7 @@ impl Subscription {
         let mut requests_closed = false;
         let mut linger_until: Option<Instant> = None;
         let mut order_watch = self.order().and_then(StreamOrder::ordered_stream).cloned();
-        let is_home_stream = self.order().and_then(StreamOrder::home).is_some();
+        let has_order = self.order_state.is_some();
         loop {
             if self.key_index.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
@@ -689,7 +689,7 @@ impl Subscription {
                         }
                     }
                 }
-                Ok(()) = catalog_rx.changed(), if is_home_stream => {
+                Ok(()) = catalog_rx.changed(), if has_order => {
                     if let Err(error) = self.refresh_home() {
                         return error.into();
                     }

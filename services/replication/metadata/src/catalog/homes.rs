@@ -22,6 +22,7 @@ pub struct StreamHomes {
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     /// The ordered streams that a failover domain has turned into home streams.
     pub(super) converted_streams: RedBlackTreeSetSync<StreamId>,
+    pub(super) frozen_orders: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     pub(super) transaction_cuts: RedBlackTreeMapSync<StreamId, v1::CatalogTransactionCuts>,
     pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
     pub(super) quarantined_terms: RedBlackTreeMapSync<StreamId, Vec<u32>>,
@@ -49,6 +50,16 @@ impl StreamHomes {
         self.get(stream).or_else(|| self.home_of_ordered_stream(stream))
     }
 
+    /// Returns the home whose segments locate a stream's cuts: that of an ordered stream, or the last one that a converted
+    /// stream had as an ordered stream.
+    pub fn home_of_cuts(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
+        self.home_of_ordered_stream(stream).or_else(|| self.frozen_orders.get(&stream))
+    }
+
+    pub fn streams_with_cuts(&self) -> impl Iterator<Item = StreamId> {
+        self.ordered_streams.keys().chain(self.frozen_orders.keys()).copied()
+    }
+
     /// Whether the stream was requested as an ordered stream. The API reports that kind even after a conversion.
     pub fn was_created_as_ordered(&self, stream: StreamId) -> bool {
         self.ordered_streams.contains_key(&stream) || self.converted_streams.contains(&stream)
@@ -73,6 +84,7 @@ impl StreamHomes {
         self.home_streams.remove_mut(&stream);
         self.ordered_streams.remove_mut(&stream);
         self.converted_streams.remove_mut(&stream);
+        self.frozen_orders.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);
         self.quarantined_terms.remove_mut(&stream);
         self.cut_lanes.remove_lanes(|_, lane| lane.stream == stream);
@@ -166,6 +178,9 @@ impl StreamHomes {
                 homes.quarantined_terms.insert_mut(StreamId(home.stream_id), home.quarantined_terms.clone());
             }
             homes.insert(StreamId(home.stream_id), home_from_wire(home)?);
+            if let Some(frozen) = &home.frozen_order {
+                homes.frozen_orders.insert_mut(StreamId(home.stream_id), Arc::new(home_from_wire(frozen)?));
+            }
             if home.converted {
                 homes.converted_streams.insert_mut(StreamId(home.stream_id));
             }
@@ -208,6 +223,10 @@ fn home_to_wire(stream: StreamId, home: &StreamHome, homes: &StreamHomes) -> v1:
         segments: segments.collect(),
         transaction_cuts: homes.transaction_cuts.get(&stream).cloned(),
         quarantined_terms: homes.quarantined_terms.get(&stream).cloned().unwrap_or_default(),
+        frozen_order: homes
+            .frozen_orders
+            .get(&stream)
+            .map(|frozen| Box::new(home_to_wire(stream, frozen, &StreamHomes::default()))),
         converted: homes.converted_streams.contains(&stream),
         voters: home.voters.iter().map(|voter| (*voter).into()).collect(),
     }

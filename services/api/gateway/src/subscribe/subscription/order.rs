@@ -8,14 +8,14 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::visibility::{quarantine_end, started_domain};
+use meridian_sequencer::StreamOrder;
 use meridian_sequencer::reader::{
     OrderReader, ReadableRange, first_event_read_past_cut, is_cursor_from_newer_home, truncate_batches_at,
 };
-use meridian_sequencer::{HomeOrder, StreamOrder};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::home::Span;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Cursor, Lane, Offset, Partition, ShardId};
+use meridian_types::{Cursor, Lane, Offset, Partition, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
 
 use super::{DeliveryOrder, Subscription};
@@ -57,6 +57,21 @@ impl OrderState {
         })
     }
 
+    /// Reloads the order if a home stream has moved, or an ordered stream has become a home stream. Returns whether it did.
+    fn reload_order(&mut self, gateway: &Gateway, stream: StreamId) -> bool {
+        let revision = gateway.catalog().state().homes().get(stream).map(|home| home.revision);
+        if revision == self.reader.order.home().map(|home| home.revision) {
+            return false;
+        }
+        let Some(order) = gateway.sequencer().order_without_cuts(stream) else { return false };
+        self.reader.may_have_more_ranges |= order.cuts().is_some();
+        self.reader.order = order;
+        self.end_offsets_at_start.clear();
+        self.lanes_awaiting_move.clear();
+        self.shards_with_expected_ends.clear();
+        true
+    }
+
     pub fn has_caught_up(&self) -> bool {
         let (reader, mut ends) = (&self.reader, self.end_offsets_at_start.iter());
         reader.loaded_ranges.is_empty()
@@ -80,17 +95,12 @@ impl Subscription {
     /// BAD_CURSOR if the reader has read past a forced cut.
     pub(super) fn refresh_home(&mut self) -> Result<(), ApiError> {
         let Some(state) = &mut self.order_state else { return Ok(()) };
-        let StreamOrder::Home(order) = &mut state.reader.order else { return Ok(()) };
         let catalog = self.gateway.catalog().state();
-        let (Some(latest), Some(row)) = (HomeOrder::new(&catalog, self.stream), catalog.stream(self.stream))
-        else {
+        let Some(row) = catalog.homes().get(self.stream).and_then(|_| catalog.stream(self.stream)) else {
             return Ok(());
         };
         state.reader.is_lockstep = !row.past_partition_counts.is_empty();
-        if latest.home.revision != order.home.revision {
-            *order = latest;
-            state.lanes_awaiting_move.clear();
-            state.shards_with_expected_ends.clear();
+        if state.reload_order(&self.gateway, self.stream) {
             self.restart_merge();
             self.update_lanes(row);
             self.plan.resume_paused_lanes();
@@ -103,11 +113,11 @@ impl Subscription {
     /// Starts at a position that was computed for each lane separately, after moving it to a point in the stream's order.
     pub(super) fn start_in_stream_order(&mut self, mut cursor: Cursor) {
         // The home may have moved while the position was looked up.
-        if let Some(state) = self.order_state.as_mut().filter(|state| state.reader.delivers_in_order)
-            && let Some(order) = HomeOrder::new(&self.gateway.catalog().state(), self.stream)
-        {
-            cursor = order.home.longest_prefix(&cursor);
-            state.reader.order = StreamOrder::Home(order);
+        if let Some(state) = self.order_state.as_mut().filter(|state| state.reader.delivers_in_order) {
+            state.reload_order(&self.gateway, self.stream);
+            if let Some(home) = state.reader.order.home() {
+                cursor = home.longest_prefix(&cursor);
+            }
         }
         self.plan.start_at(cursor);
     }
@@ -119,7 +129,7 @@ impl Subscription {
         extents: &[StoredLaneExtent],
         cursor: &mut Cursor,
     ) -> Result<(), ApiError> {
-        let Some(order) = self.order().and_then(StreamOrder::ordered_stream) else { return Ok(()) };
+        let Some(order) = self.order().filter(|order| order.cuts().is_some()) else { return Ok(()) };
         let mut by_partition: BTreeMap<Partition, BTreeMap<_, _>> = BTreeMap::new();
         for extent in extents.iter().filter(|extent| self.plan.is_partition_selected(extent.lane.partition)) {
             by_partition
@@ -321,7 +331,7 @@ impl Subscription {
             self.select_range(lane).filter(|range| !matches!(range, ReadableRange::QuarantinedUpTo(_)));
         let (Some(range), Some(state)) = (range, &mut self.order_state) else { return Ok(None) };
         let from = self.plan.cursor().next(lane.origin, lane.partition);
-        if let Some(stream) = state.reader.order.ordered_stream() {
+        if let Some(stream) = state.reader.order.cuts_at(lane, from) {
             let event_count = batches.iter().map(|batch| u64::from(batch.event_count)).sum();
             let bytes = batches.iter().map(|batch| batch.batch.len()).sum();
             stream.update_event_size_estimate(event_count, batches.len(), bytes);
@@ -361,10 +371,13 @@ impl Subscription {
     /// Lets the next lanes in the order continue, if `lane` has reached the end of `current_range`.
     pub(super) fn advance_order(&mut self, lane: Lane) {
         let (Some(state), Some(range)) = (&mut self.order_state, self.current_range) else { return };
-        if self.plan.cursor().next(lane.origin, lane.partition) < range.end() {
+        let next = self.plan.cursor().next(lane.origin, lane.partition);
+        if next < range.end() {
             return;
         }
-        if state.reader.loaded_ranges.remove(&lane).is_some() {
+        if state.reader.loaded_ranges.remove(&lane).is_some()
+            && state.reader.order.cuts_at(lane, next).is_some()
+        {
             self.plan.pause_lane(lane);
         } else {
             self.plan.resume_paused_lanes();

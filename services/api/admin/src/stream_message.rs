@@ -77,7 +77,7 @@ fn home_status(catalog: &Catalog, row: &StreamRow, home: &StreamHome) -> v1::Hom
             .unwrap_or_default(),
         segments: segments.collect(),
         voters: home.voters.iter().map(|voter| region_name(catalog, voter.region)).collect(),
-        fails_over_with_tenant: catalog.domain_of(row.id).is_some(),
+        fails_over_with_tenant: catalog.domain_of(row.id).is_some() && !home.is_ordered(),
     }
 }
 

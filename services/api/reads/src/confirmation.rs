@@ -109,15 +109,13 @@ pub async fn confirm_batch(
     let tenant = catalog.domain_of(lane.stream).ok_or(Unconfirmed::HomeMoved)?.tenant;
     let shard = catalog.shard_of(lane).ok_or(Unconfirmed::HomeMoved)?;
     wait_until(node, tenant, (shard, seq), deadline, |catalog, domain| {
-        let is_confirmed_by_home = || node.receipts().confirmed_seq(catalog, domain, shard) >= Some(seq);
         match catalog.homes().get(lane.stream) {
-            // No cut excludes the events of an ordered stream, but only the home may confirm them alone.
-            None => Ok(is_confirmed_by_home()
-                || node.receipts().stored_seq(catalog, shard, domain.required_copies.max(2)) >= Some(seq)),
+            // The domain's first cut decides whether an ordered stream keeps the batch.
+            None => Ok(catalog.stream(lane.stream).is_none()),
             Some(_) if is_quarantined(catalog, lane, offset) => Err(Unconfirmed::HomeMoved),
             Some(home) if offset < home.ordered_end(lane.partition, lane.origin) => Ok(true),
             Some(home) if home.origin != lane.origin => Err(Unconfirmed::HomeMoved),
-            Some(_) => Ok(is_confirmed_by_home()),
+            Some(_) => Ok(node.receipts().confirmed_seq(catalog, domain, shard) >= Some(seq)),
         }
     })
     .await

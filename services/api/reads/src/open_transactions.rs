@@ -10,7 +10,7 @@ use meridian_wire::v1;
 /// Whether a failover domain ends the lane's open transactions even if its origin never returns. Readers then wait,
 /// because a skip would split a transaction.
 pub fn awaits_domain(catalog: &Catalog, lane: Lane) -> bool {
-    let Some(domain) = catalog.domain_of_home_stream(lane.stream) else { return false };
+    let Some(domain) = catalog.domain_of(lane.stream) else { return false };
     let cuts = catalog.homes().cut_lanes();
     domain.home == lane.origin
         || cuts.get(lane).is_some_and(|row| !row.undecided.is_empty())

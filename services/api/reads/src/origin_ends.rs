@@ -212,7 +212,7 @@ impl ReadRouter {
         origin_shards.retain(|shard| shard.origin == origin);
         let catalog = self.catalog().state();
         let is_home_stream = catalog.homes().get(stream).is_some();
-        if catalog.domain_of_home_stream(stream).is_some() {
+        if catalog.domain_of(stream).is_some() {
             // The stream may have partitions that this node does not know yet.
             let numbers = catalog
                 .shard_range(origin, stream_row.shard_set_shards)

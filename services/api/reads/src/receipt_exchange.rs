@@ -78,14 +78,11 @@ async fn exchange_while_domains_exist(reads: &ReadRouter) {
     }
 }
 
-/// Returns each domain's shards in its home or, if it is moving or covers an ordered stream, in all origins.
+/// Returns each domain's shards in its home or, if it is moving, in all origins.
 fn shards_needing_receipts(catalog: &Catalog) -> BTreeSet<ShardId> {
-    let ordered_streams = catalog.homes().iter_ordered_streams();
-    let ordering_tenants: BTreeSet<_> =
-        ordered_streams.filter_map(|(stream, _)| Some(catalog.domain_of(stream)?.tenant)).collect();
     let mut shards = BTreeSet::new();
     for domain in catalog.homes().domains() {
-        let uses_all_origins = domain.pending_move.is_some() || ordering_tenants.contains(&domain.tenant);
+        let uses_all_origins = domain.pending_move.is_some();
         let origins = catalog.regions().flat_map(|region| region.origins());
         for origin in origins.filter(|origin| uses_all_origins || *origin == domain.home) {
             shards.extend(catalog.shards_of_domain(domain.tenant, origin));

@@ -10,12 +10,11 @@ use meridian_shard::BarrierRequest;
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier};
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{Lane, NodeId, Offset, Partition, ShardId, StreamId};
+use meridian_types::{NodeId, Partition, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::confirmation::confirm_batch;
 use crate::local_replicas::run_blocking;
 use crate::reads::ReadRouter;
 
@@ -117,7 +116,7 @@ async fn seal_local_shards(
 ) -> Option<PartitionBarrier> {
     let (deadline, mut seals) = (Instant::now() + SEAL_TIMEOUT, Vec::new());
     for shard in shards {
-        seals.push(seal_local_shard(reads, shard, stream, partition_count, deadline));
+        seals.push(seal_local_shard(reads, shard, stream, partition_count));
     }
     combine(partition_count, timeout_at(deadline, join_all(seals)).await.ok()?)
 }
@@ -135,7 +134,6 @@ async fn seal_local_shard(
     shard: ShardId,
     stream: StreamId,
     partition_count: u32,
-    deadline: Instant,
 ) -> Option<PartitionBarrier> {
     let LeaderLocation::Local(leader) = reads.region().leader_location(shard) else { return None };
     let (reader, key) = (reads.shard_host().reader(), BarrierRowKind::Seal.key(stream, partition_count));
@@ -146,18 +144,5 @@ async fn seal_local_shard(
         leader.seal_lanes(stream, partition_count).await?;
         rows = run_blocking(read_seal).await.ok()?;
     }
-    let seal = PartitionBarrier::from_row(rows.first()?)?;
-    let catalog = reads.catalog().state();
-    if catalog.domain_of(stream).is_some() && catalog.homes().home_of_ordered_stream(stream).is_some() {
-        // Confirmed events after the barrier must not depend on events that are lost with this region.
-        let ends: Vec<(Partition, Offset)> = seal.lane_ends().collect();
-        for (partition, end) in ends {
-            let (reader, lane) =
-                (reads.shard_host().reader(), Lane { stream, partition, origin: shard.origin });
-            if let Some(seq) = run_blocking(move || reader.seq_before_offset(lane, end)).await.ok()? {
-                confirm_batch(reads, lane, Offset(end.0 - 1), seq, deadline).await.ok()?;
-            }
-        }
-    }
-    Some(seal)
+    PartitionBarrier::from_row(rows.first()?)
 }

@@ -13,7 +13,7 @@ use crate::context::NodeContext;
 
 /// Returns the failover domain of a home stream, if its first move has ended.
 pub fn started_domain(catalog: &Catalog, stream: StreamId) -> Option<&Arc<FailoverDomain>> {
-    catalog.domain_of_home_stream(stream).filter(|domain| domain.has_started())
+    catalog.domain_of(stream).filter(|domain| domain.has_started())
 }
 
 /// Returns the term of [`started_domain`], or 0.

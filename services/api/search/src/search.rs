@@ -253,7 +253,7 @@ async fn find_search_end(
                 let extents = reachable.responses.concat();
                 let lane_ends: Vec<(Lane, Offset)> =
                     extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
-                let may_lack_receipts = gateway.catalog().state().domain_of_home_stream(stream.id).is_some();
+                let may_lack_receipts = gateway.catalog().state().domain_of(stream.id).is_some();
                 (
                     lane_ends,
                     Vec::new(),

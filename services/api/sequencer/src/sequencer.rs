@@ -4,12 +4,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_order::log::cut_count_in_finished_terms;
 use meridian_reads::reads::ReadRouter;
-use meridian_types::StreamId;
+use meridian_types::home::StreamHome;
+use meridian_types::{Cursor, StreamId};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
+use crate::cut_log::CutLog;
 use crate::follower::follow_order_lanes;
 use crate::home_order::HomeOrder;
 use crate::ordered_stream::OrderedStream;
@@ -82,6 +85,21 @@ impl Sequencer {
             handle.state.frozen_order.get_or_init(|| DecidedOrder::frozen(home_of_cuts.clone(), home));
         }
         Some(handle)
+    }
+
+    /// Reads the last cut of the terms that have finished in `home`, which the catalog need not have stored yet.
+    ///
+    /// # Errors
+    /// The cut cannot be read now.
+    pub async fn last_finished_cut(&self, stream: StreamId, home: &StreamHome) -> Result<Cursor, ApiError> {
+        let (count, mut cursor) = (cut_count_in_finished_terms(home), Cursor::start(stream));
+        if count > 0 {
+            // The cut may never be decided, so it must stay out of the readers' cache.
+            let cut_log = CutLog::new(self.read_router.clone(), stream);
+            let last = Box::pin(cut_log.last_decided_entry(home, count, count)).await?;
+            last.cut.lane_offsets().for_each(|(origin, partition, end)| cursor.set(origin, partition, end));
+        }
+        Ok(cursor)
     }
 
     fn follow(&self, stream: StreamId) -> OrderedStream {

@@ -91,8 +91,7 @@ async fn write_next_order_record(
         .map(|(origin, partition, _)| Lane { stream: row.id, partition, origin })
         .collect();
     let (has_restored_lanes, mut waiting_lanes) = (!restored_lanes.is_empty(), BTreeSet::new());
-    // A failover domain's acknowledged events must not wait for events that only the restored region may have.
-    if has_restored_lanes && catalog.domain_of(row.id).is_none() {
+    if has_restored_lanes {
         let check = Box::pin(recovered_logs.check(reads, &row, restored_lanes)).await;
         if !check.recovered_ends.is_empty() {
             // The recovered events may have arrived after the ends were read.

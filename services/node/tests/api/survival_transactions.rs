@@ -273,17 +273,31 @@ async fn id_fences_across_regions_and_moves_and_excluded_streams_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transaction_can_read_an_ordered_stream_but_not_write_to_it() {
+async fn converted_ordered_stream_keeps_its_order_and_transactions_and_stores_a_retry_once() {
     simulate!();
     let nodes = start(true).await;
-    let (us, ap) = (&nodes[0], &nodes[2]);
+    let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
+    let mut reader = subscribe(eu, STREAM).await;
+    for (value, node, name) in [(1, eu, "first"), (2, us, "second"), (3, eu, "third")] {
+        Producer::init(node, name).await.commit(value).await;
+        assert_eq!(read_natively(&mut reader, &value.to_string()).await, [value]);
+    }
+    let mut producer = Producer::init(ap, "processor").await;
+    producer.send(4).await;
     make_home(us).await;
-    us.create_stream("output", 1).await;
-    let producer = Producer::init(ap, "processor").await;
-    assert_eq!(producer.add(STREAM).await, Err(ResponseError::PolicyViolation));
-    producer.add("output").await.unwrap();
-    producer.send_offset(0).await;
-    producer.end(true).await.unwrap();
+    (producer.node, producer.sequence) = (eu, 0);
+    producer.send(4).await;
+    producer.send(5).await;
+    force_failover_to_eu(eu).await;
+    producer.send_offset(2).await;
+    producer.commit(6).await;
+    assert_eq!(read_natively(&mut reader, "6").await, [4, 5, 6]);
+    assert_eq!(stable_offset(ap).await, 2);
+    Box::pin(assert_committed(&nodes, &[1, 2, 3, 4, 5, 6])).await;
+
+    set_survival(eu, None).await.unwrap();
+    Producer::init(eu, "processor").await.commit(7).await;
+    Box::pin(assert_committed(&nodes, &[1, 2, 3, 4, 5, 6, 7])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

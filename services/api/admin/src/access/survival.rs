@@ -38,22 +38,11 @@ pub(super) fn survival_to_wire(catalog: &Catalog, domain: &FailoverDomain) -> v1
     }
 }
 
-/// Whether each covered ordered stream has a second voter, without which it cannot leave its home. The rest of the domain
-/// can fail over regardless.
-fn can_ordered_streams_fail_over(catalog: &Catalog, tenant: TenantId) -> bool {
-    catalog.homes().iter_ordered_streams().all(|(stream, home)| {
-        catalog.domain_of(stream).is_none_or(|domain| domain.tenant != tenant)
-            || home.voters.iter().filter(|voter| !catalog.origin_has_ended(**voter)).count() > 1
-    })
-}
-
 pub(crate) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1::SurvivalStatus {
     v1::SurvivalStatus {
         home: region_name(catalog, domain.home.region),
         moving_to: domain.pending_move.map(|pending| region_name(catalog, pending.to)).unwrap_or_default(),
-        in_sync: domain.is_in_sync()
-            && survives_region_loss(catalog)
-            && can_ordered_streams_fail_over(catalog, domain.tenant),
+        in_sync: domain.is_in_sync() && survives_region_loss(catalog),
     }
 }
 
@@ -141,7 +130,7 @@ impl SurvivalUpdate<'_> {
 
     fn not_started_error(&self) -> ApiError {
         let problem = "--survive region is off, because the home did not mirror the other regions in time, a Kafka \
-                       transaction uses an excluded stream or writes to an ordered one, or another \
+                       transaction uses an excluded stream, or another \
                        request removed the setting; check `meridian lag` and `meridian link list`, and try again";
         self.error(Reason::DeadlineExceeded, problem)
     }

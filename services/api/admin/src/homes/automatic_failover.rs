@@ -52,9 +52,7 @@ pub async fn run_automatic_failover(admin: Admin) {
         let homes = catalog
             .homes()
             .iter()
-            .filter(|(stream, home)| {
-                home.automatic_failover && catalog.domain_of_home_stream(*stream).is_none()
-            })
+            .filter(|(stream, home)| home.automatic_failover && catalog.domain_of(*stream).is_none())
             .map(|(_, home)| home.origin.region);
         let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
         let probed_at = Instant::now();
@@ -172,7 +170,7 @@ async fn take_over_homes(
     for (stream, home) in catalog.homes().iter() {
         if let Some(row) = catalog.stream(stream)
             && home.automatic_failover
-            && catalog.domain_of_home_stream(stream).is_none()
+            && catalog.domain_of(stream).is_none()
             && home.origin.region == failed_region
             && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
             && choose_next_home(

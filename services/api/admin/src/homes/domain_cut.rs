@@ -7,7 +7,7 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_groups::transactions::cut::{end_outdated_transactions, find_cut_lanes, is_sealed};
 use meridian_metadata::catalog::{
-    Catalog, FailoverDomain, log_ends_to_wire, majority_of_domain, regions_of_domain,
+    Catalog, FailoverDomain, StreamRow, log_ends_to_wire, majority_of_domain, regions_of_domain,
 };
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, stored_ends_on};
 use meridian_types::home::StreamHome;
@@ -17,12 +17,14 @@ use meridian_wire::{ApiError, v1};
 
 use super::cut::wait_for_replicas;
 use super::forced_cut::cut_lost_commits;
+use super::voters::find_cut_and_next_voters;
 use crate::admin::Admin;
 
 const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A response takes 16 bytes for each partition and origin.
 const MAX_PARTITIONS_PER_QUERY: u32 = 4096;
 const MAX_CONCURRENT_QUERIES: usize = 8;
+const MAX_CONCURRENT_FREEZES: usize = 64;
 
 type LogEnds = BTreeMap<ShardId, Seq>;
 
@@ -53,6 +55,8 @@ pub(super) async fn find_domain_cut(
     // This region's own lanes can continue past an earlier cut.
     let mut origins = BTreeSet::from([domain.home, local]);
     let mut coordinators = BTreeSet::from([domain.home]);
+    // This comes first, so that the logs include the last cuts and their events.
+    let frozen_orders = Box::pin(freeze_orders(admin, catalog, domain)).await?;
     if domain.has_started() {
         let replicas =
             wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards_of(local)).await).await;
@@ -71,6 +75,16 @@ pub(super) async fn find_domain_cut(
             coordinators.insert(region.origin());
             let mut shards = shards_of(region.origin());
             shards.retain(|shard| !catalog.shard_has_ended(*shard));
+            if !frozen_orders.is_empty() && regions_of_domain(catalog, domain.tenant).contains(&region.id) {
+                // Only that region may have the last events of an ended log, which no cut has ordered yet.
+                shards.extend(
+                    origins
+                        .iter()
+                        .copied()
+                        .flat_map(shards_of)
+                        .filter(|shard| catalog.shard_has_ended(*shard)),
+                );
+            }
             wait_for_replicas(admin, &fenced_log_ends(admin, region.id, &shards).await).await;
         }
     }
@@ -96,7 +110,46 @@ pub(super) async fn find_domain_cut(
     log_ends.retain(|_, seq| *seq > Seq::ZERO);
     wait_until_own_logs_survive(admin, catalog, domain, &log_ends).await;
     let listed_origins = coordinators.into_iter().map(v1::Origin::from).collect();
-    Ok(v1::CatalogDomainCut { streams, log_ends: log_ends_to_wire(&log_ends), listed_origins, lanes })
+    Ok(v1::CatalogDomainCut {
+        streams,
+        log_ends: log_ends_to_wire(&log_ends),
+        listed_origins,
+        lanes,
+        frozen_orders,
+    })
+}
+
+/// Finds the last cut of each ordered stream that the domain's first move converts.
+async fn freeze_orders(
+    admin: &Admin,
+    catalog: &Catalog,
+    domain: &FailoverDomain,
+) -> Result<Vec<v1::CatalogFrozenOrder>, ApiError> {
+    let mut freezes = Vec::new();
+    for (row, home) in catalog.home_streams_of_domain(domain.tenant).filter(|(_, home)| home.is_ordered()) {
+        freezes.push(Box::pin(freeze_order(admin, row, StreamHome::clone(home))));
+    }
+    let orders: Vec<Option<v1::CatalogFrozenOrder>> =
+        futures::stream::iter(freezes).buffered(MAX_CONCURRENT_FREEZES).try_collect().await?;
+    Ok(orders.into_iter().flatten().collect())
+}
+
+/// Ends an ordered stream's term as any move does, after every cut that can be decided. `None` if it was deleted.
+async fn freeze_order(
+    admin: &Admin,
+    row: &StreamRow,
+    mut home: StreamHome,
+) -> Result<Option<v1::CatalogFrozenOrder>, ApiError> {
+    let Some((order_ends, _)) = Box::pin(find_cut_and_next_voters(admin, row, &home)).await else {
+        return Ok(None);
+    };
+    home.finish_move(admin.shard_host().local_origin(), &order_ends, admin.reads().clock().now());
+    let last_cut = admin.gateway().sequencer().last_finished_cut(row.id, &home).await?;
+    Ok(Some(v1::CatalogFrozenOrder {
+        stream_id: row.id.0,
+        order_ends: order_ends.to_bytes().into(),
+        last_cut: last_cut.to_bytes().into(),
+    }))
 }
 
 /// The next home waits for all of `log_ends`, so they must not be lost if this region fails just after the move.
@@ -167,7 +220,7 @@ async fn cut_streams(
         futures::stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES).try_collect().await?;
     let mut cuts = BTreeMap::new();
     for stored_ends in responses.iter().flatten() {
-        if let Some(home) = catalog.homes().get(stored_ends.stream) {
+        if let Some(home) = catalog.homes().home_of_any_stream(stored_ends.stream) {
             add_grown_lanes(&mut cuts, home, stored_ends);
         }
     }
@@ -194,11 +247,15 @@ fn split_into_pages(streams: impl Iterator<Item = (StreamId, u32)>) -> Vec<Vec<S
     pages
 }
 
-/// Adds the lanes of a stream's current and earlier homes that continue past its segments.
+/// Adds the lanes of a stream's current and earlier homes that continue past its segments, or all of an ordered stream.
 fn add_grown_lanes(cuts: &mut BTreeMap<StreamId, Cursor>, home: &StreamHome, stored_ends: &Cursor) {
     let origins = home.origins();
     for (lane, end) in stored_ends.lanes() {
-        if origins.contains(&lane.origin) && end > home.ordered_end(lane.partition, lane.origin) {
+        let has_grown = match home.is_ordered() {
+            true => end.0 > 0,
+            false => origins.contains(&lane.origin) && end > home.ordered_end(lane.partition, lane.origin),
+        };
+        if has_grown {
             let cut = cuts.entry(lane.stream).or_insert_with(|| Cursor::start(lane.stream));
             cut.set(lane.origin, lane.partition, end);
         }

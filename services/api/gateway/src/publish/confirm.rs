@@ -23,7 +23,7 @@ pub(crate) fn must_confirm_reply(
     match reply {
         Ok(ack) => needs_confirmation(&gateway.catalog().state(), ack.lane, ack.base_offset),
         Err(PublishRejection::OutOfSequence { .. } | PublishRejection::ProducerExpired) => {
-            gateway.catalog().state().domain_of_home_stream(stream).is_some()
+            gateway.catalog().state().domain_of(stream).is_some()
         }
         Err(_) => false,
     }

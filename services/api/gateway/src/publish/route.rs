@@ -32,6 +32,8 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
             HomeRoute::Remote(home.origin.region)
         }
         Some(home) if has_lease_expired(gateway, stream, home) => HomeRoute::LeaseExpired,
+        // The domain's first move is converting an ordered stream.
+        None if catalog.domain_of(stream).is_some() => HomeRoute::PausedForMove,
         _ => HomeRoute::Local,
     }
 }

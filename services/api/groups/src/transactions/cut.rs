@@ -46,18 +46,12 @@ pub(super) fn check_streams_move_with_domain(
 ) -> Result<(), ApiError> {
     let inputs = positions.iter().filter_map(|positions| positions.lanes.first()?.lane);
     let stream_of = |lane: v1::Lane| catalog.stream(StreamId(lane.stream_id));
-    let mut outputs = lanes.iter().copied().filter_map(stream_of);
-    let mut streams = outputs.clone().chain(inputs.filter_map(stream_of));
-    let problem = if let Some(row) = streams.find(|row| domain.excluded_streams.contains(&row.id)) {
-        format!("uses the excluded stream {}", row.name)
-    } else if let Some(row) = outputs.find(|row| catalog.homes().home_of_ordered_stream(row.id).is_some()) {
-        format!("writes to the ordered stream {}", row.name)
-    } else {
-        return Ok(());
-    };
+    let mut streams = lanes.iter().copied().chain(inputs).filter_map(stream_of);
+    let Some(row) = streams.find(|row| domain.excluded_streams.contains(&row.id)) else { return Ok(()) };
     let message = format!(
-        "the transaction of {transactional_id:?} {problem}, so `--survive region` cannot keep it whole; use a covered \
-         home stream, or move the application to another tenant"
+        "the transaction of {transactional_id:?} uses the excluded stream {}, so `--survive region` cannot keep it whole; \
+         use a covered stream, or move the application to another tenant",
+        row.name
     );
     Err(ApiError::new(Reason::PlacementRefused, message))
 }
@@ -90,7 +84,7 @@ async fn open_transactions(
         };
         for open in response.open_transactions {
             let lane = Lane::try_from(&open.lane.unwrap_or_default())?;
-            if catalog.domain_of_home_stream(lane.stream).is_some() {
+            if catalog.domain_of(lane.stream).is_some() {
                 transactions.push(((lane, ProducerId(open.producer_id), Offset(open.first)), open.lane_end));
             }
         }

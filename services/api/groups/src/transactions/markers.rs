@@ -89,7 +89,7 @@ fn missing_marker(
         None => {
             let tenant = catalog.stream(lane.stream)?.tenant;
             let domain = catalog.homes().domain(tenant).filter(|domain| domain.has_started())?;
-            if domain.home == lane.origin && catalog.domain_of_home_stream(lane.stream).is_some() {
+            if domain.home == lane.origin && catalog.domain_of(lane.stream).is_some() {
                 return None;
             }
             // The batches are past the cut, or in a stream that no transaction may add.

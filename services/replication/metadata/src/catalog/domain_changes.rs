@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::home::{Move, StreamHome};
+use meridian_types::limits::PARTITIONS;
 use meridian_types::{Cursor, Origin, RegionId, StreamId, TenantId, Timestamp, listed};
 use meridian_wire::v1;
 
@@ -13,7 +14,7 @@ use super::domains::{
     FailoverDomain, domain_move_from_wire, log_ends_from_wire, origin_from_wire, regions_from_wire,
 };
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
-use super::fields::field_to_u16;
+use super::fields::{field_to_u16, parse_cursor};
 use super::home_changes::{
     begin_domain_move, check_automatic_failover, end_home_move, regions_of_domain, start_journalled_term,
     store_domain, stream_home_error,
@@ -262,7 +263,7 @@ fn end_move(
         .region(requested.to)
         .filter(|region| regions.contains(&region.id))
         .map(|region| region.origin());
-    let (mut ends, mut transactions) = (None, None);
+    let (mut ends, mut transactions, mut frozen_orders) = (None, None, BTreeMap::new());
     if let Some((cut, target)) = cut.zip(target) {
         let is_lossy = cut.streams.iter().any(|end| end.transactions.is_some());
         let lost_home = is_lossy.then_some((domain.term, domain.home));
@@ -271,6 +272,8 @@ fn end_move(
         if requested.is_forced && regions.len() <= 2 {
             (domain.required_copies, domain.guaranteed_copies) = (1, 1);
         }
+        frozen_orders =
+            cut.frozen_orders.into_iter().map(|order| (StreamId(order.stream_id), order)).collect();
         transactions = Some((cut.listed_origins, cut.lanes, lost_home));
         ends = Some(
             cut.streams.into_iter().map(|end| (StreamId(end.stream_id), end)).collect::<BTreeMap<_, _>>(),
@@ -280,6 +283,13 @@ fn end_move(
         let no_new_events =
             || v1::CatalogEndMove { ends: Cursor::start(row.id).to_bytes().into(), ..Default::default() };
         let end = ends.as_mut().map(|ends| ends.remove(&row.id).unwrap_or_else(no_new_events));
+        if let Some(end) = end.as_ref().filter(|_| home.is_ordered()) {
+            let frozen: v1::CatalogFrozenOrder = frozen_orders.remove(&row.id).ok_or_else(|| {
+                malformed_error(format!("the cut does not end the order of stream {}", row.name))
+            })?;
+            convert_ordered_stream(catalog, row, StreamHome::clone(home), domain.home, &frozen, end, now)?;
+            continue;
+        }
         if end.is_some() && !home.automatic_failover {
             domain.manual_failover_streams.push(row.id);
             catalog.homes.insert(row.id, StreamHome { automatic_failover: true, ..StreamHome::clone(home) });
@@ -289,7 +299,7 @@ fn end_move(
             &v1::CatalogEndMove { stream_id: row.id.0, revision: home.revision, ..end.unwrap_or_default() },
             now,
         )?;
-        if !catalog.homes.get(row.id).is_some_and(|home| home.accepts_events_from(domain.home)) {
+        if catalog.homes.get(row.id).is_some_and(|home| !home.accepts_events_from(domain.home)) {
             return Err(malformed_error(format!("stream {} cannot follow the home of its tenant", row.name)));
         }
     }
@@ -301,6 +311,42 @@ fn end_move(
     } else {
         delete_domain(catalog, domain.tenant);
     }
+    Ok(())
+}
+
+/// Ends the pending move of an ordered stream, and replaces the stream with a home stream that has the same order.
+fn convert_ordered_stream(
+    catalog: &mut Catalog,
+    row: &StreamRow,
+    mut ordered: StreamHome,
+    new_home: Origin,
+    frozen: &v1::CatalogFrozenOrder,
+    end: &v1::CatalogEndMove,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
+    let cursors =
+        [parse_cursor(&frozen.order_ends)?, parse_cursor(&frozen.last_cut)?, parse_cursor(&end.ends)?];
+    if cursors
+        .iter()
+        .flat_map(Cursor::lanes)
+        .any(|(lane, _)| lane.stream != row.id || lane.partition.0 >= PARTITIONS)
+    {
+        return Err(malformed_error(format!("the end offsets are not those of stream {}", row.name)));
+    }
+    let [order_ends, last_cut, ends] = cursors;
+    ordered.finish_move(new_home, &order_ends, now);
+    // Even a region without events needs a segment, because it may store a batch past the cut.
+    let writers = catalog.origins_of(row).filter(|origin| !catalog.origin_has_ended(*origin)).collect();
+    let home = ordered.to_home_stream(&writers, &last_cut, &ends, now);
+    catalog.homes.remove(row.id);
+    catalog.homes.converted_streams.insert_mut(row.id);
+    if home.frozen_segments().next().is_some() {
+        catalog.homes.frozen_orders.insert_mut(row.id, Arc::new(ordered));
+    }
+    catalog.homes.quarantined_terms.insert_mut(row.id, vec![u32::from(home.term - 1)]);
+    catalog.failovers.paths.remove_mut(&row.id);
+    start_journalled_term(catalog, row.id, &home, None);
+    catalog.homes.insert(row.id, home);
     Ok(())
 }
 

@@ -94,6 +94,7 @@ impl TestDomain {
             log_ends: vec![v1::CatalogLogEnd { origin: Some(US.into()), shard: 0, seq: 7 }],
             listed_origins: vec![self.domain().home.into()],
             lanes: if open.is_empty() { Vec::new() } else { vec![lane] },
+            frozen_orders: Vec::new(),
         };
         assert_eq!(self.change(DomainChange::EndMove(cut)), Ok(true));
     }
@@ -141,6 +142,38 @@ fn new_ordered_stream_is_a_home_stream_that_keeps_its_requested_kind() {
     assert!(test.catalog.homes().get(stream).unwrap().accepts_events_from(EU));
     assert_eq!(create_stream(&mut test.catalog, "ledger", true), Ok(stream));
     assert!(create_stream(&mut test.catalog, "ledger", false).is_err());
+}
+
+#[test]
+fn cancelled_first_move_leaves_an_ordered_stream_ordered() {
+    let mut test = TestDomain::with_kind(true);
+    assert!(test.change(DomainChange::EndMove(Default::default())).unwrap_err().contains("stream debits"));
+    test.change(DomainChange::CancelMove(true)).unwrap();
+    assert_eq!(test.catalog.homes().home_of_ordered_stream(test.streams[0]).unwrap().pending_move, None);
+}
+
+#[test]
+fn first_move_converts_an_ordered_stream_and_quarantines_later_local_writes() {
+    let mut test = TestDomain::with_kind(true);
+    let stream = test.streams[0];
+    let cursor = |end: u64| {
+        let mut cursor = Cursor::start(stream);
+        cursor.set(US, Partition(0), Offset(end));
+        cursor.to_bytes()
+    };
+    let frozen = v1::CatalogFrozenOrder {
+        stream_id: stream.0,
+        order_ends: cursor(2).into(),
+        last_cut: cursor(5).into(),
+    };
+    let cut = v1::CatalogDomainCut { frozen_orders: vec![frozen], ..Default::default() };
+    test.change(DomainChange::EndMove(cut)).unwrap();
+    assert_eq!(test.writable_streams(US), [true; 2]);
+    let homes = test.catalog.homes();
+    assert!(homes.was_created_as_ordered(stream) && homes.home_of_ordered_stream(stream).is_none());
+    assert_eq!(homes.home_of_cuts(stream).unwrap().ordered_end(Partition(0), US), Offset(2));
+    assert_eq!(homes.get(stream).unwrap().frozen_end(Partition(0), US), Offset(5));
+    assert_eq!(homes.quarantined_tail_start(Lane { origin: EU, ..test.lane() }), Some(Offset::ZERO));
 }
 
 #[test]

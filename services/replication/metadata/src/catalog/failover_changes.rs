@@ -66,7 +66,7 @@ pub(super) fn change_domain_and_path(
 /// # Errors
 /// A failover domain covers the home stream.
 pub fn check_stream_moves_alone(catalog: &Catalog, stream: &StreamRow) -> Result<(), CatalogError> {
-    match catalog.domain_of_home_stream(stream.id).and_then(|domain| catalog.tenant(domain.tenant)) {
+    match catalog.domain_of(stream.id).and_then(|domain| catalog.tenant(domain.tenant)) {
         Some(tenant) => Err(stream_home_error(format!(
             "cannot move the home of stream {} alone, because its tenant has --survive region; move the whole tenant \
              with `meridian tenant update {} --home REGION`",

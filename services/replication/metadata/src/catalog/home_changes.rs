@@ -185,11 +185,7 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             changed
         }
         Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
-        Some(HomeChange::EndMove(end))
-            if catalog.domain_of_home_stream(StreamId(end.stream_id)).is_some() =>
-        {
-            false
-        }
+        Some(HomeChange::EndMove(end)) if catalog.domain_of(StreamId(end.stream_id)).is_some() => false,
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
         Some(HomeChange::MoveTogether(moves)) => move_together(catalog, &moves, now)?,
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
@@ -252,7 +248,7 @@ fn move_together(
     }
     force_coupled_moves(&mut changed_catalog, &moves.begin);
     for end in moves.end.iter().filter(|end| revision_of(end.stream_id).is_some()) {
-        changed = catalog.domain_of_home_stream(StreamId(end.stream_id)).is_none()
+        changed = catalog.domain_of(StreamId(end.stream_id)).is_none()
             && end_home_move(&mut changed_catalog, end, now)?;
         if !changed {
             return Ok(false);
@@ -278,7 +274,7 @@ fn force_coupled_moves(catalog: &mut Catalog, begun: &[v1::CatalogBeginMove]) {
     }
     for (region, streams) in streams_by_target {
         for stream in catalog.homes.coupled_streams(&streams) {
-            if catalog.domain_of_home_stream(stream).is_none() {
+            if catalog.domain_of(stream).is_none() {
                 let begin =
                     v1::CatalogBeginMove { stream_id: stream.0, region, forced: true, revision: None };
                 // A stream that the target does not store must not block the failover of the others.
@@ -366,7 +362,7 @@ fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result
     let name_of =
         |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
     check_home_region(catalog, &stream, &name_of(requested.to))?;
-    if let Some(domain) = catalog.domain_of_home_stream(stream.id) {
+    if let Some(domain) = catalog.domain_of(stream.id) {
         return begin_domain_move(catalog, FailoverDomain::clone(domain), requested);
     }
     // Reject the request if another move is pending. A pending move to the current home may be replaced, because it
@@ -420,7 +416,7 @@ pub(super) fn end_home_move(
                     )));
                 }
             }
-            let domain = catalog.domain_of_home_stream(stream.id).filter(|domain| domain.has_started());
+            let domain = catalog.domain_of(stream.id).filter(|domain| domain.has_started());
             let is_in_domain = domain.is_some();
             // Nothing past a domain's cut was acknowledged or read, unless the only copy was lost with its home.
             let may_lose_events =
@@ -455,7 +451,7 @@ fn record_ended_move(catalog: &mut Catalog, stream: StreamId, new_home: &StreamH
     if !catalog.has_feature_level(FeatureLevel::V0_4) {
         return;
     }
-    if catalog.domain_of_home_stream(stream).is_some() {
+    if catalog.domain_of(stream).is_some() {
         // The domain has one path for all its streams and groups.
         catalog.failovers.paths.remove_mut(&stream);
         return;

@@ -162,18 +162,14 @@ impl Catalog {
                 .is_some_and(|domain| domain.excluded_streams.contains(&stream.id))
     }
 
-    /// Returns the failover domain with which a home stream moves.
-    pub fn domain_of_home_stream(&self, stream: StreamId) -> Option<&Arc<FailoverDomain>> {
-        self.domain_of(stream).filter(|_| self.homes.get(stream).is_some())
-    }
-
-    /// Iterates over the home streams that move with a tenant's failover domain.
+    /// Iterates over the home streams that move with a tenant's failover domain. During its first move, these include
+    /// the ordered streams that the move converts.
     pub fn home_streams_of_domain(
         &self,
         tenant: TenantId,
     ) -> impl Iterator<Item = (&Arc<StreamRow>, &Arc<StreamHome>)> {
         let covered = self.streams_of(tenant, None).filter(|row| self.domain_of(row.id).is_some());
-        covered.filter_map(|row| Some((row, self.homes.get(row.id)?)))
+        covered.filter_map(|row| Some((row, self.homes.home_of_any_stream(row.id)?)))
     }
 
     /// Returns the shards in which `origin` stores the streams, groups and transactions of a tenant's failover domain.

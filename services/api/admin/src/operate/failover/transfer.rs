@@ -253,7 +253,7 @@ impl Transfer<'_> {
         let mut movable: Vec<(Arc<StreamRow>, Option<u64>)> = Vec::new();
         for (id, home) in self.catalog.homes().iter() {
             let is_selected = home.origin.region == self.from.id
-                && self.catalog.domain_of_home_stream(id).is_none()
+                && self.catalog.domain_of(id).is_none()
                 && (!self.operation.is_failback() || self.is_return(self.catalog.failovers().home_path(id)));
             let Some(stream) = self.catalog.stream(id).filter(|_| is_selected) else { continue };
             let error = match check_home_region(self.catalog, stream, self.to.name.as_str()) {

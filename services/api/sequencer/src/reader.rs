@@ -69,10 +69,13 @@ impl OrderReader {
         lane: Lane,
         partitions: impl Iterator<Item = Partition>,
     ) -> Option<ReadableRange> {
+        if let Some(range) = self.loaded_ranges.get(&lane) {
+            return Some(*range);
+        }
         let is_before =
             |last: &Cut| cursor.next(lane.origin, lane.partition) < last.get(lane.origin, lane.partition);
         let OrderPart::Segments(order) = self.order.part(is_before) else {
-            return self.loaded_ranges.get(&lane).copied();
+            return None;
         };
         let own_partition = self.delivers_in_order.then_some(lane.partition);
         let span = next_readable_lane_range(&order.home, cursor, lane, own_partition)?;

@@ -68,7 +68,7 @@ func (p *Publisher) isCutOffFromHome(now time.Time) bool {
 
 // deduplicatesAcrossRegions reports whether the stream has its tenant's home, which recognises a retried batch from any region.
 func deduplicatesAcrossRegions(stream *meridianv1.Stream) bool {
-	return stream.GetHome().GetFailsOverWithTenant() && !stream.GetSettings().GetHome().GetGlobalOrder()
+	return stream.GetHome().GetFailsOverWithTenant()
 }
 
 // failOver switches to the first other region that is reachable and accepts the stream's events, and returns its name. Unless the current

@@ -50,7 +50,7 @@ class PublisherConfig:
 
 
 def _has_tenant_home(stream: proto.Stream) -> bool:
-    return stream.home.fails_over_with_tenant and not stream.settings.home.global_order
+    return stream.home.fails_over_with_tenant
 
 
 class Sender(Resource):

@@ -127,11 +127,8 @@ impl ReachableRegion {
         let partition_count = stream_metadata.settings.as_ref().map_or(0, |settings| settings.partitions);
         let max_event_bytes =
             stream_metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        // Only an ordered stream has voters. Its regions each store their own publishers' batches.
-        let deduplicates_across_regions = stream_metadata
-            .home
-            .as_ref()
-            .is_some_and(|home| home.fails_over_with_tenant && home.voters.is_empty());
+        let deduplicates_across_regions =
+            stream_metadata.home.as_ref().is_some_and(|home| home.fails_over_with_tenant);
         Self {
             region_index,
             stream_id: StreamId(stream_metadata.id),

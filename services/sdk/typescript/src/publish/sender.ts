@@ -32,7 +32,7 @@ export interface SenderOptions {
 }
 
 export function hasTenantHome(stream: Stream | undefined): boolean {
-  return stream?.home?.failsOverWithTenant === true && !stream.settings?.home?.globalOrder;
+  return stream?.home?.failsOverWithTenant === true;
 }
 
 export class Sender {

@@ -140,7 +140,7 @@ final class Sender implements Runnable {
 
   /** Whether the stream has its tenant's home, which recognises a retried batch from any region. */
   private static boolean deduplicatesAcrossRegions(Stream stream) {
-    return stream.getHome().getFailsOverWithTenant() && !stream.getSettings().getHome().getGlobalOrder();
+    return stream.getHome().getFailsOverWithTenant();
   }
 
   private boolean mayHaveHome() {

@@ -78,7 +78,7 @@ pub struct MoveHomeArgs {
 pub async fn move_home(args: &MoveHomeArgs) -> Result<Stream, CommandFailure> {
     let (name, to) = (&args.stream, args.to.as_str());
     let admin = args.connection.preferred_region_client(to, args.timeout)?.admin();
-    if args.force && !Box::pin(admin.get_stream(name)).await.is_ok_and(|stream| is_ordered_stream(&stream)) {
+    if args.force && !Box::pin(admin.get_stream(name)).await.is_ok_and(|stream| has_voters(&stream)) {
         let question = format!(
             "force the home of stream {name} to region {to}? Events that region {to} does not have yet will be appended later."
         );
@@ -94,8 +94,8 @@ pub async fn move_home(args: &MoveHomeArgs) -> Result<Stream, CommandFailure> {
     Ok(response.stream.unwrap_or_default())
 }
 
-fn is_ordered_stream(stream: &Stream) -> bool {
-    stream.settings.as_ref().and_then(|settings| settings.home.as_ref()).is_some_and(|home| home.global_order)
+fn has_voters(stream: &Stream) -> bool {
+    stream.home.as_ref().is_some_and(|home| !home.voters.is_empty())
 }
 
 /// A stream's home as shown in text and JSON output.
@@ -116,7 +116,7 @@ pub struct StreamHomeRow {
     /// events.
     #[serde(rename = "segments")]
     home_history: Vec<HomeHistoryRow>,
-    /// True if the stream moves only with its tenant. An ordered stream can always move separately.
+    /// True if the stream moves only with its tenant.
     #[serde(skip)]
     follows_tenant: bool,
 }
@@ -164,7 +164,7 @@ impl StreamHomeRow {
             term: status.term,
             moving_to_region: Some(status.moving_to.clone()).filter(|region| !region.is_empty()),
             home_history: status.segments.iter().map(HomeHistoryRow::from).collect(),
-            follows_tenant: status.fails_over_with_tenant && !settings.global_order,
+            follows_tenant: status.fails_over_with_tenant,
         })
     }
 
@@ -215,7 +215,7 @@ impl StreamHomeRow {
     pub fn to_text_lines(&self) -> Vec<String> {
         let activity = match self.move_destination() {
             Some(destination) => format!(", moving to {destination}"),
-            None if self.moving_to_region.is_some() && self.has_global_order => {
+            None if self.moving_to_region.is_some() && !self.voter_regions.is_empty() => {
                 ", changing voters".to_owned()
             }
             None if self.moving_to_region.is_some() => ", appending late events".to_owned(),
@@ -227,6 +227,8 @@ impl StreamHomeRow {
         ];
         if self.has_global_order {
             lines.insert(0, "order:       global".to_owned());
+        }
+        if !self.voter_regions.is_empty() {
             lines.push(format!("voters:      {}", self.voter_regions.join(", ")));
         }
         lines.extend(self.home_history.iter().map(|segment| {

@@ -90,6 +90,13 @@ pub(crate) fn set_home_to_local_region(
     }
 }
 
+/// Returns why an existing ordered stream cannot be restored here, if `--survive region` has made its home the only writer.
+pub(crate) fn converted_stream_conflict(local_region: &str, stream: &v1::Stream) -> Option<String> {
+    let region = &stream.settings.as_ref()?.home.as_ref()?.region;
+    (region != local_region && stream.home.as_ref()?.voters.is_empty())
+        .then(|| format!("only region {region} writes the stream; restore it with --region {region}"))
+}
+
 /// Creates a stream. If the cluster rejects a home stream's automatic failover, creates the stream without it and
 /// returns a message.
 pub(crate) async fn create_stream(
@@ -119,10 +126,13 @@ pub(crate) async fn check_home_unchanged(
     planned: Option<&v1::HomeSettings>,
     term: Option<u32>,
 ) -> Result<Option<u32>, BackupError> {
-    let Some(v1::HomeSettings { region, global_order: false, .. }) = planned else { return Ok(None) };
+    let Some(v1::HomeSettings { region, .. }) = planned else { return Ok(None) };
     let stream = admin.get_stream(name).await?;
     let (home, status) =
         stream.settings.and_then(|settings| settings.home).zip(stream.home).unwrap_or_default();
+    if !status.voters.is_empty() {
+        return Ok(None);
+    }
     if home.region != *region || term.is_some_and(|term| term != status.term) {
         return Err(BackupError::InvalidInput(format!(
             "the home of {tenant}/{name} moved during the restore. Run `meridian stream move {name} --to {region} \

@@ -275,6 +275,14 @@ pub async fn plan_restore(
         {
             state = StreamRestoreState::Conflict(reason);
         }
+        if matches!(state, StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_))
+            && existing_settings.as_ref().is_some_and(homes::is_ordered_stream)
+        {
+            let stream = Box::pin(client.admin().get_stream(&name)).await?;
+            if let Some(reason) = homes::converted_stream_conflict(&topology.region, &stream) {
+                state = StreamRestoreState::Conflict(reason);
+            }
+        }
         if let Some(source) = source_settings {
             (settings.regions, settings.priority) = (source.regions, source.priority);
         }

@@ -8,7 +8,6 @@ use meridian_sdk::{Client, SdkError, v1};
 
 use crate::BackupError;
 use crate::create::tenant_client;
-use crate::homes::is_ordered_stream;
 use crate::manifest::{Base64Protobuf, Manifest};
 
 /// Gives a missing stream the home that it gets if its tenant survives the loss of a region. The error is the reason why
@@ -29,7 +28,7 @@ pub(crate) fn adapt_new_stream(
         )),
         // The dead letters of an excluded stream are excluded too.
         (true, false) => Ok(()),
-        (false, _) if home != local_region && !is_ordered_stream(settings) => Err(format!(
+        (false, _) if home != local_region => Err(format!(
             "the tenant's home is region {home}; restore the stream with --region {home}, or first run `meridian tenant \
              update {tenant} --home {local_region}`"
         )),

@@ -428,7 +428,9 @@ pub(crate) fn home_region_conflict(
             if requested.global_order { "an ordered" } else { "a home" }
         ));
     }
-    let home = home.filter(|home| !home.global_order)?;
+    // An ordered stream that a failover domain has converted has no voters.
+    let has_one_writer = stream.home.as_ref().is_some_and(|status| status.voters.is_empty());
+    let home = home.filter(|home| !home.global_order || has_one_writer)?;
     let mut segments = stream.home.iter().flat_map(|status| &status.segments);
     let is_foreign = |segment: &v1::HomeSegment| {
         segment.events > 0 && (segment.region != region || segment.kind() == v1::home_segment::Kind::Late)

@@ -66,7 +66,7 @@ func currentHome(settings *v1.StreamSettings) types.String {
 }
 
 func hasTenantHome(stream *v1.Stream) bool {
-	return stream.GetHome().GetFailsOverWithTenant() && !stream.GetSettings().GetHome().GetGlobalOrder()
+	return stream.GetHome().GetFailsOverWithTenant()
 }
 
 // setHomeFrom copies the kind and the current home from the cluster. Only the import of a home stream makes it the preferred home.
@@ -164,7 +164,7 @@ func (r *streamResource) updateHome(ctx context.Context, state, plan *streamMode
 	}
 	var diags diag.Diagnostics
 	// MoveHome would move the whole tenant.
-	if !plan.isOrdered() && r.failsOverWithTenant(ctx, plan.ref(), &diags) {
+	if r.failsOverWithTenant(ctx, plan.ref(), &diags) {
 		diags.AddWarning("The stream "+plan.title()+" fails over with its tenant",
 			"Its `home_region` and `automatic_failover` have no effect. To move the home, set `home_region` of the meridian_tenant.")
 	}

@@ -10,8 +10,9 @@ import { SEGMENT_KINDS } from './home';
 /** Shows a stream's home, a move in progress, and the latest segments or the voters. */
 export function HomePanel({ stream: { name, settings, home } }: { stream: Stream }) {
   if (home === undefined || settings?.home === undefined) return null;
-  const { region, automaticFailover, globalOrder } = settings.home;
-  const sameHomeChange = globalOrder ? 'Starting a new term' : 'Appending late events';
+  const { region, automaticFailover } = settings.home;
+  const hasVoters = home.voters.length > 0;
+  const sameHomeChange = hasVoters ? 'Starting a new term' : 'Appending late events';
   return (
     <Panel title="Home">
       <DescriptionList
@@ -22,7 +23,7 @@ export function HomePanel({ stream: { name, settings, home } }: { stream: Stream
             home.movingTo !== '' && (
               <StatusBadge key="move" tone="busy">
                 {home.movingTo === region ? sameHomeChange : `Moving to ${home.movingTo}`} (
-                {globalOrder ? 'delivery of new events' : 'publishing'} is paused)
+                {hasVoters ? 'delivery of new events' : 'publishing'} is paused)
               </StatusBadge>
             ),
           ],
@@ -36,7 +37,7 @@ export function HomePanel({ stream: { name, settings, home } }: { stream: Stream
           ],
           ['Voters', home.voters.join(', ')],
           ['Automatic failover', automaticFailover ? 'on' : 'off'],
-          [globalOrder ? 'Term' : 'Term (Kafka leader epoch)', formatCount(home.term)],
+          [hasVoters ? 'Term' : 'Term (Kafka leader epoch)', formatCount(home.term)],
         ]}
       />
       {home.segments.length > 0 && <Segments segments={home.segments} />}

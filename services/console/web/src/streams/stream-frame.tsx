@@ -43,8 +43,7 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
   const isUserTenant = tenant !== SYSTEM_TENANT;
   const region = useTopology().data?.region;
   const isStoredHere = isStoredIn(stream?.regions ?? [], region ?? '');
-  const hasTenantHome =
-    kindOf(stream?.settings?.home) === 'home' && stream?.home?.failsOverWithTenant === true;
+  const hasTenantHome = stream?.home?.failsOverWithTenant === true;
   const allowed: Record<StreamAction, boolean> = {
     publish: useHasPermission('publish', resource) && isUserTenant && isStoredHere,
     change: useHasPermission('manage-streams', resource) && isUserTenant,

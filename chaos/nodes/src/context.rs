@@ -45,7 +45,12 @@ impl Context {
         }
     }
 
+    /// The kind whose rules apply. `--survive region` converts ordered streams before the first fault.
     pub fn kind(&self) -> StreamKind {
+        if self.cluster.plan.survives { StreamKind::Home } else { self.requested_kind() }
+    }
+
+    pub fn requested_kind(&self) -> StreamKind {
         self.cluster.plan.workloads[self.index].1
     }
 
@@ -90,7 +95,7 @@ impl Context {
 
     pub async fn create_stream(&self, suffix: &str, partitions: u32) -> Result<String, Violation> {
         let (name, plan, home) = (self.name(suffix), &self.cluster.plan, self.regions()[0]);
-        let kind = match self.kind() {
+        let kind = match self.requested_kind() {
             StreamKind::Regional => String::new(),
             StreamKind::Home if self.is_surviving() => String::new(),
             StreamKind::Home if plan.automatic_failover => format!("--home {home} --automatic-failover"),

@@ -23,7 +23,7 @@ const FAILOVER: &[KnownFailure] = &[
         invariants: &[RetriesAreStoredOnce],
         trigger: |plan, failure| {
             failure.follows(ForcedMove)
-                && matches!(failure.workload, Some((_, Home)))
+                && (plan.survives || matches!(failure.workload, Some((_, Home))))
                 && failure.violation.detail.contains("across a move")
                 && (plan.has(AddPartitions) || failure.violation.detail.contains("a copy may be deleted"))
         },

@@ -23,9 +23,9 @@ const OUTAGES: [Action; 5] = [Kill, PowerLoss, Pause, Isolate, Isolate];
 /// Long enough for an automatic failover.
 const LONG_OUTAGE_MS: Range<u64> = 6000..10_000;
 
-/// The setting covers no ordinary streams, and no transactions on ordered ones.
+/// The setting covers no ordinary streams.
 fn needs_home_stream(workload: &(Workload, StreamKind)) -> bool {
-    matches!(workload, (_, StreamKind::Regional) | (Workload::Bank, StreamKind::Ordered))
+    workload.1 == StreamKind::Regional
 }
 
 impl Plan {
@@ -76,9 +76,7 @@ impl Plan {
             };
         }
         if !self.can_survive() || self.workloads.iter().any(needs_home_stream) {
-            return Err(
-                "`survives` requires three regions or two and a witness, no Regional stream and no Bank on Ordered",
-            );
+            return Err("`survives` requires three regions or two and a witness, and no Regional stream");
         }
         let is_preferred = |name: &&str| self.preferred_regions.iter().any(|other| other == name);
         if self.preferred_regions.len() != self.regions || !self.region_names().iter().all(is_preferred) {

@@ -250,7 +250,11 @@ impl<'a> Bank<'a> {
     }
 
     async fn run_teller(&self, name: &'static str) {
-        let region = if self.is_home() { self.context.regions()[0] } else { self.context.random_region() };
+        let region = if self.context.requested_kind() == StreamKind::Home {
+            self.context.regions()[0]
+        } else {
+            self.context.random_region()
+        };
         let session = async |mut producer: Producer<'a>| -> Result<bool, Error> {
             while !self.context.is_healed() {
                 if self.transfer(&mut producer, Vec::new(), None).await? == Outcome::Abandoned {

@@ -42,7 +42,7 @@ export function MoveHomeDialog({ stream, onClose }: { stream: Stream; onClose: (
             choices={targets.map((target) => [target, target] as const)}
             onChange={setSelected}
           />
-          {stream.settings?.home?.globalOrder ? (
+          {(stream.home?.voters.length ?? 0) > 0 ? (
             <p>
               Publishing continues, and consumers pause briefly. No events are lost or reordered, even if{' '}
               {home} is unreachable.

@@ -51,7 +51,7 @@ pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::Ho
     Some(v1::HomeSettings {
         region: region_name(catalog, home.origin.region),
         automatic_failover: home.automatic_failover,
-        global_order: home.is_ordered(),
+        global_order: catalog.homes().was_created_as_ordered(row.id),
     })
 }
 
@@ -77,7 +77,7 @@ fn home_status(catalog: &Catalog, row: &StreamRow, home: &StreamHome) -> v1::Hom
             .unwrap_or_default(),
         segments: segments.collect(),
         voters: home.voters.iter().map(|voter| region_name(catalog, voter.region)).collect(),
-        fails_over_with_tenant: catalog.domain_of(row.id).is_some(),
+        fails_over_with_tenant: catalog.domain_of(row.id).is_some() && !home.is_ordered(),
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use meridian_metadata::catalog::{Catalog, FailoverDomain};
 use meridian_shard::{LogReader, ReadError};
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Offset, Seq, ShardId, StreamId};
 
@@ -12,7 +13,7 @@ use crate::context::NodeContext;
 
 /// Returns the failover domain of a home stream, if its first move has ended.
 pub fn started_domain(catalog: &Catalog, stream: StreamId) -> Option<&Arc<FailoverDomain>> {
-    catalog.domain_of_home_stream(stream).filter(|domain| domain.has_started())
+    catalog.domain_of(stream).filter(|domain| domain.has_started())
 }
 
 /// Returns the term of [`started_domain`], or 0.
@@ -103,7 +104,7 @@ impl ReadLimit {
         lane: Lane,
         stored_end: Offset,
     ) -> Option<Self> {
-        let domain = started_domain(catalog, lane.stream)?;
+        let domain = started_domain(catalog, lane.stream).filter(|_| lane.partition != ORDER_PARTITION)?;
         let ordered_end =
             catalog.homes().get(lane.stream)?.ordered_end(lane.partition, lane.origin).min(stored_end);
         let home_shard = catalog.shard_of(lane).filter(|shard| shard.origin == domain.home);

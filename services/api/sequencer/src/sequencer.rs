@@ -4,12 +4,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_order::log::cut_count_in_finished_terms;
 use meridian_reads::reads::ReadRouter;
-use meridian_types::StreamId;
+use meridian_types::home::StreamHome;
+use meridian_types::{Cursor, StreamId};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
+use crate::cut_log::CutLog;
 use crate::follower::follow_order_lanes;
 use crate::home_order::HomeOrder;
 use crate::ordered_stream::OrderedStream;
@@ -63,15 +66,43 @@ impl Sequencer {
     pub fn order_without_cuts(&self, stream: StreamId) -> Option<StreamOrder> {
         let catalog = self.read_router.catalog().state();
         let Some(home) = catalog.homes().home_of_ordered_stream(stream).cloned() else {
-            return HomeOrder::new(&catalog, stream).map(StreamOrder::Home);
+            let mut order = HomeOrder::new(&catalog, stream)?;
+            if catalog.homes().home_of_cuts(stream).is_some() {
+                order.frozen_stream = Some(self.ordered_stream(stream)?);
+            }
+            return Some(StreamOrder::Home(order));
         };
         let decided = DecidedOrder { end_cut: Arc::default(), last_cut_entry: None, home };
-        Some(StreamOrder::Ordered(self.ordered_stream(stream)?, decided))
+        Some(StreamOrder::Ordered(self.follow(stream), decided))
     }
 
-    /// Returns a handle to an ordered stream, or `None` for any other stream.
+    /// Returns a handle to the cuts of an ordered or converted stream, or `None` if the stream has none.
     pub fn ordered_stream(&self, stream: StreamId) -> Option<OrderedStream> {
-        self.read_router.catalog().state().homes().home_of_ordered_stream(stream)?;
+        let catalog = self.read_router.catalog().state();
+        let home_of_cuts = catalog.homes().home_of_cuts(stream)?;
+        let handle = self.follow(stream);
+        if let Some(home) = catalog.homes().get(stream) {
+            handle.state.frozen_order.get_or_init(|| DecidedOrder::frozen(home_of_cuts.clone(), home));
+        }
+        Some(handle)
+    }
+
+    /// Reads the last cut of the terms that have finished in `home`, which the catalog need not have stored yet.
+    ///
+    /// # Errors
+    /// The cut cannot be read now.
+    pub async fn last_finished_cut(&self, stream: StreamId, home: &StreamHome) -> Result<Cursor, ApiError> {
+        let (count, mut cursor) = (cut_count_in_finished_terms(home), Cursor::start(stream));
+        if count > 0 {
+            // The cut may never be decided, so it must stay out of the readers' cache.
+            let cut_log = CutLog::new(self.read_router.clone(), stream);
+            let last = Box::pin(cut_log.last_decided_entry(home, count, count)).await?;
+            last.cut.lane_offsets().for_each(|(origin, partition, end)| cursor.set(origin, partition, end));
+        }
+        Ok(cursor)
+    }
+
+    fn follow(&self, stream: StreamId) -> OrderedStream {
         let mut active = self.active_streams.lock();
         let OrderedStreamTask { state, .. } = active.entry(stream).or_insert_with(|| {
             let state = Arc::new(OrderedStreamState::new(self.read_router.clone(), stream));
@@ -85,7 +116,7 @@ impl Sequencer {
             OrderedStreamTask { state, task: task.abort_handle() }
         });
         state.mark_used();
-        Some(OrderedStream::new(state.clone()))
+        OrderedStream::new(state.clone())
     }
 
     pub(crate) fn active_state(&self, stream: StreamId) -> Option<Arc<OrderedStreamState>> {

@@ -74,8 +74,9 @@ async fn write_next_order_record(
 ) -> Result<Duration, ApiError> {
     let (reads, (row, home)) = (&state.read_router, state.stream_row_and_home()?);
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
-    let takes_part =
-        home.voters.contains(&local) || possible_homes(&catalog, &row).any(|region| region.origin() == local);
+    let takes_part = catalog.homes().home_of_ordered_stream(row.id).is_some()
+        && (home.voters.contains(&local)
+            || possible_homes(&catalog, &row).any(|region| region.origin() == local));
     let shard = catalog
         .shard_of(order_lane(row.id, local))
         .filter(|_| takes_part && state.has_read_order_lanes.load(Ordering::Relaxed));
@@ -90,8 +91,7 @@ async fn write_next_order_record(
         .map(|(origin, partition, _)| Lane { stream: row.id, partition, origin })
         .collect();
     let (has_restored_lanes, mut waiting_lanes) = (!restored_lanes.is_empty(), BTreeSet::new());
-    // A failover domain's acknowledged events must not wait for events that only the restored region may have.
-    if has_restored_lanes && catalog.domain_of(row.id).is_none() {
+    if has_restored_lanes {
         let check = Box::pin(recovered_logs.check(reads, &row, restored_lanes)).await;
         if !check.recovered_ends.is_empty() {
             // The recovered events may have arrived after the ends were read.

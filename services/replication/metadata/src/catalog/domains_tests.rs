@@ -15,6 +15,16 @@ const US: Origin = Origin::first(RegionId(1));
 const EU: Origin = Origin::first(RegionId(2));
 const TENANT: TenantId = TenantId::DEFAULT;
 
+fn create_stream(catalog: &mut Catalog, name: &str, global_order: bool) -> Result<StreamId, String> {
+    let home = Some(v1::HomeSettings { region: "us".to_owned(), global_order, ..Default::default() });
+    let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+    let create = v1::CatalogCreateHomeStream { tenant_id: TENANT.0, name: name.to_owned(), settings };
+    match apply(catalog, CatalogChange::from_home_change(HomeChange::CreateStream(create)))? {
+        CommandOutcome::StreamCreated { stream, .. } => Ok(stream.id),
+        other => panic!("{other:?}"),
+    }
+}
+
 struct TestDomain {
     catalog: Catalog,
     streams: [StreamId; 2],
@@ -23,16 +33,13 @@ struct TestDomain {
 impl TestDomain {
     /// Creates a domain whose first move, to us, is pending.
     fn new() -> Self {
+        Self::with_kind(false)
+    }
+
+    fn with_kind(is_first_ordered: bool) -> Self {
         let mut catalog = catalog_with(3);
-        let streams = ["debits", "credits"].map(|name| {
-            let home = Some(v1::HomeSettings { region: "us".to_owned(), ..Default::default() });
-            let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
-            let create = v1::CatalogCreateHomeStream { tenant_id: TENANT.0, name: name.to_owned(), settings };
-            match apply(&mut catalog, CatalogChange::from_home_change(HomeChange::CreateStream(create))) {
-                Ok(CommandOutcome::StreamCreated { stream, .. }) => stream.id,
-                other => panic!("{other:?}"),
-            }
-        });
+        let streams = [("debits", is_first_ordered), ("credits", false)]
+            .map(|(name, global_order)| create_stream(&mut catalog, name, global_order).unwrap());
         let mut test = Self { catalog, streams };
         test.change(DomainChange::Put(v1::CatalogDomainSettings { home_region: 1, ..Default::default() }))
             .unwrap();
@@ -87,6 +94,7 @@ impl TestDomain {
             log_ends: vec![v1::CatalogLogEnd { origin: Some(US.into()), shard: 0, seq: 7 }],
             listed_origins: vec![self.domain().home.into()],
             lanes: if open.is_empty() { Vec::new() } else { vec![lane] },
+            frozen_orders: Vec::new(),
         };
         assert_eq!(self.change(DomainChange::EndMove(cut)), Ok(true));
     }
@@ -122,6 +130,50 @@ fn cancelling_the_first_move_deletes_the_domain() {
     assert!(!test.catalog.homes().has_domains());
     assert_eq!(test.catalog.homes().cut_lanes().last_cut(TENANT), None);
     assert_eq!(test.writable_streams(US), [true; 2]);
+}
+
+#[test]
+fn new_ordered_stream_is_a_home_stream_that_keeps_its_requested_kind() {
+    let mut test = TestDomain::started();
+    let stream = create_stream(&mut test.catalog, "ledger", true).unwrap();
+    test.begin_move(EU);
+    test.end_move(&[], &[]);
+    test.change(DomainChange::Delete(true)).unwrap();
+    assert!(test.catalog.homes().get(stream).unwrap().accepts_events_from(EU));
+    assert_eq!(create_stream(&mut test.catalog, "ledger", true), Ok(stream));
+    assert!(create_stream(&mut test.catalog, "ledger", false).is_err());
+}
+
+#[test]
+fn cancelled_first_move_leaves_an_ordered_stream_ordered() {
+    let mut test = TestDomain::with_kind(true);
+    assert!(test.change(DomainChange::EndMove(Default::default())).unwrap_err().contains("stream debits"));
+    test.change(DomainChange::CancelMove(true)).unwrap();
+    assert_eq!(test.catalog.homes().home_of_ordered_stream(test.streams[0]).unwrap().pending_move, None);
+}
+
+#[test]
+fn first_move_converts_an_ordered_stream_and_quarantines_later_local_writes() {
+    let mut test = TestDomain::with_kind(true);
+    let stream = test.streams[0];
+    let cursor = |end: u64| {
+        let mut cursor = Cursor::start(stream);
+        cursor.set(US, Partition(0), Offset(end));
+        cursor.to_bytes()
+    };
+    let frozen = v1::CatalogFrozenOrder {
+        stream_id: stream.0,
+        order_ends: cursor(2).into(),
+        last_cut: cursor(5).into(),
+    };
+    let cut = v1::CatalogDomainCut { frozen_orders: vec![frozen], ..Default::default() };
+    test.change(DomainChange::EndMove(cut)).unwrap();
+    assert_eq!(test.writable_streams(US), [true; 2]);
+    let homes = test.catalog.homes();
+    assert!(homes.was_created_as_ordered(stream) && homes.home_of_ordered_stream(stream).is_none());
+    assert_eq!(homes.home_of_cuts(stream).unwrap().ordered_end(Partition(0), US), Offset(2));
+    assert_eq!(homes.get(stream).unwrap().frozen_end(Partition(0), US), Offset(5));
+    assert_eq!(homes.quarantined_tail_start(Lane { origin: EU, ..test.lane() }), Some(Offset::ZERO));
 }
 
 #[test]

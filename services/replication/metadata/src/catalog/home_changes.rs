@@ -124,8 +124,11 @@ pub(super) fn add_stream_home(
     settings: &v1::HomeSettings,
 ) -> Result<(), CatalogError> {
     let CommandOutcome::StreamCreated { stream, is_new } = outcome else { return Ok(()) };
-    if *is_new && !settings.global_order && catalog.domain_of(stream.id).is_some() {
+    if *is_new && catalog.domain_of(stream.id).is_some() {
         // The stream already has its domain's home. Ignoring the requested one lets applications start after a failover.
+        if settings.global_order {
+            catalog.homes.converted_streams.insert_mut(stream.id);
+        }
     } else if *is_new {
         catalog.homes.remove(stream.id);
         let origin = check_home_region(catalog, stream, &settings.region)?.origin();
@@ -138,10 +141,8 @@ pub(super) fn add_stream_home(
         }
         start_journalled_term(catalog, stream.id, &home, None);
         catalog.homes.insert(stream.id, home);
-    } else if catalog
-        .homes
-        .home_of_any_stream(stream.id)
-        .is_none_or(|home| home.is_ordered() != settings.global_order)
+    } else if catalog.homes.home_of_any_stream(stream.id).is_none()
+        || catalog.homes.was_created_as_ordered(stream.id) != settings.global_order
     {
         let kind = if settings.global_order { "an ordered" } else { "a home" };
         let message = format!(
@@ -184,20 +185,16 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             changed
         }
         Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
-        Some(HomeChange::EndMove(end))
-            if catalog.domain_of_home_stream(StreamId(end.stream_id)).is_some() =>
-        {
-            false
-        }
+        Some(HomeChange::EndMove(end)) if catalog.domain_of(StreamId(end.stream_id)).is_some() => false,
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
         Some(HomeChange::MoveTogether(moves)) => move_together(catalog, &moves, now)?,
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
             let (stream, home) = require_stream_home(catalog, StreamId(stream_id))?;
             let changed = home.automatic_failover != enabled;
-            if changed && home.is_ordered() {
+            if changed && catalog.homes.was_created_as_ordered(stream.id) {
+                let reason = if home.is_ordered() { ", because moving its home loses nothing" } else { "" };
                 return Err(stream_home_error(format!(
-                    "cannot switch off the automatic failover of stream {}: an ordered stream always has it, because \
-                     moving its home loses nothing",
+                    "cannot switch off the automatic failover of stream {}: an ordered stream always has it{reason}",
                     stream.name
                 )));
             }
@@ -251,7 +248,7 @@ fn move_together(
     }
     force_coupled_moves(&mut changed_catalog, &moves.begin);
     for end in moves.end.iter().filter(|end| revision_of(end.stream_id).is_some()) {
-        changed = catalog.domain_of_home_stream(StreamId(end.stream_id)).is_none()
+        changed = catalog.domain_of(StreamId(end.stream_id)).is_none()
             && end_home_move(&mut changed_catalog, end, now)?;
         if !changed {
             return Ok(false);
@@ -277,7 +274,7 @@ fn force_coupled_moves(catalog: &mut Catalog, begun: &[v1::CatalogBeginMove]) {
     }
     for (region, streams) in streams_by_target {
         for stream in catalog.homes.coupled_streams(&streams) {
-            if catalog.domain_of_home_stream(stream).is_none() {
+            if catalog.domain_of(stream).is_none() {
                 let begin =
                     v1::CatalogBeginMove { stream_id: stream.0, region, forced: true, ..Default::default() };
                 // A stream that the target does not store must not block the failover of the others.
@@ -365,7 +362,7 @@ fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result
     let name_of =
         |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
     check_home_region(catalog, &stream, &name_of(requested.to))?;
-    if let Some(domain) = catalog.domain_of_home_stream(stream.id) {
+    if let Some(domain) = catalog.domain_of(stream.id) {
         return begin_domain_move(catalog, FailoverDomain::clone(domain), requested);
     }
     // Reject the request if another move is pending. A pending move to the current home may be replaced, because it
@@ -419,7 +416,7 @@ pub(super) fn end_home_move(
                     )));
                 }
             }
-            let domain = catalog.domain_of_home_stream(stream.id).filter(|domain| domain.has_started());
+            let domain = catalog.domain_of(stream.id).filter(|domain| domain.has_started());
             let is_in_domain = domain.is_some();
             // Nothing past a domain's cut was acknowledged or read, unless the only copy was lost with its home.
             let may_lose_events =
@@ -454,7 +451,7 @@ fn record_ended_move(catalog: &mut Catalog, stream: StreamId, new_home: &StreamH
     if !catalog.has_feature_level(FeatureLevel::V0_4) {
         return;
     }
-    if catalog.domain_of_home_stream(stream).is_some() {
+    if catalog.domain_of(stream).is_some() {
         // The domain has one path for all its streams and groups.
         catalog.failovers.paths.remove_mut(&stream);
         return;

@@ -5,19 +5,23 @@
 //! domain, the cursor of a home stream is past the events that any region has acknowledged.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::acknowledged_ends::acknowledged_extents;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_types::{Cursor, Lane, Offset, ShardId, ShardRange};
-use meridian_wire::ApiError;
+use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::Gateway;
+
+const CONVERSION_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns a cursor at the current end of a stream.
 ///
 /// # Errors
-/// NOT_LEADER if a shard has no leader confirmed by a majority. SHARD_UNREACHABLE if no replica is reachable.
+/// NOT_LEADER if a shard has no leader confirmed by a majority, or an ordered stream is being converted.
+/// SHARD_UNREACHABLE if no replica is reachable.
 pub async fn latest_cursor(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
     Ok(latest_cursor_and_blocking_offsets(gateway, row).await?.0)
 }
@@ -34,6 +38,7 @@ pub async fn latest_cursor_and_blocking_offsets(
         Some(extents) => extents,
         None => Box::pin(latest_extents_in_region(gateway, stream_row)).await?,
     };
+    check_not_converting(gateway, stream_row)?;
     let (mut cursor, mut open_transactions) = (Cursor::start(stream_row.id), Vec::new());
     for extent in extents {
         cursor.set(extent.lane.origin, extent.lane.partition, extent.end_offset);
@@ -49,6 +54,20 @@ pub async fn latest_cursor_and_blocking_offsets(
         cursor = home.longest_prefix(&cursor);
     }
     Ok((cursor, open_transactions))
+}
+
+/// Fails while a failover domain converts an ordered stream, because its lanes can then end past the domain's first cut.
+/// Call this after reading the ends: the cut is taken only once every node knows of the domain.
+pub(crate) fn check_not_converting(gateway: &Gateway, row: &StreamRow) -> Result<(), ApiError> {
+    let catalog = gateway.catalog().state();
+    if catalog.homes().home_of_ordered_stream(row.id).is_none() || catalog.domain_of(row.id).is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot find the end of stream {}: `--survive region` is converting it to a home stream; try again",
+        row.name
+    );
+    Err(ApiError::new(Reason::NotLeader, message).retry_after(CONVERSION_RETRY_DELAY))
 }
 
 async fn latest_extents_in_region(

@@ -43,7 +43,7 @@ use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use crate::subscribe::credits::{CreditSource, request_status_to_api_error};
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::delivery_tracker::DeliveryTracker;
-use crate::subscribe::latest::advance_to_end_of_order;
+use crate::subscribe::latest::{advance_to_end_of_order, check_not_converting};
 use crate::subscribe::linger::batching_delay_for_readers;
 use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
@@ -538,6 +538,7 @@ impl Subscription {
         self.gateway.check_ready()?;
         let mut cursor = Cursor::start(self.stream);
         let extents = extents_for_seek(self.gateway.reads(), row, time).await?;
+        check_not_converting(&self.gateway, row)?;
         let missing_history = if time.is_some() {
             self.find_missing_history(time).await
         } else {

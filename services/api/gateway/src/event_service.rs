@@ -158,7 +158,7 @@ impl v1::event_service_server::EventService for EventApi {
             gateway.check_ready()?;
             let row = gateway.resolve_locally_stored_stream(request.get_ref().stream.as_ref(), 0).await?;
             let (mut cursor, open_positions) = latest_cursor_and_blocking_offsets(gateway, &row).await?;
-            if gateway.sequencer().ordered_stream(row.id).is_none() {
+            if gateway.catalog().state().homes().home_of_ordered_stream(row.id).is_none() {
                 Box::pin(lower_to_deliverable_ends(gateway.reads(), &row, &mut cursor)).await;
             }
             let open_positions = open_positions.into_iter().map(|(lane, first_offset)| v1::Position {

@@ -12,9 +12,9 @@ type Render = (homeRegion: string) => ReactNode;
 /** Renders its children while a stream's home is unavailable. Requires permission to view the cluster. */
 export function IfUnwritable({ stream, children }: { stream: Stream | undefined; children: Render }) {
   const home = stream?.settings?.home;
-  return (
-    home !== undefined && kindOf(home) === 'home' && <IfPermitted name={home.region} render={children} />
-  );
+  // An ordered stream that was converted to a home stream has no voters.
+  const hasOneWriter = kindOf(home) === 'home' || stream?.home?.voters.length === 0;
+  return home !== undefined && hasOneWriter && <IfPermitted name={home.region} render={children} />;
 }
 
 function IfPermitted(props: { name: string; render: Render }) {

@@ -84,7 +84,7 @@ fn region_names_to_strings(regions: &[RegionName]) -> Vec<String> {
 async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
     if args.regions.is_empty() && !args.all_regions {
-        Box::pin(args.survival.update(&admin, name)).await?;
+        Box::pin(args.survival.update(&admin, &args.tenant.connection, name)).await?;
         return Box::pin(args.kafka_defaults.update(&admin, name)).await.map(|()| CommandExitCode::Ok);
     }
     let requested = if args.all_regions { Vec::new() } else { region_names_to_strings(&args.regions) };
@@ -99,11 +99,11 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     Box::pin(args.kafka_defaults.update(&admin, name)).await?;
     // The old goal can forbid the new regions, and the new goal can need them.
     if args.survival.removes_goal() {
-        Box::pin(args.survival.update(&admin, name)).await?;
+        Box::pin(args.survival.update(&admin, &args.tenant.connection, name)).await?;
     }
     admin.set_tenant_regions(name, &requested).await?;
     if !args.survival.removes_goal() {
-        Box::pin(args.survival.update(&admin, name)).await?;
+        Box::pin(args.survival.update(&admin, &args.tenant.connection, name)).await?;
     }
     if args.wait {
         regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
@@ -176,7 +176,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             } else {
                 eprintln!("tenant {name} already exists");
             }
-            Box::pin(survival.update_after_create(&admin, &name)).await?;
+            Box::pin(survival.update_after_create(&admin, &connection, &name)).await?;
         }
         Command::Delete(DeleteArgs { command_args: TenantArgs { name, connection }, ignore_not_found }) => {
             let admin = connection.admin()?;

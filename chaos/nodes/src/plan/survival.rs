@@ -35,10 +35,9 @@ impl Plan {
             && self.workloads.iter().all(|(workload, _)| *workload != Workload::Regions)
     }
 
-    /// The setting starts on, unless the first round does nothing but switch it on.
+    /// The setting starts on, unless the first step switches it on.
     pub fn survives_from_start(&self) -> bool {
-        let first = self.rounds().next().unwrap_or_default();
-        self.survives && !matches!(first, [Step { action: SurviveRegion, .. }])
+        self.survives && !matches!(self.steps[..], [Step { action: SurviveRegion, .. }, ..])
     }
 
     pub fn survives_throughout(&self) -> bool {
@@ -120,9 +119,9 @@ impl RoundBuilder<'_> {
             .filter(|&action| action != Corrupt && !action.is_failover())
             .collect();
         let extra_actions = [pick(self.random, &possible), pick(self.random, &possible)];
-        if self.random.random_bool(0.12) {
-            self.start_round();
-            self.operate(SurviveRegion, HOME);
+        let converts_streams = self.plan.workloads.iter().any(|(_, kind)| *kind == StreamKind::Ordered);
+        if self.random.random_bool(if converts_streams { 0.5 } else { 0.12 }) {
+            self.switch_on();
         }
         for _ in 0..self.random.random_range(6..=8) {
             self.add_move(&extra_actions);
@@ -135,6 +134,17 @@ impl RoundBuilder<'_> {
             }
             3 => self.switch_off(&extra_actions),
             _ => {}
+        }
+    }
+
+    fn switch_on(&mut self) {
+        self.start_round();
+        self.operate(SurviveRegion, HOME);
+        if self.random.random_bool(0.5) {
+            self.wait(1..1500);
+            let outage = pick(self.random, &OUTAGES);
+            let regions = pick(self.random, &[[HOME, SUCCESSOR], [SUCCESSOR, HOME]]);
+            self.fault(outage, regions, 200..4000).after_confirmation = false;
         }
     }
 

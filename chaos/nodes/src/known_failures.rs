@@ -29,9 +29,12 @@ const FAILOVER: &[KnownFailure] = &[
         },
     },
     KnownFailure {
-        name: "a transactional consumer group changes region without its latest offsets",
+        name: "an ordered stream's transactional consumers repeat input after an asynchronous takeover",
         invariants: &[InputIsProcessedOnce],
-        trigger: |_, failure| failure.follows(ConsumersChangedRegion),
+        trigger: |_, failure| {
+            failure.follows(ConsumersChangedRegion)
+                && !failure.violation.detail.contains("took effect 0 times")
+        },
     },
 ];
 

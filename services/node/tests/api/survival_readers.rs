@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use meridian_wire::Reason;
 use meridian_wire::v1::subscribe_response::Response;
-use meridian_wire::{Reason, v1};
 use tokio::time::timeout;
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener};

@@ -61,7 +61,7 @@ impl SurvivalArgs {
         streams.retain(|stream| stream.home.as_ref().is_some_and(|home| !home.voters.is_empty()));
         streams
             .into_iter()
-            .map(|stream| stream.name)
+            .filter_map(|stream| Some(stream.name?.stream))
             .filter(|name| !self.exclude_streams.contains(name))
             .collect()
     }
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn only_covered_ordered_streams_are_converted() {
         let streams = [("ordered", 3), ("excluded", 3), ("home", 0)].map(|(name, voters)| v1::Stream {
-            name: name.to_owned(),
+            name: Some(v1::StreamRef { stream: name.to_owned(), ..Default::default() }),
             home: Some(v1::HomeStatus { voters: vec![String::new(); voters], ..Default::default() }),
             ..Default::default()
         });

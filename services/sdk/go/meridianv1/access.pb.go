@@ -511,9 +511,11 @@ type SurvivalStatus struct {
 	MovingTo string `protobuf:"bytes,2,opt,name=moving_to,json=movingTo,proto3" json:"moving_to,omitempty"`
 	// Whether the tenant can fail over: another region has every acknowledged write, and the cluster has at least three
 	// regions and witnesses.
-	InSync        bool `protobuf:"varint,3,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	InSync bool `protobuf:"varint,3,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
+	// True if `in_sync` is false only because the responding node reaches no majority of the regions and witnesses.
+	AwaitsMajority bool `protobuf:"varint,4,opt,name=awaits_majority,json=awaitsMajority,proto3" json:"awaits_majority,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SurvivalStatus) Reset() {
@@ -563,6 +565,13 @@ func (x *SurvivalStatus) GetMovingTo() string {
 func (x *SurvivalStatus) GetInSync() bool {
 	if x != nil {
 		return x.InSync
+	}
+	return false
+}
+
+func (x *SurvivalStatus) GetAwaitsMajority() bool {
+	if x != nil {
+		return x.AwaitsMajority
 	}
 	return false
 }
@@ -2667,11 +2676,12 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x10excluded_streams\x18\x03 \x03(\tR\x0fexcludedStreams\"-\n" +
 	"\x04Goal\x12\x14\n" +
 	"\x10GOAL_UNSPECIFIED\x10\x00\x12\x0f\n" +
-	"\vGOAL_REGION\x10\x01\"Z\n" +
+	"\vGOAL_REGION\x10\x01\"\x83\x01\n" +
 	"\x0eSurvivalStatus\x12\x12\n" +
 	"\x04home\x18\x01 \x01(\tR\x04home\x12\x1b\n" +
 	"\tmoving_to\x18\x02 \x01(\tR\bmovingTo\x12\x17\n" +
-	"\ain_sync\x18\x03 \x01(\bR\x06inSync\"s\n" +
+	"\ain_sync\x18\x03 \x01(\bR\x06inSync\x12'\n" +
+	"\x0fawaits_majority\x18\x04 \x01(\bR\x0eawaitsMajority\"s\n" +
 	"\x12SetSurvivalRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x121\n" +
 	"\bsurvival\x18\x02 \x01(\v2\x15.meridian.v1.SurvivalR\bsurvival\x12\x12\n" +

@@ -1934,7 +1934,10 @@ type Mark struct {
 	CaughtUp bool `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
 	// Transactions of unreachable regions that block lanes of this subscription, up to 100. Later events in those lanes
 	// have not been sent, even if `caught_up` is true. A mark is also sent whenever this list changes.
-	Stalled       []*StalledTransaction `protobuf:"bytes,3,rep,name=stalled,proto3" json:"stalled,omitempty"`
+	Stalled []*StalledTransaction `protobuf:"bytes,3,rep,name=stalled,proto3" json:"stalled,omitempty"`
+	// If not empty, a warning for the client to log: a group member has read past the cut of a forced move, so it receives
+	// events in another order than other readers.
+	Warning       string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1988,6 +1991,13 @@ func (x *Mark) GetStalled() []*StalledTransaction {
 		return x.Stalled
 	}
 	return nil
+}
+
+func (x *Mark) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 // Request message for `Latest`.
@@ -2392,11 +2402,12 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\aSkipped\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x12\n" +
-	"\x04next\x18\x03 \x01(\x04R\x04next\"v\n" +
+	"\x04next\x18\x03 \x01(\x04R\x04next\"\x90\x01\n" +
 	"\x04Mark\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x129\n" +
-	"\astalled\x18\x03 \x03(\v2\x1f.meridian.v1.StalledTransactionR\astalled\"?\n" +
+	"\astalled\x18\x03 \x03(\v2\x1f.meridian.v1.StalledTransactionR\astalled\x12\x18\n" +
+	"\awarning\x18\x04 \x01(\tR\awarning\"?\n" +
 	"\rLatestRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\"\xdc\x01\n" +
 	"\x0eLatestResponse\x12\x1b\n" +

@@ -546,7 +546,10 @@ type HomeSegment struct {
 	// Number of offsets in all partitions, including those of transaction markers.
 	Events uint64 `protobuf:"varint,3,opt,name=events,proto3" json:"events,omitempty"`
 	// When the segment ended, in milliseconds since the Unix epoch.
-	EndedAtMs     uint64 `protobuf:"varint,4,opt,name=ended_at_ms,json=endedAtMs,proto3" json:"ended_at_ms,omitempty"`
+	EndedAtMs uint64 `protobuf:"varint,4,opt,name=ended_at_ms,json=endedAtMs,proto3" json:"ended_at_ms,omitempty"`
+	// True for a late segment that no reader receives: its tenant had a `Survival` goal, so the events were never
+	// acknowledged.
+	Quarantined   bool `protobuf:"varint,5,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -607,6 +610,13 @@ func (x *HomeSegment) GetEndedAtMs() uint64 {
 		return x.EndedAtMs
 	}
 	return 0
+}
+
+func (x *HomeSegment) GetQuarantined() bool {
+	if x != nil {
+		return x.Quarantined
+	}
+	return false
 }
 
 // Consecutive shard numbers.
@@ -2131,12 +2141,13 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\tmoving_to\x18\x02 \x01(\tR\bmovingTo\x124\n" +
 	"\bsegments\x18\x03 \x03(\v2\x18.meridian.v1.HomeSegmentR\bsegments\x12\x16\n" +
 	"\x06voters\x18\x04 \x03(\tR\x06voters\x124\n" +
-	"\x16fails_over_with_tenant\x18\xaa\x01 \x01(\bR\x13failsOverWithTenant\"\xe0\x01\n" +
+	"\x16fails_over_with_tenant\x18\xaa\x01 \x01(\bR\x13failsOverWithTenant\"\x82\x02\n" +
 	"\vHomeSegment\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.meridian.v1.HomeSegment.KindR\x04kind\x12\x16\n" +
 	"\x06events\x18\x03 \x01(\x04R\x06events\x12\x1e\n" +
-	"\vended_at_ms\x18\x04 \x01(\x04R\tendedAtMs\"N\n" +
+	"\vended_at_ms\x18\x04 \x01(\x04R\tendedAtMs\x12 \n" +
+	"\vquarantined\x18\x05 \x01(\bR\vquarantined\"N\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fKIND_PLANNED\x10\x01\x12\x0f\n" +

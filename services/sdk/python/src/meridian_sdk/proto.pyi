@@ -178,7 +178,8 @@ class HomeSegment(Message):
     kind: int
     events: int
     ended_at_ms: int
-    def __init__(self, *, region: str | None = ..., kind: int | None = ..., events: int | None = ..., ended_at_ms: int | None = ...) -> None: ...
+    quarantined: bool
+    def __init__(self, *, region: str | None = ..., kind: int | None = ..., events: int | None = ..., ended_at_ms: int | None = ..., quarantined: bool | None = ...) -> None: ...
 
 class ShardRange(Message):
     first: int
@@ -359,7 +360,8 @@ class SurvivalStatus(Message):
     home: str
     moving_to: str
     in_sync: bool
-    def __init__(self, *, home: str | None = ..., moving_to: str | None = ..., in_sync: bool | None = ...) -> None: ...
+    awaits_majority: bool
+    def __init__(self, *, home: str | None = ..., moving_to: str | None = ..., in_sync: bool | None = ..., awaits_majority: bool | None = ...) -> None: ...
 
 class SetSurvivalRequest(_Request[SetSurvivalResponse]):
     tenant: str
@@ -603,7 +605,8 @@ class Mark(Message):
     cursor: bytes
     caught_up: bool
     stalled: RepeatedCompositeFieldContainer[StalledTransaction]
-    def __init__(self, *, cursor: bytes | None = ..., caught_up: bool | None = ..., stalled: Iterable[StalledTransaction] | None = ...) -> None: ...
+    warning: str
+    def __init__(self, *, cursor: bytes | None = ..., caught_up: bool | None = ..., stalled: Iterable[StalledTransaction] | None = ..., warning: str | None = ...) -> None: ...
 
 class LatestRequest(_Request[LatestResponse]):
     stream: StreamRef

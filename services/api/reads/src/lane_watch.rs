@@ -47,7 +47,7 @@ pub struct LaneWatch {
     shard_progress_streams: StreamMap<ShardId, WatchStream<ReplicaProgress>>,
     /// Contains only the shards that have unconfirmed frames.
     receipt_streams: StreamMap<ShardId, WatchStream<()>>,
-    /// Set if the stream may be a home stream, whose visibility depends on the catalog.
+    /// Set if the stream may be or become a home stream, whose visibility depends on the catalog.
     catalog_changes: Option<watch::Receiver<u64>>,
 }
 
@@ -56,6 +56,7 @@ impl LaneWatch {
     pub fn new(stream: StreamId, node: &NodeContext) -> Self {
         let catalog = node.catalog().state();
         let may_be_home_stream = catalog.homes().get(stream).is_some()
+            || catalog.homes().home_of_ordered_stream(stream).is_some()
             || (stream != ALL_ORDERED_STREAMS && catalog.stream(stream).is_none());
         Self {
             node: node.clone(),

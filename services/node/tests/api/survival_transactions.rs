@@ -336,6 +336,21 @@ async fn converted_ordered_stream_keeps_its_order_and_transactions_and_stores_a_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscription_from_before_a_conversion_receives_each_event_without_a_further_write() {
+    simulate!();
+    let nodes = start(true).await;
+    let us = &nodes[0];
+    let mut reader = subscribe(us, STREAM).await;
+    for value in 1..=4 {
+        if value == 2 {
+            make_home(us).await;
+        }
+        Producer::init(us, "processor").await.commit(value).await;
+        assert_eq!(read_natively(&mut reader, &value.to_string()).await, [value]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delayed_request_from_another_region_does_not_end_the_next_transaction() {
     simulate!();
     let nodes = start(false).await;

@@ -560,6 +560,17 @@ fn data_with_a_failover_domain_opens() {
     assert_eq!(cluster.run_cli(&resume).assert_success().stdout, b"4\n5\n");
 }
 
+/// Opens the archive of `tests/stored/pack-converted.sh`.
+#[test]
+fn data_with_converted_and_coupled_streams_opens() {
+    let cluster = open_cluster_from_release("level-14-converted");
+    check_recorded_commands(&cluster);
+    let _ = cluster.run_cli(&["stream", "move", "debits", "--to", "ap", "--force", "--yes"]).assert_success();
+    let credits = cluster.run_cli(&["stream", "describe", "credits", "--json"]).assert_success();
+    let credits: serde_json::Value = serde_json::from_slice(&credits.stdout).expect("the output is JSON");
+    assert_eq!(credits["home"]["region"], "ap", "{credits}");
+}
+
 /// Opens the archive of `tests/stored/pack-ordered.sh`, whose order records are from three terms.
 #[test]
 fn data_with_ordered_streams_opens() {

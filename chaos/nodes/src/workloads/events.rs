@@ -72,7 +72,12 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
 pub async fn follow_all(writer: &Writer<'_>, live: &mut [Reading], end: &OnceCell<Cursor>) {
     let readers = live.iter_mut().zip(writer.context.regions().iter().cycle());
     join_all(readers.enumerate().map(|(index, (reading, &region))| {
-        let stay_ms = if index < LIVE_READER_COUNT { 1000..20_000 } else { 200..1500 };
+        let stay_ms = match index {
+            // A new subscription would hide that an old one has stalled.
+            1 if writer.context.cluster.plan.survives => 3_600_000..3_600_001,
+            0..LIVE_READER_COUNT => 1000..20_000,
+            _ => 200..1500,
+        };
         follow(writer, region, stay_ms, reading, end)
     }))
     .await;

@@ -53,6 +53,7 @@ BUDGETS = {
     "typescript-client": Budget(cpu=20, elapsed=40),
     "java-client": Budget(cpu=20, elapsed=40),
     "command-clusters": Budget(cpu=160, elapsed=135),
+    "failover-clusters": Budget(cpu=200, elapsed=130),
     "chaos:machines": Budget(cpu=150, elapsed=355),
     "chaos:storage": Budget(cpu=185, elapsed=135),
     "chaos:other": Budget(cpu=455, elapsed=415),

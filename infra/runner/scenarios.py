@@ -63,8 +63,10 @@ CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-
 SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
 NODE_SIMULATION_TESTS = "binary_id(meridian-sim-nodes::seeds)"
 COMMAND_CLUSTER_TESTS = "(binary_id(meridian-cli::cli) & test(/^secure_cluster::/))"
+FAILOVER_CLUSTER_TESTS = "(binary_id(meridian-node::api) & test(/^(survival|transaction_cuts::|failback::)/))"
 # `rust-tests` runs all other Rust tests.
-SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {NODE_SIMULATION_TESTS} | {COMMAND_CLUSTER_TESTS})"
+CLUSTER_TESTS = f"{COMMAND_CLUSTER_TESTS} | {FAILOVER_CLUSTER_TESTS}"
+SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {NODE_SIMULATION_TESTS} | {CLUSTER_TESTS})"
 
 # A test belongs to the first part that has a prefix of its name. The last part takes all others, so none is left out.
 CHAOS_PARTS = {
@@ -191,6 +193,7 @@ GATE = [
 # CI runs as many of these as its time allows.
 ROTATION = [
     rust_tests("command-clusters", nextest(COMMAND_CLUSTER_TESTS), covers=COMMAND),
+    rust_tests("failover-clusters", nextest(FAILOVER_CLUSTER_TESTS), covers=[*SERVER, "services/node/tests/*"]),
     chaos("machines", "chaos/live/*", *DATA_PATH),
     chaos("storage", *DATA_PATH),
     chaos("other", "infra/observability/*", *SERVER),

@@ -209,20 +209,29 @@ pub fn truncate_batches_at(
     lane_end.min(limit)
 }
 
-/// Finds a lane in which the reader at `cursor` has read past the cut of a forced home move. Returns the lane and the
-/// offset of the first event after the cut.
-pub fn first_event_read_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
+/// Iterates over the lanes in which the reader at `cursor` has read past the cut of a home move, each with the first
+/// offset after the cut.
+pub fn cuts_passed(home: &StreamHome, cursor: &Cursor) -> impl Iterator<Item = (Lane, Offset)> {
     let prefix = home.longest_prefix(cursor);
-    let ahead = cursor.lanes().map(|(lane, next)| (lane, prefix.next(lane.origin, lane.partition), next));
+    let ahead =
+        cursor.lanes().map(move |(lane, next)| (lane, prefix.next(lane.origin, lane.partition), next));
     // Count a lane only if its extra events are late. A cursor can also be ahead of `prefix` merely because it stops
     // before an earlier home's last transaction markers, which readers never receive.
-    let is_cut_off = |lane: Lane, offset| {
+    let is_cut_off = move |lane: Lane, offset| {
         home.span_of(lane.partition, lane.origin, offset).is_none_or(|span| span.is_late)
     };
     ahead
         .filter(|(_, ordered, next)| ordered < next)
         .map(|(lane, ordered, _)| (lane, ordered))
-        .find(|(lane, ordered)| is_cut_off(*lane, *ordered))
+        .filter(move |(lane, ordered)| is_cut_off(*lane, *ordered))
+}
+
+/// Whether the lane's last cut at or before `offset` was planned. With a move fence, only transaction markers follow it.
+pub fn follows_planned_cut(home: &StreamHome, lane: Lane, offset: Offset) -> bool {
+    let is_earlier = |span: &Span| span.origin == lane.origin && !span.is_late && span.lane_end <= offset;
+    let span = home.spans(lane.partition).filter(is_earlier).last();
+    span.and_then(|span| home.segments.get(span.segment_index))
+        .is_some_and(|segment| segment.kind == SegmentKind::Planned)
 }
 
 #[cfg(test)]
@@ -315,14 +324,23 @@ mod tests {
 
     #[test]
     fn finds_a_reader_past_the_cut() {
-        assert_eq!(first_event_read_past_cut(&moved_home(), &us_cursor([10, 3])), None);
+        assert_eq!(cuts_passed(&moved_home(), &us_cursor([10, 3])).next(), None);
         let mut before_marker = us_cursor([9, 10]);
         before_marker.set(EU, Partition(0), Offset(3));
-        assert_eq!(first_event_read_past_cut(&moved_home(), &before_marker), None);
-        assert_eq!(
-            first_event_read_past_cut(&moved_home(), &us_cursor([3, 12])),
-            Some((lane(US, 1), Offset(10)))
-        );
+        assert_eq!(cuts_passed(&moved_home(), &before_marker).next(), None);
+        assert_eq!(cuts_passed(&moved_home(), &us_cursor([3, 12])).next(), Some((lane(US, 1), Offset(10))));
+    }
+
+    #[test]
+    fn only_the_latest_cut_tells_markers_from_late_events() {
+        let mut home = StreamHome::new(US, false);
+        for (origin, is_forced, end) in [(EU, false, 10), (US, false, 12), (EU, true, 20)] {
+            home.begin_move(Move { to: origin.region, is_forced });
+            home.finish_move(origin, &us_cursor([end, end]), Timestamp(1));
+        }
+        let is_planned =
+            [9, 10, 11, 20].map(|offset| follows_planned_cut(&home, lane(US, 0), Offset(offset)));
+        assert_eq!(is_planned, [false, true, true, false]);
     }
 
     fn cut(lanes: &[(Origin, u32, u64)]) -> Arc<Cut> {

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_batch::is_after_home_revision;
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{FeatureLevel, StreamRow};
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::visibility::{quarantine_end, started_domain};
 use meridian_sequencer::StreamOrder;
 use meridian_sequencer::reader::{
-    OrderReader, ReadableRange, first_event_read_past_cut, is_cursor_from_newer_home, truncate_batches_at,
+    OrderReader, ReadableRange, cuts_passed, follows_planned_cut, is_cursor_from_newer_home,
+    truncate_batches_at,
 };
 use meridian_storage::index::TransactionStatus;
 use meridian_types::home::Span;
@@ -181,7 +182,7 @@ impl Subscription {
             self.record_local_end_offsets().await;
             return Ok(());
         };
-        if state.reader.delivers_in_order && first_event_read_past_cut(home, self.plan.cursor()).is_some() {
+        if state.reader.delivers_in_order && cuts_passed(home, self.plan.cursor()).next().is_some() {
             // Update the catalog first, because the cursor may come from a node that has applied more home moves than
             // this one. If the update fails, assume that it does until the cursor is checked.
             state.reader_knows_newer_home =
@@ -212,10 +213,14 @@ impl Subscription {
         if *reader_knows_newer_home || NodeMutant::ReaderNotToldOfCut.is_enabled() {
             return Ok(());
         }
-        let Some((lane, cut)) = first_event_read_past_cut(home, self.plan.cursor()) else { return Ok(()) };
-        if quarantine_end(&catalog, lane, cut).is_some() {
+        let has_move_fences = catalog.has_feature_level(FeatureLevel::V0_4);
+        let has_late_events = |&(lane, cut): &(Lane, Offset)| {
+            quarantine_end(&catalog, lane, cut).is_none()
+                && !(has_move_fences && follows_planned_cut(home, lane, cut))
+        };
+        let Some((lane, cut)) = cuts_passed(home, self.plan.cursor()).find(has_late_events) else {
             return Ok(());
-        }
+        };
         let (stream, partition) = (&self.stream_row.name, lane.partition);
         let region = catalog.origin_name(lane.origin);
         if self.partition_count_at_assignment > 0 {

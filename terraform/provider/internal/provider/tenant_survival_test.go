@@ -46,23 +46,24 @@ func TestSurvivalCausesNoDrift(t *testing.T) {
 	added := block("stream", "new", "") + block("queue", "new", "stream = meridian_stream.new.name")
 	on := config("survive = \"region\"\nhome_region = \"us\"\nexcluded_streams = [\"ordinary\"]") + added +
 		block("stream", "overridden", "home_region = \"ap\"\nautomatic_failover = false")
+	moveTo := func(region string) func() {
+		return func() {
+			survival := &v1.Survival{Goal: v1.Survival_GOAL_REGION, ExcludedStreams: []string{"ordinary"}}
+			mustSucceed(t)(c.direct().access.SetSurvival(t.Context(), &v1.SetSurvivalRequest{Tenant: "no-drift", Survival: survival, Home: region}))
+		}
+	}
 	const data = "data.meridian_tenant.it"
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: config("")},
 		{Config: on, Check: resource.TestCheckResourceAttr(data, "in_sync", "true")},
 		{
-			PreConfig: func() {
-				survival := &v1.Survival{Goal: v1.Survival_GOAL_REGION, ExcludedStreams: []string{"ordinary"}}
-				mustSucceed(t)(c.direct().access.SetSurvival(t.Context(), &v1.SetSurvivalRequest{Tenant: "no-drift", Survival: survival, Home: "eu"}))
-			},
-			Config: on, ConfigPlanChecks: resource.ConfigPlanChecks{PreApply: []plancheck.PlanCheck{plancheck.ExpectEmptyPlan()}},
+			PreConfig: moveTo("eu"),
+			Config:    on, ConfigPlanChecks: resource.ConfigPlanChecks{PreApply: []plancheck.PlanCheck{plancheck.ExpectEmptyPlan()}},
 			Check: resource.ComposeAggregateTestCheckFunc(
 				resource.TestCheckResourceAttr(data, "current_home_region", "eu"), resource.TestCheckResourceAttr("meridian_stream.new", "current_home_region", "eu"),
 			),
 		},
 		// Move the home back, so that the provider's region can delete the group and the queue at the end.
-		{Config: config(`survive = "none"`) + added, Check: resource.TestCheckResourceAttr(data, "survive", "none"), PreConfig: func() {
-			mustSucceed(t)(c.direct().regions.MoveHome(t.Context(), &v1.MoveHomeRequest{Stream: &v1.StreamRef{Tenant: "no-drift", Stream: "new"}, Region: "us"}))
-		}},
+		{Config: config(`survive = "none"`) + added, Check: resource.TestCheckResourceAttr(data, "survive", "none"), PreConfig: moveTo("us")},
 	}})
 }

@@ -156,7 +156,10 @@ fn old_homes_to_fetch(
     }
     let interrupted: BTreeSet<Origin> =
         interrupted.iter().filter_map(|name| Some(catalog.region_by_name(name)?.origin())).collect();
-    for (_, home) in catalog.homes().iter().filter(|(_, home)| !home.is_ordered()) {
+    // This runs after every catalog command, so it must not scan all homes without a reason.
+    let needs_scan = catalog.homes().has_moving_streams() || !interrupted.is_empty();
+    for (_, home) in catalog.homes().iter().take_while(|_| needs_scan).filter(|(_, home)| !home.is_ordered())
+    {
         if home.origin.region != local_region
             && home.pending_move.is_some_and(|pending| pending.is_forced && pending.to == local_region)
         {

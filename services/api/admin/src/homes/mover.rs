@@ -236,6 +236,11 @@ pub async fn run_home_moves(admin: Admin) {
         if !is_placement_leader(&admin) {
             continue;
         }
+        // This loop runs after every catalog command, so it must not scan all homes without a reason.
+        let mut origins = catalog.regions().flat_map(|row| row.origins());
+        if !catalog.homes().has_moving_streams() && !origins.any(|origin| catalog.origin_has_ended(origin)) {
+            continue;
+        }
         let now = Instant::now();
         let mut steps: BTreeMap<_, (Duration, Vec<_>)> = BTreeMap::new();
         for (stream, home) in catalog.homes().iter() {

@@ -123,6 +123,15 @@ impl TestDomain {
 }
 
 #[test]
+fn index_of_moving_streams_follows_moves_and_deletions() {
+    let mut test = TestDomain::new();
+    assert!(test.catalog.homes().has_moving_streams());
+    apply(&mut test.catalog, CatalogChange::DeleteStream(test.streams[1])).unwrap();
+    test.end_move(&[], &[]);
+    assert!(!test.catalog.homes().has_moving_streams());
+}
+
+#[test]
 fn cancelling_the_first_move_deletes_the_domain() {
     let mut test = TestDomain::new();
     assert_eq!(test.writable_streams(US), [false; 2]);

@@ -20,6 +20,8 @@ use super::fields::field_to_u16;
 pub struct StreamHomes {
     home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    /// Indexes the streams with a pending move.
+    moving_streams: RedBlackTreeSetSync<StreamId>,
     /// The ordered streams that a failover domain has turned into home streams.
     pub(super) converted_streams: RedBlackTreeSetSync<StreamId>,
     pub(super) frozen_orders: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
@@ -75,7 +77,17 @@ impl StreamHomes {
         self.ordered_streams.iter().map(|(stream, home)| (*stream, home))
     }
 
+    /// Whether any stream has a pending move. Takes constant time.
+    pub fn has_moving_streams(&self) -> bool {
+        !self.moving_streams.is_empty()
+    }
+
     pub(super) fn insert(&mut self, stream: StreamId, home: StreamHome) {
+        if home.pending_move.is_some() {
+            self.moving_streams.insert_mut(stream);
+        } else {
+            self.moving_streams.remove_mut(&stream);
+        }
         let homes = if home.is_ordered() { &mut self.ordered_streams } else { &mut self.home_streams };
         homes.insert_mut(stream, Arc::new(home));
     }
@@ -83,6 +95,7 @@ impl StreamHomes {
     pub(super) fn remove(&mut self, stream: StreamId) {
         self.home_streams.remove_mut(&stream);
         self.ordered_streams.remove_mut(&stream);
+        self.moving_streams.remove_mut(&stream);
         self.converted_streams.remove_mut(&stream);
         self.frozen_orders.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);

@@ -168,14 +168,18 @@ impl Catalog {
         &self,
         tenant: TenantId,
     ) -> impl Iterator<Item = (&Arc<StreamRow>, &Arc<StreamHome>)> {
-        let covered = self.streams_of(tenant, None).filter(|row| self.domain_of(row.id).is_some());
-        covered.filter_map(|row| Some((row, self.homes.home_of_any_stream(row.id)?)))
+        self.covered_streams(tenant).filter_map(|row| Some((row, self.homes.home_of_any_stream(row.id)?)))
+    }
+
+    fn covered_streams(&self, tenant: TenantId) -> impl Iterator<Item = &Arc<StreamRow>> {
+        let domain = self.homes.domain(tenant);
+        self.streams_of(tenant, None)
+            .filter(move |row| domain.is_some_and(|domain| !domain.excluded_streams.contains(&row.id)))
     }
 
     /// Returns the shards in which `origin` stores the streams, groups and transactions of a tenant's failover domain.
     pub fn shards_of_domain(&self, tenant: TenantId, origin: Origin) -> BTreeSet<ShardId> {
-        let covered = self.streams_of(tenant, None).filter(|row| self.domain_of(row.id).is_some());
-        let mut sets: Vec<_> = covered.map(|row| row.shard_set_shards).collect();
+        let mut sets: Vec<_> = self.covered_streams(tenant).map(|row| row.shard_set_shards).collect();
         sets.extend(self.tenant(tenant).map(|row| row.shard_set_shards));
         sets.dedup();
         let ranges = sets.into_iter().filter_map(|set| self.shard_range(origin, set));

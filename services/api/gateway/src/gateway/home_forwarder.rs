@@ -22,6 +22,7 @@ use tonic::Streaming;
 /// Maximum number of forwarded batches per call that wait for their shard or for other regions.
 pub const MAX_PENDING_FORWARDED_BATCHES: usize = 4096;
 const OVERLOADED_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_WAIT_FOR_FAILOVER: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to keep waiting for the home region's response after a batch's deadline, or after the stream's home has
 /// moved.
@@ -139,6 +140,12 @@ pub(crate) async fn wait_until_domain_leaves(reads: &ReadRouter, stream: StreamI
     while !has_domain_left(&reads.catalog().state(), stream, home) && applied.changed().await.is_ok() {}
 }
 
+/// Returns until when the rejection of a batch waits for the failover of an unreachable home. After immediate rejections,
+/// a client's backoff would outlast the failover.
+pub(crate) fn failover_wait_deadline(received_at: Instant, deadline: Instant) -> Instant {
+    received_at + (deadline.saturating_duration_since(received_at) / 2).min(MAX_WAIT_FOR_FAILOVER)
+}
+
 /// Returns the error for a forwarded batch that a failover domain's home has not confirmed. Unlike NOT_LEADER, its reason
 /// tells Kafka clients that the batch may be stored.
 pub(crate) fn unknown_outcome_error() -> ApiError {
@@ -253,6 +260,13 @@ impl PublishAtHomeCall {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wait_for_a_failover_ends_before_the_deadline() {
+        let now = Instant::now();
+        let wait = |timeout_ms| failover_wait_deadline(now, now + Duration::from_millis(timeout_ms)) - now;
+        assert_eq!([wait(400), wait(30_000)], [Duration::from_millis(200), MAX_WAIT_FOR_FAILOVER]);
+    }
 
     #[test]
     fn domains_get_half_of_the_slots_and_of_the_memory() {

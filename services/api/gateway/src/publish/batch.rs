@@ -21,7 +21,8 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::gateway::home_forwarder::{
-    ForwardedBatch, PendingForward, StoringRegionsResult, unknown_outcome_error, wait_until_domain_leaves,
+    ForwardedBatch, PendingForward, StoringRegionsResult, failover_wait_deadline, unknown_outcome_error,
+    wait_until_domain_leaves,
 };
 use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::limit::QuotaLimitKind;
@@ -657,6 +658,15 @@ impl Gateway {
             }
             None => make_stopped_error(),
         })?;
+        // A reply without the home's report means that the home is unreachable.
+        if let Some(home) = queued.domain_home
+            && queued.storing_regions.as_ref().is_some_and(|report| report.get().is_none())
+        {
+            queued.memory = BatchMemoryPermits::default();
+            let deadline = failover_wait_deadline(queued.sent_batch.received_at, queued.deadline);
+            let failover = Box::pin(wait_until_domain_leaves(self.reads(), stream, home));
+            let _ = tokio::time::timeout_at(deadline, failover).await;
+        }
         if queued.storing_regions.is_none()
             && queued.confirmed_regions.is_none()
             && must_confirm_reply(self, stream, &reply)

@@ -23,7 +23,7 @@ pub struct SentBatchInfo {
     pub batch_bytes: usize,
     /// Number of regions that must store the batch before it is acknowledged.
     pub min_regions: u32,
-    received_at: Instant,
+    pub(crate) received_at: Instant,
     /// The batch's encoded bytes, kept only if tracing is enabled.
     batch_for_tracing: Option<Bytes>,
 }

@@ -9,10 +9,12 @@ mod load;
 mod throughput;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use meridian_sdk::v1;
+use tokio::time::sleep;
 
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::figures::BenchSuite;
 use crate::kafka::StretchedCluster;
@@ -34,6 +36,7 @@ const BENCHMARK_NAMES: [&str; 7] = [
 const ROUND_TRIP: Duration = Duration::from_millis(ROUND_TRIP_MS);
 const STREAM: &str = StreamKind::Home.name();
 const TRIALS: u64 = 3;
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the benchmarks in `selected_names` (all if empty) in a new directory and returns a Markdown table.
 ///
@@ -89,7 +92,21 @@ async fn start_surviving_cluster(bench: &BenchRunner<'_>) -> Result<MeridianClus
         home: REGIONS[0].to_owned(),
     };
     Box::pin(cluster.regions()[0].client.admin().set_survival(request)).await?;
+    Box::pin(wait_for_catalog_handover(&cluster)).await?;
     Ok(cluster)
+}
+
+/// Waits until the catalog's leader has left the home, which happens a few seconds after the setting is stored.
+async fn wait_for_catalog_handover(cluster: &MeridianCluster) -> Result<(), BenchError> {
+    let started = Instant::now();
+    while started.elapsed() < DEFAULT_STEP_TIMEOUT {
+        let topology = cluster.regions()[0].client.admin().topology().await?;
+        if topology.catalog_leader.is_some_and(|leader| leader != topology.node) {
+            return Ok(());
+        }
+        sleep(LEADER_POLL_INTERVAL).await;
+    }
+    Err(BenchError::other("the catalog's leader did not leave the home region"))
 }
 
 /// Returns whether the home of [`STREAM`] has left the first region, according to the second region.

@@ -99,6 +99,24 @@ fn refunds_expired_undelivered_try_once() {
 }
 
 #[test]
+fn last_try_counts_only_once_it_is_sent() {
+    let (mut queue, start) = (queue(false), Instant::now());
+    queue.set_settings(QueueSettings { max_tries: 1, ..settings(false) });
+    feed_events(&mut queue, 0, 0, &[""]);
+    let unsent = lease_events(&mut queue, 1, time_at(start, 0));
+    queue.mark_leases_unsent(&unsent);
+
+    let after_expiry = time_at(start, 10_000);
+    let sent = lease_events(&mut queue, 1, after_expiry);
+    assert_eq!((leased_positions(&sent), sent[0].tries), (vec![(0, 0)], 1));
+    queue.mark_leases_unsent(&sent);
+    assert!(!queue.mark_lease_sent(unsent[0].lease_id));
+    assert!(queue.mark_lease_sent(sent[0].lease_id));
+    queue.tick(time_at(start, 20_000));
+    assert!(queue.has_failed_jobs());
+}
+
+#[test]
 fn idle_time_counts_from_last_worker_request() {
     let (mut queue, start) = (queue(false), Instant::now());
     let idle_ms_at = |queue: &Queue, time| queue.idle_time(time_at(start, time)).as_millis();

@@ -274,6 +274,8 @@ pub struct Queue {
     /// For each redriven job, the position of its copy in the dead-letter stream.
     dead_letter_by_redriven_job: BTreeMap<EventPosition, EventPosition>,
     last_lease_id: u64,
+    /// Leases that the coordinator has not sent to their workers yet.
+    unsent_lease_ids: BTreeSet<u64>,
     /// Lanes with progress that is not yet in the log.
     dirty_lanes: BTreeSet<Lane>,
 }
@@ -311,6 +313,7 @@ impl Queue {
             dead_letter_state: DeadLetterState::default(),
             dead_letter_by_redriven_job: BTreeMap::new(),
             last_lease_id: 0,
+            unsent_lease_ids: BTreeSet::new(),
             dirty_lanes: BTreeSet::new(),
         }
     }

@@ -4,13 +4,23 @@ use std::time::Duration;
 
 use super::jobs::{EventPosition, JobState, KeyHash};
 use super::string_pool::worker_name_from_key;
-use super::{JobOutcome, LeaseLost, Queue, truncate_failure_reason};
+use super::{JobOutcome, LeaseLost, LeasedEvent, Queue, truncate_failure_reason};
 use crate::group::CurrentTime;
 
 /// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
 const MAX_JOB_EXPIRIES_PER_TICK: usize = 1000;
 
 impl Queue {
+    /// Exempts new leases from the limit on tries if they expire before [`Queue::mark_lease_sent`].
+    pub fn mark_leases_unsent(&mut self, leased: &[LeasedEvent]) {
+        self.unsent_lease_ids.extend(leased.iter().map(|leased| leased.lease_id));
+    }
+
+    /// Makes an unsent lease count as a try. Returns `false` if it has ended, and so must not be sent.
+    pub fn mark_lease_sent(&mut self, lease_id: u64) -> bool {
+        self.unsent_lease_ids.remove(&lease_id)
+    }
+
     /// Applies a worker's outcome for a lease. An expired lease is accepted until the event is leased again.
     pub fn settle(
         &mut self,
@@ -20,6 +30,7 @@ impl Queue {
         now: CurrentTime,
     ) -> Result<(), LeaseLost> {
         self.tick(now);
+        self.unsent_lease_ids.remove(&lease_id);
         self.last_active_at = Some(now.instant);
         let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
         let (JobState::Leased { worker, .. } | JobState::LeaseExpired { worker, .. }) = job.state else {
@@ -82,6 +93,11 @@ impl Queue {
         for _ in 0..MAX_JOB_EXPIRIES_PER_TICK {
             let Some(position) = self.jobs.next_due_job() else { break };
             has_expired = true;
+            if self.jobs.get(&position).is_some_and(|job| self.unsent_lease_ids.remove(&job.lease_id)) {
+                self.jobs.update(&position, |job, _| job.tries = job.tries.saturating_sub(1));
+                self.schedule_retry(position, Duration::ZERO, now);
+                continue;
+            }
             let may_repeat_last_try = max_tries > 1 && self.jobs.worker_held_other_jobs(&position);
             let was_last_try = self.jobs.update_without_marking_dirty(&position, |job, strings| {
                 let JobState::Leased { worker, .. } = job.state else {

@@ -72,6 +72,7 @@ impl Queue {
 
     /// Counts a leased job as lost, because its event can no longer be read.
     pub fn mark_leased_job_lost(&mut self, position: EventPosition, lease_id: u64) {
+        self.unsent_lease_ids.remove(&lease_id);
         // Skip a job that has failed since it was leased, because the job's dead letter reports the lost event.
         let is_unfailed_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
         let Some(job) = self.jobs.get(&position).filter(is_unfailed_same_lease) else { return };

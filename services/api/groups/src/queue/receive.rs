@@ -92,6 +92,7 @@ impl QueueHandle {
             let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
                 self.update(|queue_state, now| {
                     let (leased, next_event_at) = queue_state.queue.lease_events(&lease_request, now);
+                    queue_state.queue.mark_leases_unsent(&leased);
                     (
                         leased,
                         next_event_at,
@@ -204,14 +205,15 @@ impl QueueHandle {
             }
             response_bytes += content.memory_bytes();
             lease_guard.undelivered_lease_ids.remove(&position);
-            events.push(v1::LeasedEvent {
+            let event = v1::LeasedEvent {
                 lease: encode_lease(&self.id, position, lease_id).into(),
                 lane: Some(position.lane.into()),
                 hlc: content.hlc.0,
                 event: Some(content.event),
                 tries,
                 lease_ms: saturating_millis(expires_at.saturating_duration_since(now)),
-            });
+            };
+            events.push((lease_id, event));
         }
         if !delayed_leases.is_empty() {
             self.release_without_counting_attempt(delayed_leases, UNREADABLE_EVENT_RETRY_DELAY)?;
@@ -224,7 +226,10 @@ impl QueueHandle {
                 });
             })?;
         }
-        Ok(events)
+        self.update(|queue_state, _| {
+            events.retain(|(lease_id, _)| queue_state.queue.mark_lease_sent(*lease_id));
+        })?;
+        Ok(events.into_iter().map(|(_, event)| event).collect())
     }
 
     /// Releases leases without counting them as delivery attempts.

@@ -107,7 +107,7 @@ impl QueueHandle {
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
         let positions = letters.iter().map(|letter| letter.position).collect();
-        let FetchedEvents { contents, unavailable_lanes, positions_over_byte_limit } =
+        let FetchedEvents { contents, unavailable_lanes, positions_over_byte_limit, .. } =
             self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
             letters.retain(|letter| {

@@ -20,10 +20,15 @@ use meridian_reads::routed_read::read_lane_in_region;
 /// Size of one read. A larger batch is returned whole.
 const BYTES_PER_LANE_READ: usize = 128 * 1024;
 
+/// Events that were found in a lane. `None` for one that is hidden from readers.
+type EventsByOffset = BTreeMap<Offset, Option<EventContent>>;
+
 /// The result of fetching events. A requested event that appears in none of the fields no longer exists.
 #[derive(Debug, Default)]
 pub(super) struct FetchedEvents {
     pub contents: BTreeMap<EventPosition, EventContent>,
+    /// Events that a forced move has since hidden from readers, for example as duplicates.
+    pub hidden_positions: BTreeSet<EventPosition>,
     /// Lanes that cannot be read now.
     pub unavailable_lanes: BTreeSet<Lane>,
     /// Events that were not read because the byte limit was reached.
@@ -88,14 +93,18 @@ impl QueueHandle {
             match self.manager.read_offsets(lane, offsets, remaining_bytes).await {
                 Ok((read_events, deferred)) => {
                     remaining_bytes = remaining_bytes
-                        .saturating_sub(read_events.values().map(EventContent::memory_bytes).sum());
+                        .saturating_sub(read_events.values().flatten().map(EventContent::memory_bytes).sum());
                     fetched
                         .positions_over_byte_limit
                         .extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
-                    let read_events = read_events
-                        .into_iter()
-                        .map(|(offset, content)| (EventPosition { lane, offset }, content));
-                    fetched.contents.extend(read_events);
+                    for (offset, content) in read_events {
+                        let position = EventPosition { lane, offset };
+                        if let Some(content) = content {
+                            fetched.contents.insert(position, content);
+                        } else {
+                            fetched.hidden_positions.insert(position);
+                        }
+                    }
                 }
                 Err(error) => {
                     tracing::debug!(%lane, %error, "failed to read a queue's events");
@@ -137,7 +146,7 @@ impl GroupManager {
         lane: Lane,
         offsets: BTreeSet<Offset>,
         max_bytes: usize,
-    ) -> Result<(BTreeMap<Offset, EventContent>, BTreeSet<Offset>), ApiError> {
+    ) -> Result<(EventsByOffset, BTreeSet<Offset>), ApiError> {
         let mut pending_offsets = offsets.clone();
         let (mut events_by_offset, mut bytes) = (BTreeMap::new(), 0);
         while let Some(from) = pending_offsets.first().copied().filter(|_| bytes < max_bytes) {
@@ -158,7 +167,7 @@ impl GroupManager {
             let decoded_events = self
                 .decode_batches(lane, batches, std::mem::replace(&mut pending_offsets, later_offsets))
                 .await?;
-            bytes += decoded_events.iter().map(|(_, content)| content.memory_bytes()).sum::<usize>();
+            bytes += decoded_events.values().flatten().map(EventContent::memory_bytes).sum::<usize>();
             events_by_offset.extend(decoded_events);
         }
         let is_missing =
@@ -175,7 +184,7 @@ impl GroupManager {
         &self,
         lane: Lane,
         offsets: BTreeSet<Offset>,
-    ) -> Result<BTreeMap<Offset, EventContent>, ApiError> {
+    ) -> Result<EventsByOffset, ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(BTreeMap::new()) };
         let mut events_by_offset = BTreeMap::new();
         let remote_ranges =
@@ -231,7 +240,7 @@ impl GroupManager {
         lane: Lane,
         batches: Vec<LaneBatch>,
         offsets: BTreeSet<Offset>,
-    ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
+    ) -> Result<EventsByOffset, ApiError> {
         let _permit =
             self.gateway().memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let extracted_events =
@@ -244,11 +253,13 @@ fn extract_events(
     lane: Lane,
     batches: Vec<LaneBatch>,
     offsets: &BTreeSet<Offset>,
-) -> Result<Vec<(Offset, EventContent)>, ApiError> {
-    let mut extracted_events = Vec::new();
+) -> Result<EventsByOffset, ApiError> {
+    let mut extracted_events = EventsByOffset::new();
     for batch in batches {
         let (base, hlc) = (batch.base_offset, Hlc(batch.hlc));
-        if offsets.range(base..batch.next_offset()).next().is_none() || batch.is_marker_or_aborted() {
+        let mut requested_offsets = offsets.range(base..batch.next_offset()).peekable();
+        if requested_offsets.peek().is_none() || batch.is_marker_or_aborted() {
+            extracted_events.extend(requested_offsets.map(|offset| (*offset, None)));
             continue;
         }
         let records = decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
@@ -258,7 +269,7 @@ fn extract_events(
             if offsets.contains(&offset) {
                 let mut event = to_stored_event(offset, record.event);
                 copy_out_of_batch_buffer(&mut event);
-                extracted_events.push((offset, EventContent { hlc, stage: 0, event }));
+                extracted_events.insert(offset, Some(EventContent { hlc, stage: 0, event }));
             }
         }
     }
@@ -280,8 +291,18 @@ fn to_stored_event(offset: Offset, event: meridian_batch::Event) -> v1::StoredEv
 mod tests {
     use bytes::Bytes;
     use meridian_batch::{BatchBuilder, Codec, Event};
+    use meridian_storage::index::TransactionStatus;
 
     use super::*;
+
+    #[test]
+    fn hidden_event_differs_from_a_deleted_one() {
+        let gap = || LaneBatch::gap_before(Offset(10));
+        let hidden = LaneBatch { event_count: 2, transaction_status: TransactionStatus::Aborted, ..gap() };
+        let offsets = BTreeSet::from([9, 11, 12].map(Offset));
+        let events = extract_events(Lane::default(), vec![gap(), hidden], &offsets).unwrap();
+        assert_eq!(events, EventsByOffset::from([(Offset(11), None)]));
+    }
 
     #[test]
     fn extracts_events_from_middle_of_batches() {
@@ -304,6 +325,7 @@ mod tests {
         let extracted_events = extract_events(Lane::default(), batches, &offsets).unwrap();
         let actual: Vec<_> = extracted_events
             .iter()
+            .map(|(offset, content)| (offset, content.as_ref().unwrap()))
             .map(|(offset, content)| (offset.0, content.hlc.0, content.event.value.as_deref().unwrap()))
             .collect();
         assert_eq!(actual, [(11, 10, &b"b"[..]), (12, 10, &b"c"[..]), (20, 20, &b"d"[..])]);

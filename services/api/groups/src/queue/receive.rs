@@ -179,7 +179,8 @@ impl QueueHandle {
             self.fetch_events(positions_to_fetch, TARGET_RESPONSE_BYTES)
         );
         persisted?;
-        let FetchedEvents { mut contents, unavailable_lanes, positions_over_byte_limit } = fetched;
+        let FetchedEvents { mut contents, hidden_positions, unavailable_lanes, positions_over_byte_limit } =
+            fetched;
         let (mut events, mut response_bytes, mut lost_events, mut delayed_leases) =
             (Vec::new(), 0, Vec::new(), BTreeMap::<EventPosition, u64>::new());
         let now = std::time::Instant::now();
@@ -192,6 +193,11 @@ impl QueueHandle {
                 lease_guard.undelivered_lease_ids.remove(&position);
                 if unavailable_lanes.contains(&position.lane) {
                     delayed_leases.insert(position, lease_id);
+                } else if hidden_positions.contains(&position) {
+                    self.update(|queue_state, now| {
+                        // If the lease has expired, the job's next lease settles it.
+                        let _ = queue_state.queue.settle(position, lease_id, JobOutcome::Done, now);
+                    })?;
                 } else {
                     lost_events.push((position, lease_id));
                 }

@@ -77,6 +77,12 @@ impl PartitionColocation {
         Some(self.pending_increases.iter().map(|increase| increase.old_count).fold(self.partition_count, gcd))
     }
 
+    /// Whether an earlier coordinator, which assigned `assigned_count` partitions, knew of an increase that this node's
+    /// catalog lacks. Any two partitions may then share keys.
+    pub(crate) fn lacks_increase_to(&self, assigned_count: usize) -> bool {
+        (1..assigned_count).contains(&(self.partition_count as usize))
+    }
+
     /// Returns the oldest partition increase for which the group has not yet committed all earlier events.
     pub fn oldest_increase(&self) -> Option<PartitionIncrease> {
         self.pending_increases.first().copied()

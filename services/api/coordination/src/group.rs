@@ -669,11 +669,12 @@ impl Group {
         if is_unchanged && !self.partition_ownership.iter().any(is_assignable) {
             return false;
         }
-        let unit_count = self
-            .partition_colocation
-            .assignment_unit_count()
-            .map_or(usize::MAX, |count| count as usize)
-            .min(self.partition_ownership.len());
+        let (colocation, assigned_count) = (&self.partition_colocation, self.partition_ownership.len());
+        let unit_count = if colocation.lacks_increase_to(assigned_count) {
+            1
+        } else {
+            colocation.assignment_unit_count().map_or(usize::MAX, |count| count as usize).min(assigned_count)
+        };
         let partition_sets: Vec<ColocatedPartitionsOwnership> = (0..unit_count)
             .map(|first_partition| {
                 ColocatedPartitionsOwnership::compute(

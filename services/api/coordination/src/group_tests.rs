@@ -238,6 +238,19 @@ fn next_coordinator_finishes_revoking_colocated_partitions() {
 }
 
 #[test]
+fn next_coordinator_with_an_outdated_catalog_keeps_partitions_colocated() {
+    let mut fixture = Fixture::new(1);
+    fixture.rebalance_until_stable(["a", "b"]);
+    fixture.add_partitions(2, &[1]);
+    fixture.partitions = 1;
+    fixture.fail_over(&[]);
+    assert_eq!(fixture.rebalance_until_stable(["a", "b"]), [vec![0, 1], vec![]]);
+    fixture.add_partitions(2, &[1]);
+    fixture.complete_partition_increase();
+    assert_eq!(fixture.rebalance_until_stable(["a", "b"]).map(|assigned| assigned.len()), [1, 1]);
+}
+
+#[test]
 fn group_from_previous_release_keeps_assignment() {
     let mut fixture = Fixture::new(3);
     let initial_assignment = fixture.rebalance_until_stable(["a", "b"]);

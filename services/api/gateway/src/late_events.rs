@@ -218,11 +218,11 @@ fn split_late_batch(
 #[cfg(test)]
 mod tests {
     use meridian_batch::{IdempotentProducer, ProducerSequence};
+    use meridian_shard::retry_rows::fingerprint;
     use meridian_types::{LogEpoch, ProducerEpoch, ProducerId, Timestamp};
 
     use super::*;
     use crate::gateway::late_filters::KeyStatus::{Superseded, Unknown};
-    use crate::gateway::late_filters::fingerprint;
 
     fn header() -> Header {
         Header { key: LATE_HEADER.to_owned(), value: Some(Bytes::from_static(b"us")) }

@@ -45,6 +45,7 @@ mod replica_set;
 mod retention;
 mod retention_clock;
 mod retention_holds;
+pub mod retry_rows;
 mod tail;
 mod task;
 #[cfg(test)]

@@ -139,6 +139,16 @@ impl ProducerCache {
         last_batch.map_or(Offset::ZERO, |batch| batch.base_offset.plus(1))
     }
 
+    /// Whether the producer's next batch would be among its first since `start`. Only those can be retries of batches that
+    /// it sent to an earlier home, because it has no more in flight.
+    pub(crate) fn is_new_since(&self, key: ProducerKey, epoch: ProducerEpoch, start: Offset) -> bool {
+        self.entries.get(&key).and_then(|entry| entry.state.as_ref()).is_none_or(|state| {
+            state.epoch != epoch
+                || state.batches.len() < MAX_RECENT_BATCHES
+                || state.batches[0].base_offset < start
+        })
+    }
+
     /// Replaces all that is known of a loaded producer with its `states` in each home's lane, oldest first.
     pub(crate) fn load_states_at_cuts(
         &mut self,

@@ -73,6 +73,17 @@ async fn assert_values(node: &TestNode, latest_by_key: bool, expected: &[&str]) 
     assert_eq!(values, expected, "in region {}", node.config.node.region);
 }
 
+async fn trim_first_event_of_eu(eu: &TestNode) {
+    let stream = Some(stream_ref(STREAM));
+    let response = eu.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await.unwrap();
+    let mut before = Cursor::start(StreamId(response.into_inner().stream.unwrap().id));
+    before.set(Origin::first(RegionId(2)), Partition(0), Offset(1));
+    eu.streams()
+        .trim_stream(v1::TrimStreamRequest { stream, before: before.to_bytes().into() })
+        .await
+        .unwrap();
+}
+
 /// Builds a batch in which each value's first letter is its key.
 fn keyed_batch(values: &[&'static str]) -> bytes::Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
@@ -98,15 +109,8 @@ async fn trim_since_the_cut_hides_no_other_late_events() {
     simulate!();
     let (late, new) = (keyed_batch(&["a1", "c1"]), keyed_batch(&["b2"]));
     let nodes = Box::pin(fail_over(v1::CleanupPolicy::Compact, vec![late], new)).await;
-    let (eu, stream) = (&nodes[1], Some(stream_ref(STREAM)));
-    let response = eu.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await.unwrap();
-    let mut before = Cursor::start(StreamId(response.into_inner().stream.unwrap().id));
-    before.set(Origin::first(RegionId(2)), Partition(0), Offset(1));
-    eu.streams()
-        .trim_stream(v1::TrimStreamRequest { stream, before: before.to_bytes().into() })
-        .await
-        .unwrap();
-    assert_values(eu, false, &["a1 (late)", "c1 (late)"]).await;
+    trim_first_event_of_eu(&nodes[1]).await;
+    assert_values(&nodes[1], false, &["a1 (late)", "c1 (late)"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,4 +148,14 @@ async fn batch_that_was_retried_in_the_new_home_is_delivered_once() {
     for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, late, retried)).await {
         assert_values(node, false, &["retried", "next (late)"]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_retry_still_hides_its_late_copy() {
+    simulate!();
+    let retried = batch_of(&["retried"], Some((7, 0, 0)));
+    let late = vec![retried.clone(), batch_of(&["next"], Some((7, 0, 1)))];
+    let nodes = Box::pin(fail_over(v1::CleanupPolicy::Unspecified, late, retried)).await;
+    trim_first_event_of_eu(&nodes[1]).await;
+    assert_values(&nodes[1], false, &["next (late)"]).await;
 }

@@ -20,6 +20,9 @@ use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 use meridian_reads::reads::ReadRouter;
 use meridian_reads::residency::stores_stream;
+use meridian_reads::state_rows::StateRowQuery;
+use meridian_reads::visibility::quarantine_end;
+use meridian_shard::retry_rows::{MAX_RETRY_ROWS_PER_SPAN, fingerprint, parse_retry_row, retry_rows_prefix};
 use meridian_storage::index::{MAX_RECENT_BATCHES, TransactionStatus};
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_types::home::{SegmentKind, Span, StreamHome};
@@ -30,6 +33,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Number of offsets that are searched for retries at each end of a span. A producer retries either when the new home
 /// starts, or when its own region reconnects, which is also when the late events arrive and the span ends.
+///
+/// The search finds the retries that have no retry row: below feature level 14, past the limit on rows, or if the leader
+/// failed between a batch and its row.
 const RETRY_SEARCH_OFFSETS: u64 = 100_000;
 /// Number of late offsets that one filter covers. Limits the memory for keys during a scan.
 const OFFSETS_PER_FILTER: u64 = 400_000;
@@ -71,17 +77,6 @@ impl LateFilter {
         let index = record.offset.0.checked_sub(self.first_offset.0).filter(|_| record.event.key.is_some());
         index.and_then(|index| self.key_statuses.get(index as usize)).copied().unwrap_or(KeyStatus::Current)
     }
-}
-
-/// Hashes a batch's producer, sequence number and events. The events count because a client can reuse a sequence number
-/// after a partition increase. Timestamps do not, because they may be the time of the attempt.
-pub(crate) fn fingerprint(records: BatchRecordIter) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    records.info().producer.hash(&mut hasher);
-    for Record { event, .. } in records {
-        (event.key, event.value, event.headers).hash(&mut hasher);
-    }
-    hasher.finish()
 }
 
 fn hash_key(key: &[u8]) -> u64 {
@@ -313,11 +308,36 @@ impl FilterScan {
                 let (batches, _) = self.fold(lane, range, FirstBatches::default(), FirstBatches::add).await?;
                 filter.fingerprints.extend(batches.fingerprints);
             }
+            filter.fingerprints.extend(Box::pin(self.read_retry_rows(span)).await?);
         }
         if is_compacted {
             filter.key_statuses = self.find_key_statuses().await?;
         }
         Ok(filter)
+    }
+
+    /// Returns the fingerprints that a span's home recorded, including those of deleted batches.
+    async fn read_retry_rows(&self, span: Span) -> Result<Vec<u64>, PeerError> {
+        let lane = Lane { origin: span.origin, ..self.key.lane };
+        let is_visible = span.lane_start < span.lane_end
+            && quarantine_end(&self.reads.catalog().state(), lane, span.lane_start).is_none();
+        let Some(shard) = self.reads.shard_of(lane).filter(|_| is_visible) else { return Ok(Vec::new()) };
+        let segment = writing_segment(&self.home, &span);
+        let writing_span = self.home.spans(lane.partition).find(|other| other.segment_index == segment);
+        let query = StateRowQuery {
+            key_prefix: retry_rows_prefix(lane, writing_span.unwrap_or(span).lane_start),
+            after_key: None,
+            max_rows_per_shard: MAX_RETRY_ROWS_PER_SPAN,
+        };
+        let mut rows_by_shard = self.reads.read_rows([shard], &query).await.map_err(PeerError::Rejected)?;
+        let (_, rows) = rows_by_shard
+            .pop()
+            .ok_or_else(|| PeerError::Unreachable(format!("no reachable node serves shard {shard}")))?;
+        let batches = rows.iter().filter_map(parse_retry_row);
+        Ok(batches
+            .filter(|(offset, _)| (span.lane_start..span.lane_end).contains(offset))
+            .map(|(_, hash)| hash)
+            .collect())
     }
 
     /// Fails instead of waiting for a pending key, so that other scans can use the permit. A transaction ends without this

@@ -1,16 +1,22 @@
 //! Writes a leader's seals and partition barriers, and decides which batches must wait for a barrier
-//! (docs/internals/stream-order.md).
+//! (docs/internals/stream-order.md). Also writes [retry rows](crate::retry_rows).
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier, parse_barrier_key};
-use meridian_types::{LeaderEpoch, Partition, StreamId, TenantId, Timestamp};
+use meridian_types::home::StreamHome;
+use meridian_types::{Lane, LeaderEpoch, Offset, Partition, StreamId, TenantId, Timestamp};
 use tokio::sync::oneshot;
 
 use super::ShardTaskState;
 use crate::handle::ShardRequest;
 use crate::pending_requests::ReplyChannel;
+use crate::retry_rows::{
+    MAX_RETRY_ROWS_PER_SPAN, expects_late_events, fingerprint, retry_row, retry_rows_prefix,
+};
 use crate::{
     PublishAck, PublishRejection, ReplicaInput, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
 };
@@ -25,6 +31,16 @@ pub(super) struct LeaderBarriers {
     barrier_counts: BTreeMap<StreamId, u32>,
     /// The revision of each stream's last move fence from an earlier epoch. This node's catalog has those of this epoch.
     fenced_revisions: BTreeMap<StreamId, u32>,
+    /// The number of retry rows, by lane and start of the span. Loaded on demand.
+    retry_row_counts: BTreeMap<(Lane, Offset), usize>,
+}
+
+/// A batch that needs a retry row if the replica appends it.
+pub(super) struct PossibleRetry {
+    lane: Lane,
+    span_start: Offset,
+    offset: Offset,
+    batch: Bytes,
 }
 
 impl LeaderBarriers {
@@ -44,8 +60,7 @@ impl ShardTaskState {
             let seals = self.stored_barrier_keys(&[BarrierRowKind::Seal as u8]);
             let mut fenced_revisions = BTreeMap::new();
             fenced_revisions.extend(self.stored_barrier_keys(&[BarrierRowKind::MoveFence as u8]));
-            self.barriers =
-                LeaderBarriers { epoch, seals, fenced_revisions, barrier_counts: BTreeMap::new() };
+            self.barriers = LeaderBarriers { epoch, seals, fenced_revisions, ..LeaderBarriers::default() };
         }
         true
     }
@@ -137,6 +152,49 @@ impl ShardTaskState {
                 barrier.to_row(BarrierRowKind::Barrier, stream),
                 Timestamp(barrier.hlc.time().0 + 1),
             );
+        }
+    }
+
+    /// Returns `None` unless a replaced home may have stored the batch too. Its producer must be loaded.
+    pub(super) fn possible_retry(
+        &mut self,
+        publish: &ShardPublishRequest,
+        home: &StreamHome,
+    ) -> Option<PossibleRetry> {
+        let (stream, partition, origin) = (publish.stream, publish.partition, self.task.shard.origin);
+        let producer = publish.producer.filter(|_| home.term > 1)?;
+        let span_start = home.ordered_end(partition, origin);
+        let key = (stream, partition, producer.id);
+        let needs_row = self.task.replica.producers_mut()?.is_new_since(key, producer.epoch, span_start)
+            && expects_late_events(home)
+            // Retry rows need the same feature level as barriers.
+            && self.task.placement.partitions_for_barrier(stream).is_some();
+        needs_row.then(|| PossibleRetry {
+            lane: Lane { stream, partition, origin },
+            span_start,
+            offset: self.task.replica.next_offset(stream, partition),
+            batch: publish.batch.clone(),
+        })
+    }
+
+    /// Appends the row of the batch that the replica has just handled, unless it was rejected or was a duplicate.
+    pub(super) fn append_retry_row(
+        &mut self,
+        PossibleRetry { lane, span_start, offset, batch }: PossibleRetry,
+    ) {
+        if self.task.replica.next_offset(lane.stream, lane.partition) <= offset {
+            return;
+        }
+        let (task, prefix) = (&self.task, retry_rows_prefix(lane, span_start));
+        let count = self.barriers.retry_row_counts.entry((lane, span_start)).or_insert_with(|| {
+            let rows = task.index.state_rows(task.shard, &prefix, None, MAX_RETRY_ROWS_PER_SPAN);
+            rows.map_or(0, |rows| rows.len())
+        });
+        if *count < MAX_RETRY_ROWS_PER_SPAN
+            && let Ok(records) = decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)
+        {
+            *count += 1;
+            self.append_row(retry_row(prefix, offset, fingerprint(records)), Timestamp(0));
         }
     }
 

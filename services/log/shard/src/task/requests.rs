@@ -176,6 +176,7 @@ impl ShardTaskState {
                 Err(rejection) => return reply.complete(Err(rejection)),
             }
         }
+        let mut possible_retry = None;
         if let Some(producer) = publish.producer {
             let is_transactional = BatchView::new(&publish.batch)
                 .is_ok_and(|batch| batch.is_transactional() || batch.is_control());
@@ -208,6 +209,9 @@ impl ShardTaskState {
                 }
                 Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
             }
+            if let Some(home) = home.as_deref().filter(|_| domain_term.is_none() && !is_transactional) {
+                possible_retry = self.possible_retry(&publish, home);
+            }
         }
         publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
         if let Some(partitioning) = &mut publish.partitioning {
@@ -227,6 +231,9 @@ impl ShardTaskState {
                 0 => ReplicaInput::Publish(publish),
                 revision => ReplicaInput::PublishAtHomeRevision(publish, revision),
             });
+            if let Some(retry) = possible_retry {
+                self.append_retry_row(retry);
+            }
         } else {
             self.step(ReplicaInput::AcknowledgeIfDuplicate(publish));
         }

@@ -5,9 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer, is_after_home_revision};
+use meridian_shard::retry_rows::{parse_retry_row, retry_rows_prefix};
 use meridian_shard::{
-    LaneProducerState, PublishRejection, ShardElectionResult, ShardPlacementView, ShardPublishRequest,
-    SingleNodePlacement, read_producer_state,
+    KeyPartitioning, LaneProducerState, PublishRejection, ShardElectionResult, ShardPlacementView,
+    ShardPublishRequest, SingleNodePlacement, read_producer_state,
 };
 use meridian_storage::StateRow;
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
@@ -112,6 +113,62 @@ fn batches_record_the_home_revision_and_a_fence_stops_a_stale_leader() {
         });
         node.shut_down(process);
     }
+}
+
+/// A placement in which each stream's home was forced to this region before any event was mirrored.
+struct ForcedHomePlacement(SingleNodePlacement);
+
+impl ShardPlacementView for ForcedHomePlacement {
+    fn try_self_election(
+        &self,
+        shard: ShardId,
+        promised: LeaderEpoch,
+        end: LogEnd,
+    ) -> Option<ShardElectionResult> {
+        self.0.try_self_election(shard, promised, end)
+    }
+
+    fn home(&self, stream: StreamId) -> Option<Arc<StreamHome>> {
+        let mut home = StreamHome::new(OLD_HOME, false);
+        home.begin_move(Move { to: LOCAL_ORIGIN.region, is_forced: true });
+        home.finish_move(LOCAL_ORIGIN, &Cursor::start(stream), Timestamp(1));
+        Some(Arc::new(home))
+    }
+
+    fn partitions_for_barrier(&self, _: StreamId) -> Option<(u32, bool)> {
+        Some((64, false))
+    }
+}
+
+#[test]
+fn only_the_first_stored_batches_of_a_producer_get_retry_rows() {
+    let (mut node, partition) = (SimNode::new(35), partition_in_shard(0));
+    node.placement = |sole_replica| Arc::new(ForcedHomePlacement(sole_replica));
+    let process = runtime().block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let shard = process.host.local_shard(STREAM, partition).unwrap();
+        let prefix =
+            retry_rows_prefix(Lane { stream: STREAM, partition, origin: LOCAL_ORIGIN }, Offset::ZERO);
+        let outdated = KeyPartitioning { assumed_partitions: 1, ..KeyPartitioning::new(64) };
+        for (sequences, partitioning, row_count) in
+            [(0..1, Some(outdated), 0), (0..2, None, 2), (0..2, None, 2), (2..8, None, 5)]
+        {
+            for sequence in sequences {
+                let request =
+                    ShardPublishRequest { partitioning, ..build_publish(partition, sequence, 1, 0) };
+                let result = shard.begin_publish(request).await.unwrap().await.unwrap();
+                assert_eq!(result.is_ok(), partitioning.is_none());
+            }
+            let appended = shard.appended_seq().await.unwrap();
+            shard.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.unwrap();
+            let rows = process.host.reader().state_rows(shard.id, &prefix, None, 10).unwrap();
+            let offsets: Vec<_> = rows.iter().map(|row| parse_retry_row(row).unwrap().0).collect();
+            assert_eq!(offsets, (0..row_count).map(Offset).collect::<Vec<_>>());
+        }
+        process
+    });
+    node.shut_down(process);
 }
 
 thread_local! {

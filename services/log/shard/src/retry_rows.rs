@@ -1,0 +1,102 @@
+//! Encodes *retry rows*: the fingerprints of the batches that a new home stored after a forced move, and that the old home
+//! may have stored too (docs/internals/home-streams.md).
+//!
+//! A row follows its batch in the log, so it proves that the batch was stored, even after the batch is deleted. A rejected
+//! batch must never get a row, because the old home can still acknowledge another attempt.
+//!
+//! A key is kind u8 ‖ stream u64 ‖ partition u32 ‖ span start u64 ‖ batch offset u64. A value is fingerprint u64. All
+//! integers are big-endian. A row never changes.
+
+use bytes::Buf as _;
+use meridian_batch::{BatchRecordIter, Record};
+use meridian_storage::StateRow;
+use meridian_storage::partition_barrier::BarrierRowKind;
+use meridian_types::home::{SegmentKind, StreamHome};
+use meridian_types::{Lane, Offset};
+
+/// Keeps short-lived producers from adding rows forever if the old home never returns.
+pub const MAX_RETRY_ROWS_PER_SPAN: usize = 5_000;
+
+/// Hashes a batch's producer, sequence number and events. The events count because a client can reuse a sequence number
+/// after a partition increase. Timestamps do not, because they may be the time of the attempt.
+///
+/// Fingerprints are stored, so the hash must not change.
+pub fn fingerprint(records: BatchRecordIter) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    if let Some(producer) = records.info().producer {
+        hasher.update(&producer.id.0.to_be_bytes());
+        hasher.update(&producer.epoch.0.to_be_bytes());
+        hasher.update(&producer.base_sequence.get().to_be_bytes());
+    }
+    for Record { event, .. } in records {
+        hasher.update(&(event.headers.len() as u32).to_be_bytes());
+        let headers =
+            event.headers.iter().flat_map(|header| [Some(header.key.as_bytes()), header.value.as_deref()]);
+        for field in [event.key.as_deref(), event.value.as_deref()].into_iter().chain(headers) {
+            hasher.update(&field.map_or(u32::MAX, |bytes| bytes.len() as u32).to_be_bytes());
+            hasher.update(field.unwrap_or_default());
+        }
+    }
+    let mut prefix = [0; 8];
+    hasher.finalize_xof().fill(&mut prefix);
+    u64::from_be_bytes(prefix)
+}
+
+/// Whether an origin that was replaced by force has not been the home since.
+pub(crate) fn expects_late_events(home: &StreamHome) -> bool {
+    home.segments.iter().enumerate().any(|(index, cut)| {
+        cut.kind == SegmentKind::Forced
+            && cut.origin != home.origin
+            && home.segments[index + 1..]
+                .iter()
+                .all(|later| later.origin != cut.origin || later.kind == SegmentKind::Late)
+    })
+}
+
+/// Returns the key prefix of the rows of the term in which a home wrote its lane from `span_start` on.
+pub fn retry_rows_prefix(lane: Lane, span_start: Offset) -> Vec<u8> {
+    let mut prefix = BarrierRowKind::Retry.key(lane.stream, lane.partition.0);
+    prefix.extend(span_start.0.to_be_bytes());
+    prefix
+}
+
+pub(crate) fn retry_row(mut prefix: Vec<u8>, offset: Offset, fingerprint: u64) -> StateRow {
+    prefix.extend(offset.0.to_be_bytes());
+    StateRow { key: prefix.into(), value: fingerprint.to_be_bytes().to_vec().into() }
+}
+
+/// Returns the offset and the fingerprint of a row's batch.
+pub fn parse_retry_row(row: &StateRow) -> Option<(Offset, u64)> {
+    let mut value = &row.value[..];
+    Some((Offset(u64::from_be_bytes(*row.key.last_chunk::<8>()?)), value.try_get_u64().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_storage::partition_barrier::parse_barrier_key;
+    use meridian_types::home::Move;
+    use meridian_types::{Cursor, Origin, Partition, RegionId, StreamId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn compaction_finds_the_stream_of_a_row() {
+        let lane = Lane { stream: StreamId(6), partition: Partition(2), origin: Origin::first(RegionId(1)) };
+        let row = retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 5);
+        assert_eq!(parse_barrier_key(&row.key), Some((StreamId(6), 2)));
+        assert_eq!(parse_retry_row(&row), Some((Offset(4), 5)));
+    }
+
+    #[test]
+    fn late_events_are_expected_until_the_failback() {
+        let [us, eu, ap] = [1, 2, 3].map(|region| Origin::first(RegionId(region)));
+        let mut home = StreamHome::new(us, false);
+        for (to, is_forced, expected) in
+            [(eu, true, true), (ap, false, true), (us, false, false), (eu, false, false)]
+        {
+            home.begin_move(Move { to: to.region, is_forced });
+            home.finish_move(to, &Cursor::start(StreamId(1)), Timestamp(1));
+            assert_eq!(expects_late_events(&home), expected);
+        }
+    }
+}

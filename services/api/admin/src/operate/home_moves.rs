@@ -29,9 +29,9 @@ pub(super) async fn check_target_reachable(admin: &Admin, target: &RegionRow) ->
 }
 
 /// Begins a move that a failback does not undo. If the target is already the home, only cancels the failback.
-async fn assign_home(admin: &Admin, stream: StreamId, requested: Move, alone: bool) -> Result<(), ApiError> {
+async fn assign_home(admin: &Admin, stream: StreamId, requested: Move) -> Result<(), ApiError> {
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
-    let begin = v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision: None, alone };
+    let begin = v1::CatalogBeginMove { stream_id: stream.0, region, forced, ..Default::default() };
     propose_failover_change(admin, FailoverChange::AssignHome(begin)).await.map(drop)
 }
 
@@ -70,14 +70,19 @@ pub(super) async fn move_home(
     if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination)
     {
         check_stream_moves_alone(&catalog, &stream)?;
-        // `can_see_stream` checks the permission of this call.
-        let alone = request.force
-            && catalog
-                .homes()
-                .coupled_streams(&[stream.id].into())
-                .into_iter()
-                .filter_map(|id| catalog.stream(id))
-                .any(|row| !admin.gateway().can_see_stream(&principal.tenant_name, &row.name));
+        if request.force {
+            let coupled = catalog.homes().coupled_streams(&[stream.id].into());
+            let mut rows = coupled.into_iter().filter_map(|id| catalog.stream(id));
+            // `can_see_stream` checks the permission of this call.
+            if rows.any(|row| !admin.gateway().can_see_stream(&principal.tenant_name, &row.name)) {
+                let message = format!(
+                    "cannot force the move of stream {}: it shares transactions with streams that you may not manage, \
+                     and they must move with it. Omit --force, or ask for the permission manage-streams on tenant {}",
+                    stream.name, principal.tenant_name
+                );
+                return Err(ApiError::new(Reason::PermissionDenied, message));
+            }
+        }
         check_target_reachable(admin, target).await?;
         if !request.force && !home.is_ordered() && !is_region_reachable(admin, home.origin.region).await {
             let message = format!(
@@ -91,17 +96,14 @@ pub(super) async fn move_home(
         let requested = Move { to: target.id, is_forced: request.force };
         let is_assigned = are_failovers_recorded(admin);
         if is_assigned {
-            assign_home(admin, stream.id, requested, alone).await?;
-        }
-        if alone {
-            tracing::warn!(stream = %stream.name, "a forced move omits coupled streams that the caller may not manage; unmirrored transactions can be split");
+            assign_home(admin, stream.id, requested).await?;
         }
         // If the move has already begun, pass the earlier revision, so that this only waits for it.
         move_and_wait(admin, &stream, requested, is_assigned.then_some(home.revision)).await?;
         wait_for_new_home(admin, target.id).await;
         changed = true;
     } else if let Some(target) = target.filter(|_| catalog.failovers().home_path(stream.id).is_some()) {
-        assign_home(admin, stream.id, Move { to: target.id, is_forced: false }, false).await?;
+        assign_home(admin, stream.id, Move { to: target.id, is_forced: false }).await?;
     }
     let stream = stream_to_wire(&admin.catalog().state(), principal.tenant_name.as_str(), &stream);
     Ok(v1::MoveHomeResponse { stream: Some(stream), changed })

@@ -107,11 +107,7 @@ fn assign_home(
     } else {
         check_stream_moves_alone(catalog, &row)?;
         change_homes(catalog, Some(HomeChange::BeginMove(begin)), now)?;
-        let coupled = if begin.forced && !begin.alone {
-            catalog.homes.coupled_streams(&[stream].into())
-        } else {
-            Vec::new()
-        };
+        let coupled = if begin.forced { catalog.homes.coupled_streams(&[stream].into()) } else { Vec::new() };
         for stream in coupled.into_iter().chain([stream]) {
             let revision = catalog.homes.home_of_any_stream(stream).map(|home| home.revision);
             catalog.failovers.update_paths(stream, |paths| paths.assigned_revision = revision);

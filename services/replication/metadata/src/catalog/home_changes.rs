@@ -269,7 +269,7 @@ fn move_together(
 /// Extends the forced moves in `begun` to the coupled streams, which would otherwise keep parts of excluded commits.
 fn force_coupled_moves(catalog: &mut Catalog, begun: &[v1::CatalogBeginMove]) {
     let mut streams_by_target: BTreeMap<u32, BTreeSet<StreamId>> = BTreeMap::new();
-    for begin in begun.iter().filter(|begin| begin.forced && !begin.alone) {
+    for begin in begun.iter().filter(|begin| begin.forced) {
         streams_by_target.entry(begin.region).or_default().insert(StreamId(begin.stream_id));
     }
     for (region, streams) in streams_by_target {

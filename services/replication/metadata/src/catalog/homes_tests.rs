@@ -238,15 +238,6 @@ fn forced_move_takes_coupled_streams_along() {
     begin(&mut catalog, streams[3], UK, false).unwrap();
     assert_eq!(targets(&catalog), [None, None, None, Some(UK), None]);
     assert!(end(&mut catalog, streams[3], 1, Some(5)));
-    let alone = v1::CatalogBeginMove {
-        stream_id: streams[0].0,
-        region: EU.0.into(),
-        forced: true,
-        revision: None,
-        alone: true,
-    };
-    change(&mut catalog, HomeChange::BeginMove(alone)).unwrap();
-    assert_eq!(targets(&catalog), [Some(EU), None, None, None, None]);
     begin(&mut catalog, streams[2], EU, true).unwrap();
     assert_eq!(targets(&catalog), [Some(EU), Some(EU), Some(EU), None, None]);
 }

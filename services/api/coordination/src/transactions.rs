@@ -190,12 +190,12 @@ impl TransactionTable {
     /// deleted streams from the journals.
     pub fn on_streams_changed(
         &mut self,
-        needs_regions: impl Fn(&[u64]) -> bool,
+        needs_regions: impl Fn(&StoredTransaction) -> bool,
         is_deleted: impl Fn(StreamId) -> bool,
         now: CurrentTime,
     ) {
         let is_released = |key: &&TransactionKey| {
-            self.get(key).is_some_and(|stored| !needs_regions(&stored.journalled_streams))
+            self.get(key).is_some_and(|stored| stored.awaits_regions && !needs_regions(stored))
         };
         for key in self.ending_transactions.keys().filter(is_released).cloned().collect::<Vec<_>>() {
             self.stop_awaiting_regions(key, Verdict::Keep, now);

@@ -79,7 +79,11 @@ async fn create_stream_in(node: &TestNode, shard: Shard, prefix: &str, min_regio
 
 impl Bank {
     async fn start(home: &str, min_regions: u32, feature_level: Option<u32>) -> Self {
-        let nodes = Box::pin(TestNode::start_regions(&["us", "eu"], |config| {
+        Box::pin(Self::start_in(&["us", "eu"], home, min_regions, feature_level)).await
+    }
+
+    async fn start_in(regions: &[&str], home: &str, min_regions: u32, feature_level: Option<u32>) -> Self {
+        let nodes = Box::pin(TestNode::start_regions(regions, |config| {
             add_kafka_listener(config);
             config.raft.test_feature_level = feature_level;
             config.cluster.regions.iter_mut().for_each(|region| region.shards = SHARD_COUNT);
@@ -324,6 +328,7 @@ pub async fn read_with_kafka(node: &TestNode, stream: &'static str, end: &str) -
 /// A transactional producer. Transfer N writes N to both outputs, and commits N as the group's offset.
 struct Producer<'a> {
     bank: &'a Bank,
+    outputs: [&'static str; 2],
     client: KafkaClient,
     name: TransactionalId,
     id: ProducerId,
@@ -339,11 +344,19 @@ impl<'a> Producer<'a> {
             .with_transaction_timeout_ms(LONG_TIMEOUT_MS);
         let response = client.call(4, request).await;
         assert_eq!(response.error_code, 0);
-        Self { bank, client, name, id: response.producer_id, epoch: response.producer_epoch, sequence: 0 }
+        Self {
+            bank,
+            outputs: bank.outputs,
+            client,
+            name,
+            id: response.producer_id,
+            epoch: response.producer_epoch,
+            sequence: 0,
+        }
     }
 
     async fn send_events(&mut self, number: i64) {
-        let topics = self.bank.outputs.map(|stream| {
+        let topics = self.outputs.map(|stream| {
             AddPartitionsToTxnTopic::default().with_name(to_topic_name(stream)).with_partitions(vec![0])
         });
         let request = AddPartitionsToTxnRequest::default()
@@ -354,7 +367,7 @@ impl<'a> Producer<'a> {
         for topic in self.client.call(3, request).await.results_by_topic_v3_and_below {
             assert_eq!(topic.results_by_partition[0].partition_error_code, 0);
         }
-        for stream in self.bank.outputs {
+        for stream in self.outputs {
             let batch = batch_of(&[&number.to_string()], Some((self.id.0, self.epoch, self.sequence)));
             self.client.produce(stream, set_transactional_flag(batch), 30_000).await.unwrap();
         }
@@ -480,6 +493,47 @@ async fn unmirrored_commit_with_min_regions_is_not_confirmed_and_is_aborted() {
     .await;
     // The list is complete and empty only if the excluded events have abort markers.
     Box::pin(bank.assert_cut(1, &[])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn excluded_commit_aborts_in_its_ordinary_stream_too() {
+    simulate!();
+    let bank = Box::pin(Bank::start_in(&["us", "eu", "ap"], "us", 1, None)).await;
+    let mut producer = Producer::init(&bank, bank.us(), "processor").await;
+    producer.outputs[1] = FILLER;
+    producer.transfer(1).await;
+    pause(bank.eu()).await;
+    pause(&bank.nodes[2]).await;
+    producer.send_events(2).await;
+    assert_eq!(producer.commit().await, Err(ResponseError::CoordinatorLoadInProgress));
+
+    bank.force_failover("us", bank.eu(), 2).await;
+    for (node, stream) in [(bank.eu(), bank.outputs[0]), (bank.us(), FILLER)] {
+        let request = batch_request(stream, 0, batch_of(&["end"], None));
+        wait_until("the stream accepts events", async || node.publish_batch(request.clone()).await.is_ok())
+            .await;
+        assert_eq!(read_with_kafka(node, stream, "end").await, [1], "{stream}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cut_off_region_commits_to_ordinary_streams_but_not_to_uncoupled_homes() {
+    simulate!();
+    let mut bank = Box::pin(Bank::start_in(&["us", "eu", "ap"], "us", 1, None)).await;
+    bank.us().create_stream("audit", 1).await;
+    for node in &mut bank.nodes[1..] {
+        node.request_stop();
+        node.wait_stopped().await;
+    }
+    let unconfirmed = Err(ResponseError::CoordinatorLoadInProgress);
+    for (name, outputs, result) in
+        [("ordinary", [FILLER, "audit"], Ok(())), ("homes", bank.outputs, unconfirmed)]
+    {
+        let mut producer = Producer::init(&bank, bank.us(), name).await;
+        producer.outputs = outputs;
+        producer.send_events(1).await;
+        assert_eq!(producer.commit().await, result, "{name}");
+    }
 }
 
 async fn assert_cut_with_lag(lagging: Shard, last: i64, excluded: &[i32]) {

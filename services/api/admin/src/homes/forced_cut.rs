@@ -53,8 +53,9 @@ pub(super) async fn find_forced_cut(
     shards.extend(
         catalog.group_state_shards(origin.region, tenant).into_iter().filter(|shard| shard.origin == origin),
     );
-    let needs_quorum = streams.iter().any(|(row, _)| row.settings.min_regions > 1)
-        || has_commits(admin, origin, tenant).await?;
+    let needs_quorum =
+        streams.iter().any(|(row, _)| row.settings.min_regions > 1 || catalog.homes().is_coupled(row.id))
+            || has_commits(admin, origin, tenant).await?;
     if origin.is_past(admin.shard_host().local_origin()) {
         // Only the leaders know when a restore has recovered all surviving events.
         Box::pin(admin.reads().leader_confirmed_extents(streams[0].0.id, shards.clone())).await?;

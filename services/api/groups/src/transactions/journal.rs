@@ -11,11 +11,12 @@ use meridian_coordination::transactions::{TransactionKey, TransactionTable, posi
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_metadata::catalog::{
-    Catalog, CatalogChange, HomeChange, regions_of_shard, survives_region_loss,
+    Catalog, CatalogChange, HomeChange, possible_homes, regions_of_shard, survives_region_loss,
 };
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
+use meridian_types::home::SegmentKind;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Lane, Origin, Partition, Seq, ShardId, StreamId, TenantId};
+use meridian_types::{Lane, Origin, Partition, RegionId, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -49,15 +50,47 @@ pub(super) fn has_left(catalog: &Catalog, origin: Origin, stream: u64) -> bool {
     }) && survives_region_loss(catalog)
 }
 
-/// Returns the home streams of a commit, if a forced move could cut only some of them. A commit that waits for other
-/// regions is safe, because it has no markers while a cut can exclude it.
-fn uncoupled_streams(catalog: &Catalog, written: impl Iterator<Item = u64>) -> Option<BTreeSet<u64>> {
+/// Returns the regions in which a forced move can cut a stream's commits, or `None` if the stream does not exist.
+fn cut_regions(catalog: &Catalog, stream: u64) -> Option<Vec<RegionId>> {
+    let row = catalog.stream(StreamId(stream))?;
+    let has_journal = catalog.homes().has_journal(row.id);
+    Some(possible_homes(catalog, row).filter(|_| has_journal).map(|region| region.id).collect())
+}
+
+/// Whether a commit must wait until it has settled, because it writes to streams that cannot all move together.
+pub(super) fn is_mixed_commit(catalog: &Catalog, transaction: &v1::StoredTransaction) -> bool {
+    let written: BTreeSet<u64> = transaction.lanes.iter().map(|lane| lane.stream_id).collect();
+    if written.len() < 2 || !written.iter().any(|id| catalog.homes().has_journal(StreamId(*id))) {
+        return false;
+    }
+    let outputs: Vec<_> = written.into_iter().filter_map(|id| cut_regions(catalog, id)).collect();
+    let input_lanes = transaction.positions.iter().filter_map(|positions| positions.lanes.first()?.lane);
+    let inputs: Vec<_> = input_lanes.filter_map(|lane| cut_regions(catalog, lane.stream_id)).collect();
+    needs_majority(&outputs, &inputs)
+}
+
+/// Takes the [`cut_regions`] of a commit's streams. A majority of two regions needs both, so waiting for it would stop
+/// the commits whenever one is down, also in the new home after a failover.
+fn needs_majority(outputs: &[Vec<RegionId>], inputs: &[Vec<RegionId>]) -> bool {
+    outputs.iter().any(|regions| regions.len() > 1)
+        && outputs.windows(2).any(|pair| pair[0] != pair[1])
+        && outputs.iter().chain(inputs).all(|regions| regions.len() != 2)
+}
+
+/// Returns the home streams of a commit, if a forced move could cut only some of them, or could overlook that a mixed
+/// commit has settled. A commit with `min_regions` is safe, because it has no markers while a cut can exclude it.
+fn uncoupled_streams(
+    catalog: &Catalog,
+    written: impl Iterator<Item = u64>,
+    is_mixed: bool,
+) -> Option<BTreeSet<u64>> {
     let homes = catalog.homes();
     let ids: BTreeSet<u64> = written
         .filter(|id| homes.has_journal(StreamId(*id)) && catalog.domain_of(StreamId(*id)).is_none())
         .collect();
     let sets: BTreeSet<StreamId> = ids.iter().map(|id| homes.coupled_set(StreamId(*id))).collect();
-    (sets.len() > 1 && required_regions(catalog, ids.iter().copied()) <= 1).then_some(ids)
+    let is_uncoupled = sets.len() > 1 || (is_mixed && ids.iter().any(|id| !homes.is_coupled(StreamId(*id))));
+    (is_uncoupled && required_regions(catalog, ids.iter().copied()) <= 1).then_some(ids)
 }
 
 fn first_pending_coupling(
@@ -66,31 +99,52 @@ fn first_pending_coupling(
     tenant: TenantId,
 ) -> Option<BTreeSet<u64>> {
     table.lock().journal(tenant).pending().find_map(|commit| {
-        uncoupled_streams(catalog, written_parts(&commit.record).map(|part| part.stream_id))
+        uncoupled_streams(catalog, written_parts(&commit.record).map(|part| part.stream_id), false)
     })
 }
 
 async fn propose_coupling(manager: &GroupManager, streams: BTreeSet<u64>) -> bool {
     let change =
         HomeChange::CoupleStreams(v1::CatalogCoupleStreams { stream_ids: streams.into_iter().collect() });
-    Box::pin(manager.gateway().propose_change(CatalogChange::from_home_change(change))).await.is_ok()
+    // The barrier keeps proposals from piling up in the log of a leader that has no majority.
+    manager.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await.is_ok()
+        && Box::pin(manager.gateway().propose_change(CatalogChange::from_home_change(change))).await.is_ok()
 }
 
-/// Tries to couple a transaction's home streams before it commits. A region must be able to commit without the catalog,
-/// so after one failure this is left to [`couple_pending_commits`].
+/// Couples a transaction's home streams before it commits. If the catalog stops with any one region, or the streams
+/// cannot move, a failed attempt is left to [`couple_pending_commits`].
+///
+/// # Errors
+/// NOT_READY if the catalog is unreachable, and the other regions could force a move.
 pub(super) async fn couple_streams(
     manager: &GroupManager,
     table: &Mutex<TransactionTable>,
     tenant: TenantId,
     transaction: &v1::StoredTransaction,
-) {
+) -> Result<(), ApiError> {
+    let uncoupled = |catalog: &Catalog| {
+        let written = transaction.lanes.iter().map(|lane| lane.stream_id);
+        uncoupled_streams(catalog, written, is_mixed_commit(catalog, transaction))
+    };
     let catalog = manager.catalog().state();
-    let streams = uncoupled_streams(&catalog, transaction.lanes.iter().map(|lane| lane.stream_id));
-    if let Some(streams) = streams
-        && first_pending_coupling(&catalog, table, tenant).is_none()
-    {
+    let Some(streams) = uncoupled(&catalog) else { return Ok(()) };
+    let can_move =
+        streams.iter().filter_map(|id| cut_regions(&catalog, *id)).any(|regions| regions.len() > 1);
+    if can_move && survives_region_loss(&catalog) {
+        propose_coupling(manager, streams).await;
+        // A catalog that has the coupling also shows every forced move that began without it.
+        if uncoupled(&manager.catalog().state()).is_some() {
+            let message = format!(
+                "cannot commit the transaction of {:?} yet: the catalog is unreachable, and must first record which \
+                 home streams it spans; repeat the commit",
+                transaction.id
+            );
+            return Err(ApiError::new(Reason::NotReady, message));
+        }
+    } else if first_pending_coupling(&catalog, table, tenant).is_none() {
         let _ = tokio::time::timeout(COUPLING_TIMEOUT, propose_coupling(manager, streams)).await;
     }
+    Ok(())
 }
 
 /// Couples the streams of the commits that were decided while the catalog was unavailable.
@@ -101,13 +155,42 @@ pub(super) async fn couple_pending_commits(
 ) {
     loop {
         let Some(streams) = first_pending_coupling(&manager.catalog().state(), table, tenant) else { return };
-        // The barrier keeps proposals from piling up in the log of a leader that has no majority.
-        if manager.catalog().read_barrier(COUPLING_TIMEOUT).await.is_err()
-            || !propose_coupling(manager, streams).await
-        {
+        if !propose_coupling(manager, streams).await {
             return;
         }
     }
+}
+
+/// Rejects the commit of a transaction that wrote to a home stream before the stream's home was moved by force. Readers
+/// treat the transaction's events in that stream as aborted, so the producer must not be told that they were committed.
+pub(super) fn check_not_aborted_by_home_move(
+    catalog: &Catalog,
+    transaction: &v1::StoredTransaction,
+) -> Result<(), ApiError> {
+    let is_cut_off = |lane: &Lane| {
+        let Some(home) = catalog.homes().get(lane.stream) else { return false };
+        let mut segments = home.segments.iter().rev().filter(|segment| segment.origin == lane.origin);
+        let first_term = transaction.home_terms.get(&lane.stream.0).copied().unwrap_or(u32::MAX);
+        if segments
+            .clone()
+            .any(|segment| segment.kind == SegmentKind::Forced && u32::from(segment.term) >= first_term)
+        {
+            return true;
+        }
+        if home.origin == lane.origin {
+            return home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
+        }
+        segments
+            .find(|segment| segment.kind != SegmentKind::Late)
+            .is_some_and(|last| last.kind == SegmentKind::Forced)
+    };
+    let cut_off = transaction.lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()).find(is_cut_off);
+    let Some(stream) = cut_off.and_then(|lane| catalog.stream(lane.stream)) else { return Ok(()) };
+    let message = format!(
+        "cannot commit the transaction: the home of stream {} was moved by force; abort it, and repeat it in the new home",
+        stream.name
+    );
+    Err(ApiError::new(Reason::PlacementRefused, message))
 }
 
 /// Whether a forced move has excluded a record of `origin` from any of its streams.
@@ -166,6 +249,7 @@ pub(super) async fn describe_commit(
     let moved_count = parts.iter().filter(|part| has_left(&catalog, origin, part.stream_id)).count();
     let must_wait = domain_term.is_none()
         && ((1..parts.len()).contains(&moved_count)
+            || is_mixed_commit(&catalog, transaction)
             || required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1)
         && !NodeMutant::CommitWithoutMajority.is_enabled();
     let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();
@@ -386,4 +470,19 @@ fn needed_copies(catalog: &Catalog, shard: ShardId, record: &v1::CommitRecord) -
     let region_count = regions_of_shard(catalog, shard.no).count();
     let required = required_regions(catalog, written_parts(record).map(|part| part.stream_id)) as usize;
     required.max(region_count / 2 + 1).min(region_count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commit_needs_a_majority_if_its_streams_cannot_move_together() {
+        // An ordinary stream has no region in which it can be cut.
+        let regions = |count: u16| (0..count).map(RegionId).collect::<Vec<_>>();
+        let waits = |outputs: [u16; 2]| needs_majority(&outputs.map(regions), &[]);
+        assert_eq!([[3, 0], [0, 3], [3, 1], [3, 4]].map(waits), [true; 4]);
+        assert_eq!([[0, 0], [3, 3], [1, 0], [2, 0], [3, 2]].map(waits), [false; 5]);
+        assert!(!needs_majority(&[regions(3), regions(0)], &[regions(2)]));
+    }
 }

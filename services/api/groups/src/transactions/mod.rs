@@ -22,8 +22,7 @@ use meridian_coordination::group::CurrentTime;
 use meridian_coordination::transactions::adoption::CompletionStage;
 use meridian_coordination::transactions::{TRANSACTION_KEY_PREFIX, TransactionTable};
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
-use meridian_types::home::SegmentKind;
-use meridian_types::{Lane, StreamId, TenantId};
+use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -36,7 +35,8 @@ use v1::transaction_response::Refusal;
 use self::completion::{complete_transaction, unconfirmed_commit_error};
 use self::cut::check_streams_move_with_domain;
 use self::journal::{
-    check_groups_have_not_moved, couple_streams, describe_commit, required_regions, settle_waiting_commit,
+    check_groups_have_not_moved, check_not_aborted_by_home_move, couple_streams, describe_commit,
+    required_regions, settle_waiting_commit,
 };
 use self::role::{Role, coordinator_id};
 use super::errors::{commit_error_to_api, home_unavailable_error};
@@ -49,38 +49,6 @@ use crate::runtime::row_writer::WriteTicket;
 /// Maximum time that a response waits for a transaction to complete in all lanes and groups. Waiting lets the producer
 /// read its own events and start the next transaction as soon as the response arrives.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Rejects the commit of a transaction that wrote to a home stream before the stream's home was moved by force. Readers
-/// treat the transaction's events in that stream as aborted, so the producer must not be told that they were committed.
-fn check_not_aborted_by_home_move(
-    catalog: &Catalog,
-    transaction: &v1::StoredTransaction,
-) -> Result<(), ApiError> {
-    let is_cut_off = |lane: &Lane| {
-        let Some(home) = catalog.homes().get(lane.stream) else { return false };
-        let mut segments = home.segments.iter().rev().filter(|segment| segment.origin == lane.origin);
-        let first_term = transaction.home_terms.get(&lane.stream.0).copied().unwrap_or(u32::MAX);
-        if segments
-            .clone()
-            .any(|segment| segment.kind == SegmentKind::Forced && u32::from(segment.term) >= first_term)
-        {
-            return true;
-        }
-        if home.origin == lane.origin {
-            return home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
-        }
-        segments
-            .find(|segment| segment.kind != SegmentKind::Late)
-            .is_some_and(|last| last.kind == SegmentKind::Forced)
-    };
-    let cut_off = transaction.lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()).find(is_cut_off);
-    let Some(stream) = cut_off.and_then(|lane| catalog.stream(lane.stream)) else { return Ok(()) };
-    let message = format!(
-        "cannot commit the transaction: the home of stream {} was moved by force; abort it, and repeat it in the new home",
-        stream.name
-    );
-    Err(ApiError::new(Reason::PlacementRefused, message))
-}
 
 /// Returns the current terms of the home streams among `lanes`.
 fn home_terms(catalog: &Catalog, lanes: &[v1::Lane]) -> BTreeMap<u64, u32> {
@@ -154,7 +122,7 @@ impl GroupManager {
         if let Some(open) = committed.as_ref().filter(|stored| stored.state() == State::Open) {
             if role == Role::Regional {
                 self.check_may_commit(&catalog, open)?;
-                Box::pin(couple_streams(self, transactions, tenant, open)).await;
+                Box::pin(couple_streams(self, transactions, tenant, open)).await?;
                 check_not_aborted_by_home_move(&self.catalog().state(), open)?;
             } else {
                 open.lanes

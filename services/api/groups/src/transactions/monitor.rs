@@ -16,7 +16,10 @@ use v1::transaction_request::{Ask, Lingering};
 use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
 use super::adoption::follow_domain;
-use super::journal::{couple_pending_commits, has_left, look_up_log_ends, required_regions, settle_commits};
+use super::journal::{
+    check_not_aborted_by_home_move, couple_pending_commits, has_left, is_mixed_commit, look_up_log_ends,
+    required_regions, settle_commits,
+};
 use super::markers::write_missing_markers;
 use super::role::Role;
 use crate::manager::GroupManager;
@@ -119,8 +122,13 @@ impl GroupManager {
                 (self.coordinators().all(), self.catalog().state(), Vec::new());
             for coordinator in &coordinators {
                 let Some(table) = coordinator.transactions.get() else { continue };
-                let needs_regions = |streams: &[u64]| {
-                    streams.iter().any(|id| self.check_knows_stream(&catalog, StreamId(*id)).is_err())
+                let needs_regions = |stored: &v1::StoredTransaction| {
+                    let streams = &stored.journalled_streams;
+                    let mut written = stored.lanes.iter().map(|lane| StreamId(lane.stream_id));
+                    written.any(|stream| self.check_knows_stream(&catalog, stream).is_err())
+                        || is_mixed_commit(&catalog, stored)
+                        // Only the journal knows whether a cut has kept the commit.
+                        || check_not_aborted_by_home_move(&catalog, stored).is_err()
                         || required_regions(&catalog, streams.iter().copied()) > 1
                         || streams.iter().any(|id| has_left(&catalog, self.shard_host().local_origin(), *id))
                 };

@@ -233,6 +233,11 @@ fn forced_move_takes_coupled_streams_along() {
         let coupled = v1::CatalogCoupleStreams { stream_ids: pair.map(|index| streams[index].0).to_vec() };
         assert_eq!(change(&mut catalog, HomeChange::CoupleStreams(coupled)), Ok(changed));
     }
+    for was_coupled in [false, true] {
+        assert_eq!(catalog.homes().is_coupled(streams[4]), was_coupled);
+        let single = v1::CatalogCoupleStreams { stream_ids: vec![streams[4].0] };
+        assert_eq!(change(&mut catalog, HomeChange::CoupleStreams(single)), Ok(!was_coupled));
+    }
     let targets = |catalog: &Catalog| streams.map(|id| home(catalog, id).pending_move.map(|it| it.to));
 
     begin(&mut catalog, streams[3], UK, false).unwrap();

@@ -33,6 +33,11 @@ impl StreamHomes {
         self.transaction_cuts.get(&stream).and_then(|history| history.coupled_set).map_or(stream, StreamId)
     }
 
+    /// Whether a transaction has written to `stream` and to another stream, which need not be a home stream.
+    pub fn is_coupled(&self, stream: StreamId) -> bool {
+        self.transaction_cuts.get(&stream).is_some_and(|history| history.coupled_set.is_some())
+    }
+
     /// Returns the other streams that are coupled with one of `streams`, and have the same home as that one.
     pub fn coupled_streams(&self, streams: &BTreeSet<StreamId>) -> Vec<StreamId> {
         let key = |stream: &StreamId| Some((self.coupled_set(*stream), self.get(*stream)?.origin));
@@ -41,11 +46,13 @@ impl StreamHomes {
         others.filter(|stream| key(stream).is_some_and(|key| keys.contains(&key))).collect()
     }
 
-    /// Merges the streams' coupled sets. Returns whether they differed.
+    /// Merges the streams' coupled sets. Returns whether anything changed.
     pub(super) fn couple_streams(&mut self, stream_ids: &[u64]) -> bool {
         let sets: BTreeSet<StreamId> = stream_ids.iter().map(|id| self.coupled_set(StreamId(*id))).collect();
         let mut members: Vec<StreamId> = self.transaction_cuts.keys().copied().collect();
-        members.retain(|stream| sets.len() > 1 && sets.contains(&self.coupled_set(*stream)));
+        members.retain(|stream| {
+            (sets.len() > 1 || !self.is_coupled(*stream)) && sets.contains(&self.coupled_set(*stream))
+        });
         for stream in &members {
             if let Some(history) = self.transaction_cuts.get_mut(stream) {
                 history.coupled_set = sets.first().map(|set| set.0);

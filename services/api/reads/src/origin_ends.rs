@@ -18,8 +18,10 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::extents::extents_to_wire;
+use crate::known_barriers::uses_barriers;
 use crate::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
 use crate::reads::ReadRouter;
+use crate::seals::collect_seals;
 
 /// How long readers wait for an origin that does not answer. This exceeds the 10 s that a link needs to switch to a
 /// relay.
@@ -74,6 +76,7 @@ impl ReadRouter {
             stream_id: stream.0,
             origin: Some(origin.into()),
             forwarded: false,
+            outdated_partitions: 0,
         };
         loop {
             let required_hlc = shared_ends.begin_lookup();
@@ -208,6 +211,14 @@ impl ReadRouter {
         }
         let time_ms = self.clock().now().0;
         let stream_row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready_error)?;
+        if request.outdated_partitions > 0 {
+            // A seal for a count that this region does not know would stop its publishers.
+            let partitions = stream_row.settings.partitions;
+            if partitions <= request.outdated_partitions || !uses_barriers(self, &stream_row) {
+                return Err(not_ready_error());
+            }
+            Box::pin(collect_seals(self, stream, partitions)).await.ok_or_else(not_ready_error)?;
+        }
         let mut origin_shards = self.shards_of_stream(&stream_row);
         origin_shards.retain(|shard| shard.origin == origin);
         let catalog = self.catalog().state();

@@ -312,9 +312,7 @@ impl PeerReadClient<'_> {
         node: NodeId,
         query: &v1::ReadOriginEndsRequest,
     ) -> Result<Option<v1::ReadOriginEndsResponse>, PeerError> {
-        let (stream_id, origin, forwarded) = (query.stream_id, query.origin, query.forwarded);
-        let request =
-            v1::ReadOriginEndsRequest { call: self.call_header(node), stream_id, origin, forwarded };
+        let request = v1::ReadOriginEndsRequest { call: self.call_header(node), ..*query };
         let mut client = self.client(node)?;
         match with_timeout(client.read_origin_ends(request)).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),

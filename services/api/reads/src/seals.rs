@@ -50,7 +50,7 @@ async fn answer_request(reads: ReadRouter, request: BarrierRequest) {
 }
 
 /// Returns `None` if a shard cannot be sealed now.
-async fn collect_seals(
+pub(crate) async fn collect_seals(
     reads: &ReadRouter,
     stream: StreamId,
     partition_count: u32,

@@ -10,6 +10,7 @@ use meridian_wire::v1::subscribe_response::Response;
 
 use crate::add_partitions::increase_partitions;
 use crate::link_controls::{pause, update};
+use crate::peer_reads::{read_client, valid_read_call};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
 
@@ -54,6 +55,28 @@ async fn read_values(reader: &mut SubscriptionReader, count: usize) -> Vec<bytes
 async fn assert_values(node: &TestNode, stream: &str, latest_by_key: bool, expected: &[&str]) {
     let values = read_values(&mut subscribe(node, stream, latest_by_key).await, expected.len()).await;
     assert_eq!(values, expected, "{stream} in region {}", node.config.node.region);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn origin_reports_final_ends_only_once_it_knows_of_added_partitions() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    let stream_id = eu.create_stream("orders", 1).await.id;
+    let request = v1::ReadOriginEndsRequest {
+        call: Some(v1::ReadCall { to_node: 2, ..valid_read_call(us).await }),
+        stream_id,
+        origin: Some(meridian_types::Origin::first(meridian_types::RegionId(2)).into()),
+        ..Default::default()
+    };
+    let answers = async |outdated_partitions: u32| {
+        let request = v1::ReadOriginEndsRequest { outdated_partitions, ..request.clone() };
+        read_client(eu).read_origin_ends(request).await.is_ok()
+    };
+    wait_until("eu reports its current ends", async || answers(0).await).await;
+    assert!(!answers(1).await);
+    increase_partitions(eu, "orders", 2).await;
+    wait_until("eu seals the stream", async || answers(1).await).await;
+    publish_to_each_key(eu, "orders", "new").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

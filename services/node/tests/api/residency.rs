@@ -125,7 +125,7 @@ async fn source_sends_nothing_to_a_node_of_an_excluded_region() {
             .read_extents(v1::ReadExtentsRequest { call: call(), stream_id, shards, time_ms: None })
             .await;
         let origin = Some(origin.into());
-        let ends = v1::ReadOriginEndsRequest { call: call(), stream_id, origin, forwarded: false };
+        let ends = v1::ReadOriginEndsRequest { call: call(), stream_id, origin, ..Default::default() };
         let ends = peer.read_origin_ends(ends).await;
         [events.is_ok(), !extents.unwrap().into_inner().lanes.is_empty(), ends.is_ok()]
     };

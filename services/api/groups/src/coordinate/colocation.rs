@@ -121,9 +121,9 @@ async fn has_committed_past_partition_increase(
         if uses_barriers(manager.reads(), &stream_row) {
             let old_count = partition_increase.old_count;
             let ends = ends_before_increase(&barriers, &local_ends, stream_row.id, origin, old_count);
-            if origin != local_origin
-                && may_lack_earlier_events(&barriers, &local_ends, origin, old_count)
-                && Box::pin(has_all_events_of(manager, &stream_row, origin, &ends)).await != Some(true)
+            if may_lack_earlier_events(&barriers, &local_ends, origin, old_count)
+                && Box::pin(has_all_events_of(manager, &stream_row, origin, old_count, &ends)).await
+                    != Some(true)
             {
                 return Some(false);
             }
@@ -181,11 +181,13 @@ fn may_lack_earlier_events(
             .any(|(lane, end)| lane.origin == origin && lane.partition.0 >= old_count && *end > Offset::ZERO)
 }
 
-/// Whether `local_ends` cover all events that another region can still contribute. `None` if it is unreachable.
+/// Makes an origin stop using `old_count` partitions, and returns whether `local_ends` cover all of its events. `None`
+/// if it is unreachable or has not learnt of the increase.
 async fn has_all_events_of(
     manager: &GroupManager,
     row: &StreamRow,
     origin: Origin,
+    old_count: u32,
     local_ends: &LaneEndOffsets,
 ) -> Option<bool> {
     let is_past_home =
@@ -198,6 +200,7 @@ async fn has_all_events_of(
         stream_id: row.id.0,
         origin: Some(origin.into()),
         forwarded: false,
+        outdated_partitions: old_count,
     };
     let response = Box::pin(manager.reads().handle_origin_ends(request)).await.ok()??;
     Some(covers_origin_ends(local_ends, &Cursor::from_bytes(&response.ends).ok()?))

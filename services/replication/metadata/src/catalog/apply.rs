@@ -17,7 +17,7 @@ use super::billing_changes::{change_billing, required_billing_feature_level};
 use super::command::{BootstrapCluster, CatalogChange, Command, CreateStream, HomeChange, UpdateStream};
 use super::convert::settings_from_wire;
 use super::deletions::{record_deletion_progress, record_stream_deletion};
-use super::domain_changes::{add_stream_to_domain, check_covered_stream};
+use super::domain_changes::{add_stream_to_domain, check_covered_stream, check_domain_size};
 use super::domain_guards::apply_with_domain_guards;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::failover_changes::{change_domain_and_path, change_failovers};
@@ -310,9 +310,10 @@ impl Catalog {
             self.billing.fact_outbox.check_capacity()?;
         }
         // The dead letters of an excluded stream are excluded too.
-        let is_covered =
-            source.map_or(self.homes.domain(tenant), |source| self.domain_of(source.id)).is_some();
-        if is_covered {
+        let domain = source.map_or(self.homes.domain(tenant), |source| self.domain_of(source.id));
+        let is_covered = domain.is_some();
+        if let Some(domain) = domain {
+            check_domain_size(self, tenant, &domain.excluded_streams, 1, settings.partitions)?;
             check_covered_stream(name.as_str(), &settings)?;
         }
         let id = StreamId(self.next_stream_id);
@@ -371,10 +372,12 @@ impl Catalog {
         if settings == stream.settings {
             return Ok(CommandOutcome::StreamUpdated(stream));
         }
-        if self.domain_of(id).is_some() {
+        let added_partitions = settings.partitions - stream.settings.partitions;
+        if let Some(domain) = self.domain_of(id) {
+            check_domain_size(self, stream.tenant, &domain.excluded_streams, 0, added_partitions)?;
             check_covered_stream(stream.name.as_str(), &settings)?;
         }
-        check_stream_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
+        check_stream_quota(self, stream.tenant, 0, added_partitions)?;
         update_stream_shard_set(self, &stream, &settings, at)?;
         update_tenant_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
         let mut past_partition_counts = stream.past_partition_counts.clone();

@@ -24,6 +24,10 @@ use super::rows::{StreamRow, StreamSettings};
 use super::state::Catalog;
 
 const MAX_STREAMS_IN_MESSAGE: usize = 50;
+/// A cut must fit into one command of 8 MiB. It takes about 35 bytes per stream, and 16 per partition for each of the old
+/// and the new home. These limits leave over 3 MiB for transactions.
+const MAX_COVERED_STREAMS: u64 = 50_000;
+const MAX_COVERED_PARTITIONS: u64 = 100_000;
 
 pub(super) fn change_domain(
     catalog: &mut Catalog,
@@ -73,7 +77,7 @@ pub(super) fn change_domain(
 /// Checks everything that a new failover domain needs, except that its streams have one home.
 ///
 /// # Errors
-/// The cluster or the tenant has too few regions, or a stream that is not excluded cannot be covered.
+/// The cluster or the tenant has too few regions, the tenant is too large, or a stream that is not excluded cannot be covered.
 pub fn check_may_survive(
     catalog: &Catalog,
     tenant: TenantId,
@@ -98,7 +102,7 @@ pub fn check_may_survive(
         .filter(|row| catalog.homes.home_of_any_stream(row.id).is_none() || !row.settings.regions.is_empty())
         .collect();
     if uncovered.is_empty() {
-        return Ok(());
+        return check_domain_size(catalog, tenant, excluded, 0, 0);
     }
     let mut names: Vec<String> =
         uncovered.iter().take(MAX_STREAMS_IN_MESSAGE).map(|row| row.name.to_string()).collect();
@@ -110,6 +114,35 @@ pub fn check_may_survive(
          Delete them, or leave them out with --exclude-streams",
         listed(&names)
     )))
+}
+
+/// Checks that a tenant's domain can still move after the given numbers of streams and partitions are added.
+pub(super) fn check_domain_size(
+    catalog: &Catalog,
+    tenant: TenantId,
+    excluded: &BTreeSet<StreamId>,
+    added_streams: u32,
+    added_partitions: u32,
+) -> Result<(), CatalogError> {
+    let mut streams = catalog.stream_count(tenant) as u64 + u64::from(added_streams);
+    let mut partitions = catalog.partition_count(tenant) + u64::from(added_partitions);
+    for row in excluded.iter().filter_map(|id| catalog.stream(*id)).filter(|row| row.tenant == tenant) {
+        streams -= 1;
+        partitions -= u64::from(row.settings.partitions);
+    }
+    for (resource, count, limit) in
+        [("streams", streams, MAX_COVERED_STREAMS), ("partitions", partitions, MAX_COVERED_PARTITIONS)]
+    {
+        if count > limit {
+            let name = catalog.tenant(tenant).map_or("", |row| row.name.as_str());
+            let message = format!(
+                "tenant {name} cannot fail over with {count} {resource}: `--survive region` covers at most {limit}; \
+                 delete streams, or use another tenant"
+            );
+            return Err(stream_home_error(message).with_detail("limit", limit));
+        }
+    }
+    Ok(())
 }
 
 fn create_domain(

@@ -8,7 +8,7 @@ use meridian_wire::v1;
 use super::homes_tests::{apply, catalog_with};
 use crate::catalog::{
     Catalog, CatalogChange, CommandOutcome, CutOutcome, DomainChange, FailoverDomain, HomeChange,
-    RegionRemovalStep,
+    RegionRemovalStep, StreamSettings, UpdateStream,
 };
 
 const US: Origin = Origin::first(RegionId(1));
@@ -129,6 +129,36 @@ fn index_of_moving_streams_follows_moves_and_deletions() {
     apply(&mut test.catalog, CatalogChange::DeleteStream(test.streams[1])).unwrap();
     test.end_move(&[], &[]);
     assert!(!test.catalog.homes().has_moving_streams());
+}
+
+#[test]
+fn domain_cannot_outgrow_its_cut() {
+    let resize = |catalog: &mut Catalog, id: StreamId, partitions: u32| {
+        let settings = StreamSettings { partitions, ..catalog.stream(id).unwrap().settings.clone() };
+        apply(catalog, CatalogChange::UpdateStream(UpdateStream { id, settings, expected_version: None }))
+    };
+    let mut test = TestDomain::started();
+    for number in 0..99 {
+        let stream = create_stream(&mut test.catalog, &format!("wide-{number}"), false).unwrap();
+        resize(&mut test.catalog, stream, 1000).unwrap();
+    }
+    resize(&mut test.catalog, test.streams[0], 999).unwrap();
+    let too_many = "100001 partitions";
+    assert!(resize(&mut test.catalog, test.streams[0], 1000).unwrap_err().contains(too_many));
+    assert!(create_stream(&mut test.catalog, "extra", false).unwrap_err().contains(too_many));
+
+    test.change(DomainChange::Delete(true)).unwrap();
+    let extra = create_stream(&mut test.catalog, "extra", false).unwrap();
+    let put = |excluded_streams: Vec<u64>| {
+        DomainChange::Put(v1::CatalogDomainSettings {
+            home_region: 1,
+            excluded_streams,
+            ..Default::default()
+        })
+    };
+    assert!(test.change(put(Vec::new())).unwrap_err().contains(too_many));
+    test.change(put(vec![extra.0])).unwrap();
+    resize(&mut test.catalog, extra, 2).unwrap();
 }
 
 #[test]

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"math/rand/v2"
 	"os"
 	"sync"
 	"time"
@@ -23,8 +24,9 @@ import (
 )
 
 const (
+	// The mean of a random interval. If the jobs were evenly spaced, one worker could take them all.
 	publishInterval = time.Second
-	// Long enough that one worker does not take all jobs.
+	// Long enough that jobs often overlap.
 	jobDuration = 300 * time.Millisecond
 )
 
@@ -53,7 +55,7 @@ func publish(ctx context.Context, client *meridian.Client, name string) {
 		case <-stop:
 			fmt.Println("finished", name)
 			return
-		case <-time.After(publishInterval):
+		case <-time.After(rand.N(2 * publishInterval)):
 			job := fmt.Sprintf("%s@%d", name, time.Now().UnixNano())
 			must(publisher.Publish(ctx, meridian.Event{Key: []byte(job), Value: []byte(job)}))
 			fmt.Println("published", name, job)

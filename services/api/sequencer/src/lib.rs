@@ -5,6 +5,7 @@
 mod cut_log;
 mod follower;
 mod home_order;
+mod key_order;
 mod ordered_stream;
 mod ranks;
 pub mod reader;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use meridian_metadata::catalog::StreamRow;
 use meridian_order::log::cut_count_in_finished_terms;
 use meridian_order::{Cut, LastOrderRecord, LastOrderRecords};
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::reads::ReadRouter;
 use meridian_types::home::StreamHome;
 use meridian_types::{Lane, Offset, Origin, Partition, StreamId};
@@ -43,6 +44,13 @@ impl DecidedOrder {
     }
 }
 
+pub(crate) fn stable_ends_of(extents: &[StoredLaneExtent]) -> Cut {
+    extents
+        .iter()
+        .map(|extent| (extent.lane.origin, extent.lane.partition, extent.last_stable_offset))
+        .collect()
+}
+
 pub(crate) struct OrderedStreamState {
     pub read_router: ReadRouter,
     pub stream: StreamId,
@@ -57,7 +65,7 @@ pub(crate) struct OrderedStreamState {
     /// Notified when an order lane has grown, or the home has changed.
     pub follower_wakeup: Notify,
     /// Notified when this region may have to write an order record (a cut or a vote).
-    pub writer_wakeup: Notify,
+    pub writer_wakeup: Arc<Notify>,
     pub last_used_at: Mutex<Instant>,
     /// The lanes in which this region lacks events that are already ordered. Each entry has the lane's local end
     /// offset, and the time since which that offset has not changed.
@@ -77,7 +85,7 @@ impl OrderedStreamState {
             decided_order: watch::Sender::new(None),
             frozen_order: OnceLock::new(),
             follower_wakeup: Notify::new(),
-            writer_wakeup: Notify::new(),
+            writer_wakeup: Arc::default(),
             last_used_at: Mutex::new(Instant::now()),
             lanes_missing_ordered_events: Mutex::default(),
             mean_bytes_per_event: AtomicU64::new(1024),
@@ -100,13 +108,14 @@ impl OrderedStreamState {
 
     /// Returns the last stable offset of each lane that this node can reach in its region.
     pub async fn stable_end_offsets(&self) -> Result<Cut, ApiError> {
+        Ok(stable_ends_of(&self.reachable_extents().await?))
+    }
+
+    pub async fn reachable_extents(&self) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let shards = self.read_router.shards_of_stream(&self.stream_row_and_home()?.0);
         let extents =
             self.read_router.reachable_lane_extents(self.stream, shards, None, Duration::ZERO).await?;
-        let lanes = extents.responses.iter().flatten();
-        Ok(lanes
-            .map(|extent| (extent.lane.origin, extent.lane.partition, extent.last_stable_offset))
-            .collect())
+        Ok(extents.responses.concat())
     }
 
     /// Stores an origin's last order record, unless a later one is already known. An older record can arrive from a

@@ -16,9 +16,10 @@ use meridian_types::{Lane, Offset, Origin, Partition};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::key_order::KeyOrderWindows;
 use crate::records::{order_lane, record_to_publish_request};
 use crate::stall::StallMonitor;
-use crate::state::OrderedStreamState;
+use crate::state::{OrderedStreamState, stable_ends_of};
 
 /// The mean time between two order records of a busy stream. It limits the CPU time and disk space that ordering uses.
 const MIN_ORDER_RECORD_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,7 +40,7 @@ fn delay_after_order_record(lane_count: usize, event_count: u64) -> Duration {
 pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
     let (mut next_write_at, mut stable_ends) = (Instant::now(), Cut::default());
     let (mut stall, mut barriers) = (StallMonitor::new(state), KnownBarriers::default());
-    let mut recovered_logs = RecoveredLogs::default();
+    let (mut recovered_logs, mut windows) = (RecoveredLogs::default(), KeyOrderWindows::default());
     loop {
         let check_at = stall.update(&stable_ends);
         tokio::select! {
@@ -51,7 +52,15 @@ pub(crate) async fn run_order_writer(state: &OrderedStreamState) {
         {
             sleep_until(earliest).await;
         }
-        match write_next_order_record(state, &mut stable_ends, &mut barriers, &mut recovered_logs).await {
+        match write_next_order_record(
+            state,
+            &mut stable_ends,
+            &mut barriers,
+            &mut recovered_logs,
+            &mut windows,
+        )
+        .await
+        {
             Ok(interval) => next_write_at = next_write_at.max(Instant::now()) + interval,
             Err(error) if error.reason == Reason::StreamNotFound => stable_ends = Cut::default(),
             Err(error) => {
@@ -71,6 +80,7 @@ async fn write_next_order_record(
     stable_ends: &mut Cut,
     barriers: &mut KnownBarriers,
     recovered_logs: &mut RecoveredLogs,
+    windows: &mut KeyOrderWindows,
 ) -> Result<Duration, ApiError> {
     let (reads, (row, home)) = (&state.read_router, state.stream_row_and_home()?);
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
@@ -84,7 +94,8 @@ async fn write_next_order_record(
         *stable_ends = Cut::default();
         return Ok(Duration::ZERO);
     };
-    *stable_ends = state.stable_end_offsets().await?;
+    let extents = state.reachable_extents().await?;
+    *stable_ends = stable_ends_of(&extents);
     let restored_lanes: Vec<Lane> = stable_ends
         .lane_offsets()
         .filter(|(origin, ..)| local == home.origin && is_restored(*origin))
@@ -125,6 +136,14 @@ async fn write_next_order_record(
             .collect();
         Box::pin(barriers.load_up_to(reads, &row, ends)).await?;
         record = next_order_record(&home, local, &last, &stop_at_barriers(&cut, barriers), &finished_cut);
+        if let Some(cut) = record.as_ref().map(|record| record.lane_end_offsets.clone()) {
+            let ordered: &Cut = match previous {
+                Some(last) if last.record.term == home.term => &last.record.lane_end_offsets,
+                _ => &finished_cut,
+            };
+            let ends = Box::pin(windows.limit_cut(state, barriers, &extents, ordered, &cut)).await;
+            record = next_order_record(&home, local, &last, &ends, &finished_cut);
+        }
     }
     let Some(record) = record else {
         return Ok(MIN_ORDER_RECORD_INTERVAL / 2);

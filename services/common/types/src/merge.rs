@@ -6,6 +6,10 @@ use std::ops::Bound;
 
 use crate::Hlc;
 
+/// How long a publisher may keep using the old partition count after an increase: twice Kafka's default
+/// `metadata.max.age.ms`.
+pub const MAX_PUBLISHER_METADATA_AGE_MS: u64 = 10 * 60 * 1000;
+
 /// A batch's place among the batches of other lanes. It never decreases within a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {

@@ -109,6 +109,45 @@ async fn moved_keys_stay_in_order_when_the_clock_goes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ordered_stream_waits_for_an_event_in_its_old_partition_after_the_barrier() {
+    simulate!();
+    let nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
+    let (us, eu, ap) = (&nodes[0], &nodes[1], &nodes[2]);
+    let home = Some(v1::HomeSettings { region: "eu".into(), global_order: true, ..Default::default() });
+    let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("ordered")), settings, timeout_ms: 0 };
+    let id = us.streams().create_stream(request).await.unwrap().into_inner().stream.unwrap().id;
+    increase_partitions(us, "ordered", 32).await;
+    let ballast = us.create_stream("ballast", 32).await.id;
+    let shard = |stream: u64, partition: u32| shard_of(StreamId(stream), Partition(partition), 4);
+    let slow_partition = (0..32).find(|no| shard(ballast, *no) == shard(id, 0)).unwrap();
+    let fast_partition = (1..32).find(|no| shard(id, *no) != shard(id, 0)).unwrap();
+
+    // The old event follows a backlog, so only the new event crosses the throttled link.
+    pause(ap).await;
+    pause(eu).await;
+    let large_value = "x".repeat(64 * 1024);
+    us.publish_values("ballast", slow_partition, &[large_value.as_str(); 64]).await;
+    us.publish_values("ordered", 0, &["old"]).await;
+    us.publish_values("ordered", fast_partition, &["new"]).await;
+    let limited_to = |bytes_per_second| v1::LinkUpdate {
+        paused: Some(false),
+        compression: Some(false),
+        max_bytes_per_second: Some(bytes_per_second),
+        ..Default::default()
+    };
+    update(eu, limited_to(128 * 1024)).await;
+    wait_until("eu has the new event", async || eu.end_offset("ordered", fast_partition).await == 1).await;
+    pause(eu).await;
+    assert_eq!(eu.end_offset("ordered", 0).await, 0, "eu must lack the old event");
+
+    ap.publish_values("ordered", 0, &["from ap"]).await;
+    assert_values(eu, "ordered", false, &["from ap"]).await;
+    update(eu, limited_to(1 << 30)).await;
+    assert_values(eu, "ordered", false, &["from ap", "old", "new"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forced_move_and_removal_release_the_events_after_a_lost_origins_barrier() {
     simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;

@@ -8,15 +8,11 @@
 
 use std::collections::BTreeMap;
 
-use meridian_types::merge::{Head, LaneMerge, Rank};
+use meridian_types::merge::{Head, LaneMerge, MAX_PUBLISHER_METADATA_AGE_MS, Rank};
 use meridian_types::{Hlc, Lane, Origin, Partition, RegionId, StreamId, Timestamp};
 
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::withheld_events::family_count;
-
-/// How long a publisher may keep using the old partition count after an increase: twice Kafka's default
-/// `metadata.max.age.ms`.
-const MAX_PUBLISHER_METADATA_AGE_MS: u64 = 10 * 60 * 1000;
 
 fn rank_in_family(lane: Lane, hlc: Hlc) -> Rank {
     Rank { stage: lane.origin.incarnation.0.into(), hlc }

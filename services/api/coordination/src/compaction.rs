@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use meridian_storage::StateRow;
-use meridian_storage::partition_barrier::parse_barrier_key;
+use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::StreamId;
 
 use super::domain_terms::stored_domain_term;
@@ -66,6 +66,16 @@ impl CompactionPlan {
         let obsolete_rows = self.total_rows - self.retained_rows;
         obsolete_rows >= MIN_OBSOLETE_ROWS_TO_COMPACT
             && obsolete_rows * MAX_TOTAL_TO_OBSOLETE_ROW_RATIO >= self.total_rows
+    }
+
+    /// Returns what to write for a row before the purge marker. Purges skip partition barriers, so a barrier keeps its
+    /// place in the log, and an obsolete one needs a tombstone.
+    pub fn rewrite(&self, row: StateRow) -> Option<StateRow> {
+        let is_retained = self.retains(&row);
+        if row.key.starts_with(&[BarrierRowKind::Barrier as u8]) && !row.value.is_empty() {
+            return (!is_retained).then(|| StateRow { key: row.key, value: bytes::Bytes::new() });
+        }
+        is_retained.then_some(row)
     }
 
     /// Whether a row survives compaction. Rows written after the scan started always survive, whatever this returns.
@@ -146,6 +156,24 @@ mod tests {
             (plan.total_rows, plan.retained_rows),
             (retained.len() + obsolete_rows.len(), retained.len())
         );
+    }
+
+    #[test]
+    fn barriers_are_deleted_but_never_rewritten() {
+        let row = |kind: BarrierRowKind, stream: StreamId| StateRow {
+            key: kind.key(stream, 3).into(),
+            value: vec![1].into(),
+        };
+        let mut rows = [
+            row(BarrierRowKind::Seal, StreamId(1)),
+            row(BarrierRowKind::Barrier, StreamId(1)),
+            row(BarrierRowKind::Barrier, DELETED_STREAM),
+        ];
+        let plan = build_plan(&mut rows);
+        let tombstone = StateRow { key: rows[2].key.clone(), value: Default::default() };
+        let expected = [Some(rows[0].clone()), None, Some(tombstone.clone())];
+        assert_eq!(rows.map(|row| plan.rewrite(row)), expected);
+        assert_eq!(plan.rewrite(tombstone), None);
     }
 
     #[test]

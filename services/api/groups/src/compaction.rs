@@ -66,9 +66,9 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
         let rewrite = writer.begin_rewrite();
         rewrite.wait_for_earlier_writes().await.map_err(commit_error_to_api)?;
         wait_until_commits_applied(&leader).await?;
-        let mut rows = read_row_page(manager, shard, after_key).await?;
+        let rows = read_row_page(manager, shard, after_key).await?;
         after_key = next_page_key(&rows);
-        rows.retain(|row| compaction_plan.retains(row));
+        let rows: Vec<StateRow> = rows.into_iter().filter_map(|row| compaction_plan.rewrite(row)).collect();
         writer.wait_committed(rewrite.enqueue(rows)).await.map_err(commit_error_to_api)?;
         if after_key.is_none() {
             break;

@@ -29,7 +29,7 @@ pub struct StateRow {
 
 impl StateRow {
     /// Returns a special row that deletes all state rows last written at or before the seq `through`. `through` must
-    /// never decrease, and rows that should survive must be rewritten first.
+    /// never decrease, and rows that should survive must be rewritten first. Partition barriers are exempt.
     ///
     /// The marker itself is retained, so a replica that missed a compacted tombstone still ends up with the same rows.
     pub fn purge_marker(through: Seq) -> Self {

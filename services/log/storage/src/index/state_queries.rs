@@ -69,6 +69,7 @@ mod tests {
 
     use super::*;
     use crate::index::{FrameIndexUpdate, MemoryKeyValueStore};
+    use crate::partition_barrier::{BarrierRowKind, PartitionBarrier};
     use crate::{ChainHash, DroppedFrameRun, FrameHeader, FrameKind, FrameLocation};
 
     const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
@@ -140,6 +141,25 @@ mod tests {
             |payload| new_index().has_live_state_rows(&frame(Seq(1), ChainHash::GENESIS, payload)).unwrap();
         assert!(!is_live(payload), "the index has no such row");
         assert!(is_live(newer_payload.into()));
+    }
+
+    #[test]
+    fn barrier_keeps_its_frame_until_it_is_deleted() {
+        let barrier = [PartitionBarrier::empty(3).to_row(BarrierRowKind::Barrier, StreamId(6))];
+        let log = build_log(&[
+            &barrier,
+            &[StateRow::purge_marker(Seq(1))],
+            &[StateRow { key: barrier[0].key.clone(), value: Bytes::new() }],
+            &[StateRow::purge_marker(Seq(3))],
+        ]);
+        for frames_per_run in [1, 2] {
+            let index = new_index();
+            log[..2].chunks(frames_per_run).for_each(|run| apply(&index, run));
+            assert_eq!(stored_rows(&index), barrier);
+            assert!(index.has_live_state_rows(&log[0]).unwrap());
+            log[2..].chunks(frames_per_run).for_each(|run| apply(&index, run));
+            assert!(stored_rows(&index).is_empty());
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use super::keys::{self, Family};
 use super::rows::find_locations_row;
 use super::{IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
 use crate::FrameLocation;
+use crate::partition_barrier::BarrierRowKind;
 use crate::state_row::StateRow;
 
 /// Length of the seq that precedes each stored value.
@@ -58,7 +59,7 @@ impl StateRowUpdates {
         let Self { mut rows, mut overwritten_bytes_by_seq, purge_through_seq } = self;
         if purge_through_seq > Seq::ZERO {
             rows.retain(|key, (seq, value)| {
-                let is_retained = *seq > purge_through_seq;
+                let is_retained = *seq > purge_through_seq || is_live_barrier(key, value);
                 if !is_retained {
                     *overwritten_bytes_by_seq.entry(*seq).or_default() += (key.len() + value.len()) as u64;
                 }
@@ -98,8 +99,13 @@ impl StateRowUpdates {
     }
 }
 
-/// Deletes the state rows that were last written at or before `through_seq`, except for the rows whose keys are in
-/// `new_rows`.
+/// A partition barrier survives purges, because it must stay before the events that follow it.
+fn is_live_barrier(key: &[u8], value: &[u8]) -> bool {
+    key.starts_with(&[BarrierRowKind::Barrier as u8]) && !value.is_empty()
+}
+
+/// Deletes the state rows that were last written at or before `through_seq`, except for partition barriers and the rows
+/// whose keys are in `new_rows`.
 fn purge_state_rows(
     kv: &dyn KeyValueStore,
     shard: ShardId,
@@ -113,7 +119,7 @@ fn purge_state_rows(
         let stored_entries = kv.scan(Family::Cursors, &range, ScanDirection::Forward, ROWS_PER_PURGE_SCAN)?;
         for (full_key, value) in &stored_entries {
             let ((seq, value), key) = (split_seq_and_value(full_key, value)?, &full_key[prefix.len()..]);
-            if seq <= through_seq && !new_rows.contains_key(key) {
+            if seq <= through_seq && !new_rows.contains_key(key) && !is_live_barrier(key, value) {
                 *overwritten.entry(seq).or_default() += (key.len() + value.len()) as u64;
                 batch.delete(Family::Cursors, full_key.clone());
             }

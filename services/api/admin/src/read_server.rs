@@ -212,7 +212,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         check_may_read_stream(&admin, node, stream)?;
         let (extents, other_shards) = local_fenced_end_offsets(&admin, stream, request.revision).await?;
         let not_here = other_shards.into_iter().map(v1::ShardRef::from).collect();
-        Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
+        Ok(Response::new(v1::ReadExtentsResponse {
+            lanes: extents_to_wire(extents),
+            not_here,
+            barrier_partitions: 0,
+        }))
     }
 
     async fn watch_lanes(
@@ -259,7 +263,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         // Check after the read, which may have waited for memory while the node's region left the stream.
         check_may_read_stream(&admin, node, lane.stream)?;
         let term = domain_term(&admin.catalog().state(), lane.stream);
-        Ok(Response::new(futures::stream::iter(build_read_responses(batches, end, term, permit)).boxed()))
+        let barrier_partitions = admin.reads().barrier_counts().get(lane.stream);
+        let responses = build_read_responses(batches, end, term, barrier_partitions, permit);
+        Ok(Response::new(futures::stream::iter(responses).boxed()))
     }
 
     async fn read_extents(
@@ -271,6 +277,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         if !may_read_stream(&admin, node, StreamId(request.stream_id)) {
             // Report the shards as not served here. An error would make the caller avoid this node for all streams.
             return Ok(Response::new(v1::ReadExtentsResponse {
+                barrier_partitions: 0,
                 lanes: Vec::new(),
                 not_here: request.shards,
             }));
@@ -280,7 +287,12 @@ impl v1::read_service_server::ReadService for ReadServer {
         let seek_time = request.time_ms.map(Timestamp);
         let extents =
             admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
-        Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
+        let barrier_partitions = admin.reads().barrier_counts().get(StreamId(request.stream_id));
+        Ok(Response::new(v1::ReadExtentsResponse {
+            lanes: extents_to_wire(extents),
+            not_here,
+            barrier_partitions,
+        }))
     }
 
     async fn read_stored_ends(
@@ -307,6 +319,7 @@ impl v1::read_service_server::ReadService for ReadServer {
             admin.reads().confirm_local_extents(StreamId(request.stream_id), &shards).await?;
         let unserved_shard_refs = unserved_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse {
+            barrier_partitions: 0,
             lanes: extents_to_wire(extents),
             not_here: unserved_shard_refs,
         }))
@@ -530,6 +543,7 @@ fn build_read_responses(
     batches: Vec<LaneBatch>,
     end: Offset,
     term: u64,
+    barrier_partitions: u32,
     permit: BytePermit,
 ) -> impl Iterator<Item = Result<v1::ReadLaneResponse, Status>> + Send {
     let batches = batches.into_iter().map(|batch| v1::ReadLaneResponse {
@@ -539,11 +553,17 @@ fn build_read_responses(
         batch: batch.batch,
         end: None,
         domain_term: 0,
+        barrier_partitions: 0,
         fate: transaction_status_to_wire(batch.transaction_status).into(),
     });
     let final_response = std::iter::once_with(move || {
         drop(permit);
-        v1::ReadLaneResponse { end: Some(end.0), domain_term: term, ..v1::ReadLaneResponse::default() }
+        v1::ReadLaneResponse {
+            end: Some(end.0),
+            domain_term: term,
+            barrier_partitions,
+            ..v1::ReadLaneResponse::default()
+        }
     });
     batches.chain(final_response).map(Ok)
 }

@@ -6,16 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::catalog::{FeatureLevel, StreamRow};
 use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier};
-use meridian_types::{Hlc, Lane, Offset, Origin, Partition, ShardId};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, ShardId};
 use meridian_wire::ApiError;
 
 use crate::log_ends::{extents_on, scan_rows_on};
 use crate::read_source::{ReadSource, choose_read_source};
 use crate::reads::ReadRouter;
 
-/// Whether a stream's shards write barriers.
+/// Whether a stream's shards write barriers. Covers all events that this node has read, even if its catalog lags.
 pub fn uses_barriers(reads: &ReadRouter, row: &StreamRow) -> bool {
-    !row.past_partition_counts.is_empty() && reads.catalog().state().has_feature_level(FeatureLevel::V0_4)
+    reads.barrier_counts().get(row.id) > 0
+        || (!row.past_partition_counts.is_empty()
+            && reads.catalog().state().has_feature_level(FeatureLevel::V0_4))
 }
 
 /// Whether an origin has not been restored or removed, and has not left the stream's regions. It may be down.
@@ -63,12 +65,26 @@ impl KnownBarriers {
             .map(|barrier| Hlc(barrier.hlc.0 + 1))
     }
 
-    /// Drops the barriers of ended origins, and those of increases that the catalog no longer lists.
+    /// Returns the offset from which a lane's events follow an increase beyond `known_partitions`. Their keys' earlier
+    /// events may be in lanes that the reader does not know or does not merge.
+    pub fn unknown_increase_offset(&self, lane: Lane, known_partitions: u32) -> Option<Offset> {
+        let unknown =
+            self.of_origin(lane.origin).filter(|barrier| barrier.partition_count() > known_partitions);
+        unknown.map(|barrier| barrier.end(lane.partition)).min()
+    }
+
+    /// Lowers `ends` to each lane's [`KnownBarriers::unknown_increase_offset`].
+    pub fn stop_at_unknown_increases(&self, ends: &mut Cursor, known_partitions: u32) {
+        for (lane, end) in ends.clone().lanes() {
+            if let Some(offset) = self.unknown_increase_offset(lane, known_partitions) {
+                ends.set(lane.origin, lane.partition, end.min(offset));
+            }
+        }
+    }
+
+    /// Drops the barriers of ended origins.
     pub fn drop_obsolete(&mut self, reads: &ReadRouter, row: &StreamRow) {
-        self.barriers.retain(|&(origin, count), _| {
-            row.past_partition_counts.first().is_some_and(|oldest| count > *oldest)
-                && can_still_write(reads, row, origin)
-        });
+        self.barriers.retain(|&(origin, _), _| can_still_write(reads, row, origin));
     }
 
     /// Returns the lane's shard if an unknown barrier may precede one of its events before `end`.
@@ -82,8 +98,9 @@ impl KnownBarriers {
         if !uses_barriers(reads, row) || end <= self.searched_ends.get(&lane).copied().unwrap_or_default() {
             return None;
         }
+        let newest_count = row.settings.partitions.max(reads.barrier_counts().get(row.id));
         reads.shard_of(lane).filter(|shard| {
-            self.counts_by_shard.get(shard).is_none_or(|count| *count < row.settings.partitions)
+            self.counts_by_shard.get(shard).is_none_or(|count| *count < newest_count)
                 && can_still_write(reads, row, lane.origin)
         })
     }
@@ -147,6 +164,22 @@ mod tests {
     use meridian_types::RegionId;
 
     use super::*;
+
+    #[test]
+    fn lanes_end_at_the_first_increase_that_the_catalog_lacks() {
+        let (mut known, lane) = (KnownBarriers::default(), Lane::default());
+        known.insert(lane.origin, PartitionBarrier { hlc: Hlc(10), ends: vec![Offset(3); 3] });
+        known.insert(lane.origin, PartitionBarrier { hlc: Hlc(20), ends: vec![Offset(5); 4] });
+        let origins = [lane.origin, Origin::first(RegionId(7))];
+        for (partitions, end) in [(2, 3), (3, 5), (4, 9)] {
+            let mut ends = Cursor::start(lane.stream);
+            for origin in origins {
+                ends.set(origin, lane.partition, Offset(9));
+            }
+            known.stop_at_unknown_increases(&mut ends, partitions);
+            assert_eq!(origins.map(|origin| ends.next(origin, lane.partition).0), [end, 9]);
+        }
+    }
 
     #[test]
     fn missing_events_block_only_what_follows_their_barrier() {

@@ -139,6 +139,7 @@ impl PeerReadClient<'_> {
                             "this node has not applied the last move of the home yet",
                         ));
                     }
+                    self.0.barrier_counts().record(lane.stream, response.barrier_partitions);
                     self.0.apply_transaction_cuts(lane, &mut batches, Offset(end));
                     return Ok((batches, Offset(end)));
                 }
@@ -287,7 +288,9 @@ impl PeerReadClient<'_> {
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_extents(request).await?.into_inner()) });
-        self.await_unless_unreachable(node, response).await
+        let response: v1::ReadExtentsResponse = self.await_unless_unreachable(node, response).await?;
+        self.0.barrier_counts().record(stream, response.barrier_partitions);
+        Ok(response)
     }
 
     /// Returns the extents of a stream's lanes in shards that `node` leads. The node confirms its leadership after

@@ -4,6 +4,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use meridian_shard::LogReader;
+use meridian_storage::index::BarrierCounts;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
@@ -22,6 +24,7 @@ const DIGEST_STATE_MEMORY_LIMIT_BYTES: u64 = 32 << 20;
 pub const TOTAL_DIGEST_MEMORY_BYTES: u64 = DIGEST_STATE_MEMORY_LIMIT_BYTES + MAX_MESSAGE_BYTES as u64;
 
 struct Inner {
+    log_reader: LogReader,
     node: NodeContext,
     drops_oldest_events_when_full: bool,
     digest_memory_budget: Arc<ByteBudget>,
@@ -41,6 +44,7 @@ impl ReadRouter {
     /// retention ends.
     pub fn new(node: NodeContext, drops_oldest_events_when_full: bool) -> Self {
         Self(ErasedArc::new(Inner {
+            log_reader: node.shard_host().reader(),
             node,
             drops_oldest_events_when_full,
             digest_memory_budget: ByteBudget::new(DIGEST_STATE_MEMORY_LIMIT_BYTES),
@@ -62,6 +66,10 @@ impl ReadRouter {
 
     pub fn unreachable_nodes(&self) -> &UnreachableNodes {
         &self.0.unreachable_nodes
+    }
+
+    pub fn barrier_counts(&self) -> &BarrierCounts {
+        self.0.log_reader.barrier_counts()
     }
 
     pub fn origin_ends_cache(&self) -> &OriginEndsCache {

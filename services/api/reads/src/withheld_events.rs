@@ -52,6 +52,7 @@ pub async fn lower_to_deliverable_ends(reads: &ReadRouter, row: &StreamRow, ends
             };
             lower_to_barrier(ends, origin, barrier, families, is_missing);
         }
+        barriers.stop_at_unknown_increases(ends, row.settings.partitions);
         if home.is_none() {
             let lanes: Vec<Lane> = lanes.into_iter().map(|(lane, _)| lane).collect();
             let mut recovered_logs = RecoveredLogs::default();

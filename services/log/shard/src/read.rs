@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use meridian_storage::index::{
-    Index, IndexError, IndexedFrame, LaneChanges, LaneState, OpenTransaction, ProducerState,
+    BarrierCounts, Index, IndexError, IndexedFrame, LaneChanges, LaneState, OpenTransaction, ProducerState,
     TransactionStatuses,
 };
 use meridian_storage::volume::ReadPurpose;
@@ -590,6 +590,11 @@ impl LogReader {
     /// Fails if the index cannot be read.
     pub fn all_lanes(&self) -> Result<Vec<(Lane, LaneState)>, ReadError> {
         Ok(self.index.all_lanes()?)
+    }
+
+    /// Returns the tracker of which streams have partition barriers.
+    pub fn barrier_counts(&self) -> &BarrierCounts {
+        self.index.barrier_counts()
     }
 
     /// Returns the tracker of which lanes have recently grown or been trimmed.

@@ -169,6 +169,16 @@ impl KeyOrderMerge {
         released_count
     }
 
+    /// Records that a lane's next batch has this HLC but cannot be delivered yet, so that it blocks no earlier batch.
+    pub fn withhold(&mut self, lane: Lane, hlc: Hlc) {
+        let key = self.lane_set_id(lane);
+        if let Some(family) = self.lanes_sharing_keys.get_mut(&key) {
+            let rank = rank_in_family(lane, hlc);
+            let head = family.head(lane).map(|head| Head { rank: head.rank.max(rank), is_read: false });
+            family.set_head(lane, head);
+        }
+    }
+
     /// Among the lanes that may share keys with `lane` and whose delivery is held back to preserve key order, returns
     /// the lane to deliver first.
     pub fn first_held_back_lane(&self, lane: Lane) -> Option<Lane> {

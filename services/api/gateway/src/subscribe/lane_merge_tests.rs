@@ -66,6 +66,13 @@ fn also_merges_partitions_that_predate_the_increase() {
 }
 
 #[test]
+fn withheld_lane_blocks_only_later_batches() {
+    let (mut merge, a, b) = (new_lane_merge(&[US], 3, &[2]), lane(US, 0), lane(US, 1));
+    merge.withhold(a, hlc_at(5));
+    assert_eq!(release_batches(&mut merge, b, &[4, 6], &[a]), 1);
+}
+
+#[test]
 fn waits_only_for_lanes_that_share_keys() {
     let mut merge = new_lane_merge(&[US, EU], 4, &[2]);
     assert_eq!(release_batches(&mut merge, lane(US, 2), &[5], &[lane(US, 1), lane(US, 3), lane(EU, 0)]), 1);

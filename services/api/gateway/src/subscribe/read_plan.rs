@@ -182,6 +182,10 @@ impl ReadPlan {
         self.partition_filter.is_empty() || self.partition_filter.contains(&partition)
     }
 
+    pub fn selects_one_partition(&self) -> bool {
+        self.partition_filter.len() == 1
+    }
+
     /// Returns a lane's shard, or `None` if the plan does not read the lane.
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
         let (shards, followed_partitions) = self.shards_and_partitions_by_origin.get(&lane.origin)?;

@@ -291,6 +291,7 @@ impl QueueHandle {
             mirrored.retain(|lane, _| lane.origin != self.manager.shard_host().local_origin());
             Box::pin(known_ends.barriers.load_up_to(reads, &row, Vec::from_iter(mirrored.clone()))).await?;
             exclude_withheld_events(&mut lane_ends, &mirrored, &known_ends.barriers);
+            known_ends.barriers.stop_at_unknown_increases(&mut lane_ends, row.settings.partitions);
         }
         if order.is_none()
             && let Some(row) = self.source_stream()
@@ -305,8 +306,9 @@ impl QueueHandle {
                 lane_ends.set(lane.origin, lane.partition, Offset::ZERO);
             }
         }
-        let has_added_partitions =
-            self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
+        let has_added_partitions = self
+            .source_stream()
+            .is_some_and(|row| !row.past_partition_counts.is_empty() || uses_barriers(reads, &row));
         // Without added partitions, only lanes of different origins share keys.
         if !has_added_partitions && extents.windows(2).all(|pair| pair[0].lane.origin == pair[1].lane.origin)
         {

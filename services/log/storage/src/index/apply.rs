@@ -59,7 +59,7 @@ pub(super) struct FrameApplier<'a> {
     lanes: BTreeMap<Lane, LaneUpdate>,
     producers: BTreeMap<(Lane, ProducerId), ProducerState>,
     usage: BTreeMap<(TenantId, StreamId), UsageRow>,
-    state_rows: StateRowUpdates,
+    pub(super) state_rows: StateRowUpdates,
     transactions: TransactionUpdates,
     batch: KvBatch,
 }

@@ -11,6 +11,7 @@
 //! [`MemoryKeyValueStore`] in simulations. Both run the same conformance suite.
 
 mod apply;
+mod barrier_counts;
 mod changes;
 #[cfg(test)]
 mod conformance;
@@ -33,6 +34,7 @@ mod trim;
 mod typed;
 
 pub use apply::{BatchProducerInfo, FrameIndexUpdate};
+pub use barrier_counts::BarrierCounts;
 pub use changes::LaneChanges;
 pub use dead_bytes::DeadBytes;
 pub use error::IndexError;

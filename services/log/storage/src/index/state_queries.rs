@@ -163,6 +163,18 @@ mod tests {
     }
 
     #[test]
+    fn barrier_counts_survive_a_restart() {
+        let (index, stream) = (new_index(), StreamId(6));
+        let rows = [(BarrierRowKind::Barrier, 3), (BarrierRowKind::Barrier, 5), (BarrierRowKind::Seal, 7)]
+            .map(|(kind, count)| PartitionBarrier::empty(count).to_row(kind, stream));
+        apply(&index, &build_log(&[&rows]));
+        for index in [Index::open(index.kv.clone()).unwrap(), index] {
+            index.barrier_counts().record(stream, 4);
+            assert_eq!([stream, StreamId(7)].map(|stream| index.barrier_counts().get(stream)), [5, 0]);
+        }
+    }
+
+    #[test]
     fn purge_frees_frames_even_on_replica_with_gap() {
         let log = build_log(&[
             &[row("deleted", "1"), row("old", "1"), row("stays", "1")],

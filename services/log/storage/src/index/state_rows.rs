@@ -47,6 +47,10 @@ impl StateRowUpdates {
         }
     }
 
+    pub fn barrier_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.rows.iter().filter(|(key, (_, value))| is_live_barrier(key, value)).map(|(key, _)| key)
+    }
+
     /// Adds the state rows to `batch` and returns, for each volume file, the bytes of older rows that they supersede.
     /// `locations` holds the locations of the frames being applied, starting at `first_seq`.
     pub fn write(

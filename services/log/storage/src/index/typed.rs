@@ -9,6 +9,7 @@ use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId,
 use parking_lot::Mutex;
 
 use super::apply::{FrameApplier, FrameIndexUpdate};
+use super::barrier_counts::BarrierCounts;
 use super::changes::LaneChanges;
 use super::dead_bytes::{DeadBytes, DeadBytesByFile};
 use super::keys::{
@@ -24,6 +25,7 @@ use super::{
     IndexError, KeyRange, KeyValueStore, KvBatch, KvError, LaneState, LastAppliedFrame, ProducerState,
     RowError, ScanDirection, UsageRow,
 };
+use crate::partition_barrier::BarrierRowKind;
 use crate::{FrameHeader, FrameKind, FrameLocation};
 
 /// Number of locks that serialise index updates. Each shard maps to one lock. There are more locks than threads that
@@ -49,6 +51,7 @@ pub struct Index {
     /// The stored format number, and a lock held while upgrading it.
     format_version_and_upgrade_lock: (AtomicU32, Mutex<()>),
     lane_changes: LaneChanges,
+    barrier_counts: BarrierCounts,
 }
 
 /// A frame of a lane, with its offsets and location.
@@ -131,10 +134,22 @@ impl Index {
             last_durable_frames,
             format_version_and_upgrade_lock,
             lane_changes,
+            barrier_counts: BarrierCounts::default(),
         };
+        let last_frames = index.last_applied_frames()?;
+        for (shard, _) in &last_frames {
+            for row in index.state_rows(*shard, &[BarrierRowKind::Barrier as u8], None, usize::MAX)? {
+                index.barrier_counts.record_key(&row.key);
+            }
+        }
         // Nothing has been written since opening, so each shard's stored applied position is already durable.
-        *index.last_durable_frames.lock() = index.last_applied_frames()?.into_iter().collect();
+        *index.last_durable_frames.lock() = last_frames.into_iter().collect();
         Ok(index)
+    }
+
+    /// Returns the tracker of which streams have partition barriers.
+    pub fn barrier_counts(&self) -> &BarrierCounts {
+        &self.barrier_counts
     }
 
     /// Atomically adds consecutive frames of one shard to the index, and advances the shard's applied position. The
@@ -158,6 +173,7 @@ impl Index {
         for frame in frames {
             run.add_frame(frame)?;
         }
+        run.state_rows.barrier_keys().for_each(|key| self.barrier_counts.record_key(key));
         let dead_bytes = run.write()?;
         let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
         self.lane_changes.record_changed_lanes(shard, events.map(|frame| frame.header.lane()));

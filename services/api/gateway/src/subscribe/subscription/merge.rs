@@ -45,8 +45,9 @@ pub(super) struct KeyOrderMergeState {
     last_increase_lookup_by_origin: BTreeMap<Origin, Instant>,
     undelivered_hlc_bounds: UndeliveredHlcBounds,
     recovered_logs: RecoveredLogs,
-    /// Lanes of restored regions whose last read was discarded, because older events have yet to arrive.
-    lanes_awaiting_recovery: BTreeSet<Lane>,
+    /// Lanes whose last read was discarded, because this node lacks a restored region's older events or a partition
+    /// increase.
+    withheld_lanes: BTreeSet<Lane>,
 }
 
 impl KeyOrderMergeState {
@@ -62,7 +63,7 @@ impl KeyOrderMergeState {
             last_increase_lookup_by_origin: BTreeMap::new(),
             undelivered_hlc_bounds,
             recovered_logs: RecoveredLogs::default(),
-            lanes_awaiting_recovery: BTreeSet::new(),
+            withheld_lanes: BTreeSet::new(),
         }
     }
 }
@@ -93,7 +94,7 @@ impl Subscription {
     /// now be reported as stalled.
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge_state else { return };
-        for lane in std::mem::take(&mut merge.lanes_awaiting_recovery) {
+        for lane in std::mem::take(&mut merge.withheld_lanes) {
             self.plan.requeue_lane(lane);
         }
         let (gateway, local_region) = (&self.gateway, self.gateway.shard_host().local_origin().region);
@@ -208,8 +209,9 @@ impl Subscription {
         let Some(merge) = &self.merge_state else { return self.plan.has_caught_up() };
         let bounds = &merge.undelivered_hlc_bounds;
         self.plan.has_caught_up_except(|lane| {
-            if merge.lanes_awaiting_recovery.contains(&lane) {
-                return is_origin_unreachable(self.gateway.reads(), lane.origin);
+            if merge.withheld_lanes.contains(&lane) {
+                return is_origin_unreachable(self.gateway.reads(), lane.origin)
+                    && started_domain(&self.gateway.catalog().state(), self.stream).is_none();
             }
             let Some(hlc) = merge.key_order_merge.held_back_hlc(lane) else { return false };
             let mirror = bounds.end_offsets_by_origin.get(&lane.origin);
@@ -302,18 +304,25 @@ impl Subscription {
         {
             return Ok(false);
         }
+        if let Some(read_end) = batches.last().map(LaneBatch::next_offset)
+            && let Some(row) = &row
+            && uses_barriers(self.gateway.reads(), row)
+        {
+            if self.discard_ranges_without_lockstep(row) || !self.find_barriers(row, read, read_end).await? {
+                self.plan.requeue_lane(lane);
+                return Ok(false);
+            }
+            self.withhold_after_unknown_increase(row, lane, batches);
+            if batches.is_empty() {
+                return Ok(false);
+            }
+        }
         if self
             .merge_state
             .as_ref()
             .is_some_and(|merge| merge.key_order_merge.count_lanes_sharing_keys(lane) > 0)
         {
-            if let Some(read_end) = batches.last().map(LaneBatch::next_offset) {
-                if let Some(row) = &row
-                    && !self.find_barriers(row, read, read_end).await?
-                {
-                    self.plan.requeue_lane(lane);
-                    return Ok(false);
-                }
+            if !batches.is_empty() {
                 self.look_up_partition_increase_time(lane).await;
             }
             self.drain_local_appends();
@@ -321,6 +330,27 @@ impl Subscription {
             self.buffer_held_back_batches(lane, batches, end);
         }
         Ok(self.plan.has_confirmed_source(lane))
+    }
+
+    /// Removes the batches that follow the barrier of an increase which the catalog or the group's assignment lacks.
+    fn withhold_after_unknown_increase(&mut self, row: &StreamRow, lane: Lane, batches: &mut Vec<LaneBatch>) {
+        let Some(merge) = &mut self.merge_state else { return };
+        let partitions = match self.partition_count_at_assignment {
+            // The reader of a single partition has no other lane to wait for.
+            0 if self.plan.selects_one_partition() => return,
+            0 => row.settings.partitions,
+            assigned => assigned.min(row.settings.partitions),
+        };
+        let barriers = &merge.undelivered_hlc_bounds.barriers;
+        let Some(offset) = barriers.unknown_increase_offset(lane, partitions) else { return };
+        let next_hlc = batches.first().map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
+        batches.retain(|batch| batch.next_offset() <= offset);
+        if batches.is_empty() {
+            merge.withheld_lanes.insert(lane);
+            merge.key_order_merge.withhold(lane, next_hlc);
+            self.plan.mark_lane_lagging(lane);
+            self.advance_merge(lane);
+        }
     }
 
     /// Returns whether an ordinary stream's lane must wait for events from before its region's restore. Once this region
@@ -337,7 +367,7 @@ impl Subscription {
         }
         let must_wait = check.waiting_lanes.contains(&lane);
         if must_wait {
-            merge.lanes_awaiting_recovery.insert(lane);
+            merge.withheld_lanes.insert(lane);
             self.plan.mark_lane_lagging(lane);
         }
         must_wait

@@ -249,8 +249,9 @@ impl Subscription {
         let Some(OrderState { reader, .. }) = &mut self.order_state else { return Ok(()) };
         reader.order.load_decided_cuts().await?;
         let (plan, row) = (&self.plan, self.gateway.readable_stream(self.stream, self.reads_deleted_stream));
-        reader.is_lockstep =
-            self.key_index.is_some() || row.as_ref().is_some_and(|row| !row.past_partition_counts.is_empty());
+        reader.is_lockstep = self.key_index.is_some()
+            || self.gateway.reads().barrier_counts().get(self.stream) > 0
+            || row.as_ref().is_some_and(|row| !row.past_partition_counts.is_empty());
         reader.load_ranges(plan.cursor(), |partition| plan.is_partition_selected(partition)).await?;
         let lanes: Vec<Lane> = reader.loaded_ranges.keys().copied().collect();
         if let Some(row) = row.filter(|_| lanes.iter().any(|lane| self.plan.shard(*lane).is_none())) {
@@ -258,6 +259,21 @@ impl Subscription {
         }
         lanes.into_iter().for_each(|lane| self.plan.resume_lane(lane));
         Ok(())
+    }
+
+    /// Discards an ordered stream's ranges if they were loaded before this node knew of added partitions. Returns whether
+    /// it did.
+    pub(super) fn discard_ranges_without_lockstep(&mut self, row: &StreamRow) -> bool {
+        let Some(OrderState { reader, .. }) = &mut self.order_state else { return false };
+        if reader.is_lockstep || !reader.delivers_in_order || reader.loaded_ranges.is_empty() {
+            return false;
+        }
+        reader.loaded_ranges.clear();
+        reader.may_have_more_ranges = true;
+        self.restart_merge();
+        self.update_lanes(row);
+        self.plan.requeue_lagging_lanes();
+        true
     }
 
     /// If this region lacked the events of a readable range, queues the ranges' lanes for another read, which may go to

@@ -129,7 +129,11 @@ impl KeyOrderMerge {
 
     /// Returns whether the lane's held-back batch must still wait, in which case reading the lane is pointless.
     pub fn must_wait(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
-        let Some(hlc) = self.held_back_hlc(lane) else { return false };
+        self.held_back_hlc(lane).is_some_and(|hlc| self.may_overtake(lane, hlc, unread))
+    }
+
+    /// Returns whether another lane may have an undelivered batch that precedes this lane's batch at `hlc`.
+    pub fn may_overtake(&self, lane: Lane, hlc: Hlc, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
         self.delivery_barrier(lane, unread)
             .is_some_and(|barrier| (rank_in_family(lane, hlc), lane) >= barrier)
     }

@@ -73,6 +73,13 @@ fn withheld_lane_blocks_only_later_batches() {
 }
 
 #[test]
+fn released_batch_may_overtake_only_a_shard_that_is_behind_it() {
+    let (mut merge, a) = (new_lane_merge(&[US], 3, &[2]), lane(US, 0));
+    assert_eq!(release_batches(&mut merge, a, &[5], &[]), 1);
+    assert_eq!([4, 6].map(|ms| merge.may_overtake(a, hlc_at(5), |_| Some(hlc_at(ms)))), [true, false]);
+}
+
+#[test]
 fn waits_only_for_lanes_that_share_keys() {
     let mut merge = new_lane_merge(&[US, EU], 4, &[2]);
     assert_eq!(release_batches(&mut merge, lane(US, 2), &[5], &[lane(US, 1), lane(US, 3), lane(EU, 0)]), 1);

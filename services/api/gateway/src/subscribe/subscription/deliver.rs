@@ -130,6 +130,12 @@ impl Subscription {
         if is_new_read && !self.hold_back_batches(due_read, &mut batches, end).await? {
             return Ok(false);
         }
+        if let Some(warning) = self.key_order_warning(due_read.lane, &batches) {
+            let cursor = self.plan.cursor().to_bytes().into();
+            let stalled = self.reported_stalled_transactions.clone();
+            let mark = v1::Mark { cursor, caught_up: false, stalled, warning };
+            self.send(out, ResponseKind::Mark(mark)).await?;
+        }
         let is_small_read = permit.bytes() <= MAX_COALESCED_READ_BYTES;
         let first_new_batch = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
         let reason =

@@ -48,6 +48,8 @@ pub(super) struct KeyOrderMergeState {
     /// Lanes whose last read was discarded, because this node lacks a restored region's older events or a partition
     /// increase.
     withheld_lanes: BTreeSet<Lane>,
+    /// The origins for which the reader has received a [`Subscription::key_order_warning`].
+    warned_origins: BTreeSet<Origin>,
 }
 
 impl KeyOrderMergeState {
@@ -64,6 +66,7 @@ impl KeyOrderMergeState {
             undelivered_hlc_bounds,
             recovered_logs: RecoveredLogs::default(),
             withheld_lanes: BTreeSet::new(),
+            warned_origins: BTreeSet::new(),
         }
     }
 }
@@ -224,6 +227,36 @@ impl Subscription {
                 && merge.key_order_merge.must_wait(lane, barrier_bound)
                 && started_domain(&self.gateway.catalog().state(), self.stream).is_none()
         })
+    }
+
+    /// Returns a warning if `batches` are deliverable only because their origin did not report its ends. Warns once until
+    /// the origin responds again.
+    pub(super) fn key_order_warning(&mut self, lane: Lane, batches: &[LaneBatch]) -> Option<String> {
+        let merge = self.merge_state.as_mut()?;
+        let mirror = merge.undelivered_hlc_bounds.end_offsets_by_origin.get(&lane.origin)?;
+        if !mirror.origin_ends_snapshot.is_unanswered_for(Hlc(1)) {
+            merge.warned_origins.remove(&lane.origin);
+            return None;
+        }
+        let (plan, watch) = (&self.plan, &self.local_lane_watch);
+        let unmirrored_hlc = |other: Lane| {
+            let shard =
+                plan.shard(other).filter(|_| other.origin == lane.origin && !plan.is_paused(other))?;
+            Some(watch.next_hlc_lower_bound(shard))
+        };
+        let hlc = Hlc(batches.iter().rfind(|batch| batch.event_count > 0)?.hlc);
+        if !merge.key_order_merge.may_overtake(lane, hlc, unmirrored_hlc)
+            || !merge.warned_origins.insert(lane.origin)
+        {
+            return None;
+        }
+        Some(format!(
+            "region {} has not confirmed that this region has its earlier events of stream {}. If partitions were added \
+             below feature level 14, or a producer kept the old partition count, a key's next events may arrive out of \
+             order. If that matters, read them again once the region is reachable",
+            self.gateway.catalog().state().origin_name(lane.origin),
+            self.stream_row.name
+        ))
     }
 
     /// Returns the byte limit for a read of `lane`. The result is lower than `limit` if the merge may have to hold back

@@ -7,7 +7,7 @@ use std::ops::Range;
 use meridian_batch::{BatchView, TransactionMarker};
 use meridian_metadata::catalog::{Catalog, CutOutcome, StreamRow};
 use meridian_types::home::{SegmentKind, StreamHome};
-use meridian_types::{Lane, Offset, Origin, Partition, ProducerId};
+use meridian_types::{Lane, Offset, Origin, Partition, ProducerEpoch, ProducerId};
 use meridian_wire::{ApiError, v1};
 
 use crate::lane_index::query_local_lane_index;
@@ -72,6 +72,19 @@ impl ScanPosition {
             events,
             commit_hlc,
         })
+    }
+
+    /// Applies the outcomes that a failover domain has recorded in place of markers. They have no transaction number.
+    fn add_outcomes(&mut self, outcomes: &v1::CatalogCutLane, hlc: u64) -> Vec<v1::ExcludedCommitPart> {
+        self.open.retain(|producer, _| !outcomes.aborted.contains(producer));
+        let markers = outcomes.committed.iter().map(|&id| TransactionMarker {
+            producer: ProducerId(id),
+            epoch: ProducerEpoch(0),
+            is_committed: true,
+            transaction_number: 0,
+            fences_previous_epoch: false,
+        });
+        markers.filter_map(|marker| self.add_marker(marker, hlc)).collect()
     }
 }
 
@@ -161,6 +174,10 @@ pub async fn scan_page(
             position = ScanPosition { lane, ..ScanPosition::default() };
         }
         let ranges = candidate_ranges(&catalog, home, lane, first_term);
+        // In a failover domain, the markers past an earlier home's segments cannot be read.
+        let outcomes = catalog.homes().cut_lanes().get(lane).filter(|row| {
+            lane.origin != home.origin && row.end == home.ordered_end(lane.partition, lane.origin).0
+        });
         while let Some(from) = position.next_read(&ranges) {
             if read_count == MAX_READS_PER_PAGE {
                 return Ok(ScanPage { next: Some(position), ..page });
@@ -188,6 +205,9 @@ pub async fn scan_page(
                 {
                     position.add_events(producer, batch.base_offset.0..batch.next_offset().0);
                 }
+                if let Some(row) = outcomes.filter(|row| row.end == position.next_offset) {
+                    page.parts.extend(position.add_outcomes(row, batch.hlc));
+                }
             }
         }
     }
@@ -196,8 +216,6 @@ pub async fn scan_page(
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::ProducerEpoch;
-
     use super::*;
 
     const PRODUCER: ProducerId = ProducerId(7);
@@ -225,6 +243,23 @@ mod tests {
         assert_eq!(end(&mut scan, 2, false), None, "a duplicate marker");
         scan.add_events(PRODUCER, 10..11);
         assert_eq!(end(&mut scan, 3, true), Some([5, 11, 3]));
+    }
+
+    #[test]
+    fn recorded_outcomes_replace_missing_markers() {
+        let mut scan = ScanPosition::default();
+        for (producer, first) in [(7, 0), (8, 2), (9, 4)] {
+            scan.add_events(ProducerId(producer), first..first + 2);
+        }
+        let outcomes = v1::CatalogCutLane {
+            committed: vec![6, 7],
+            aborted: vec![8],
+            undecided: vec![9],
+            ..Default::default()
+        };
+        let parts = scan.add_outcomes(&outcomes, 0);
+        assert_eq!(Vec::from_iter(parts.iter().map(|part| (part.producer_id, part.events))), [(7, 2)]);
+        assert_eq!(Vec::from_iter(scan.open.into_keys()), [9]);
     }
 
     #[test]

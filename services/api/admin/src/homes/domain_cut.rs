@@ -75,7 +75,7 @@ pub(super) async fn find_domain_cut(
             coordinators.insert(region.origin());
             let mut shards = shards_of(region.origin());
             shards.retain(|shard| !catalog.shard_has_ended(*shard));
-            if !frozen_orders.is_empty() && regions_of_domain(catalog, domain.tenant).contains(&region.id) {
+            if regions_of_domain(catalog, domain.tenant).contains(&region.id) {
                 // Only that region may have the last events of an ended log, which no cut has ordered yet.
                 shards.extend(
                     origins

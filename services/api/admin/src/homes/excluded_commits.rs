@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_gateway::gateway::quota_table::limit::QuotaLimitKind;
 use meridian_gateway::quotas::accounting::charge_for_read;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{StreamRow, may_have_late_events};
 use meridian_reads::excluded_commits::{
     ScanPosition, excluded_producer, read_batches, replaced_origins, scan_page,
 };
@@ -56,7 +56,9 @@ pub(crate) async fn list_excluded_commits(
         && let Some(home) = catalog.homes().get(stream.id)
     {
         for origin in replaced_origins(home) {
-            if origin != home.origin && !has_all_late_events(admin, stream.id, home, origin).await {
+            if may_have_late_events(&catalog, stream.id, origin)
+                && !has_all_late_events(admin, stream.id, home, origin).await
+            {
                 pending_origins.insert(origin);
             }
         }
@@ -121,7 +123,7 @@ pub(crate) async fn read_excluded_commit(
 }
 
 /// Returns the first term that was ended by a forced move that still counts in the metric.
-fn first_alerting_term(home: &StreamHome, now: Timestamp) -> Option<u16> {
+fn first_alerting_term(home: &StreamHome, quarantined_terms: &[u32], now: Timestamp) -> Option<u16> {
     let recent = home
         .segments
         .iter()
@@ -132,7 +134,11 @@ fn first_alerting_term(home: &StreamHome, now: Timestamp) -> Option<u16> {
             .iter()
             .rfind(|earlier| earlier.origin == segment.origin && earlier.kind != SegmentKind::Late)
     });
-    moves.filter(|segment| segment.kind == SegmentKind::Forced).map(|segment| segment.term).min()
+    moves
+        .filter(|segment| segment.kind == SegmentKind::Forced)
+        .map(|segment| segment.term)
+        .filter(|term| !quarantined_terms.contains(&u32::from(*term)))
+        .min()
 }
 
 /// The cached result of a stream's scan.
@@ -173,12 +179,12 @@ pub async fn run_excluded_commit_counter(admin: Admin) {
             (admin.catalog().state(), admin.shard_host().local_origin(), admin.clock().now());
         let mut alerting: BTreeMap<StreamId, (u16, u16)> = BTreeMap::new();
         if is_placement_leader(&admin) {
-            let homes = catalog.homes().iter().filter(|(id, home)| {
-                home.origin == origin && !home.is_ordered() && catalog.domain_of(*id).is_none()
-            });
-            alerting.extend(
-                homes.filter_map(|(id, home)| Some((id, (first_alerting_term(home, now)?, home.term)))),
-            );
+            let homes =
+                catalog.homes().iter().filter(|(_, home)| home.origin == origin && !home.is_ordered());
+            alerting.extend(homes.filter_map(|(id, home)| {
+                let first_term = first_alerting_term(home, catalog.homes().quarantined_terms(id), now)?;
+                Some((id, (first_term, home.term)))
+            }));
         }
         counts.retain(|id, _| alerting.contains_key(id));
         for (id, terms) in alerting {
@@ -226,8 +232,9 @@ mod tests {
             ends.set(us, Partition(0), Offset(old_home_end));
             home.begin_move(Move { to: eu.region, is_forced });
             home.finish_move(eu, &ends, day(today));
-            assert_eq!(first_alerting_term(&home, day(today)), expected);
-            assert_eq!(first_alerting_term(&home, day(today + 1)), None);
+            assert_eq!(first_alerting_term(&home, &[], day(today)), expected);
+            assert_eq!(first_alerting_term(&home, &[1], day(today)), None);
+            assert_eq!(first_alerting_term(&home, &[], day(today + 1)), None);
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{Cursor, Origin, RegionId, StreamId, TenantId, Timestamp, listed};
+use meridian_types::{Cursor, Lane, Origin, Partition, RegionId, StreamId, TenantId, Timestamp, listed};
 use meridian_wire::v1;
 
 use super::command::DomainChange;
@@ -191,6 +191,16 @@ fn create_domain(
 /// Returns the number of regions that form a majority of a failover domain's regions.
 pub fn majority_of_domain(catalog: &Catalog, tenant: TenantId) -> u32 {
     regions_of_domain(catalog, tenant).len() as u32 / 2 + 1
+}
+
+/// Whether an earlier home may have acknowledged events of `stream` that are in no segment yet. A domain's first move
+/// collects those of all live origins, which afterwards add only markers and quarantined events.
+pub fn may_have_late_events(catalog: &Catalog, stream: StreamId, origin: Origin) -> bool {
+    let is_collected = catalog.domain_of(stream).is_some_and(|domain| domain.has_started())
+        && !catalog.origin_has_ended(origin);
+    !is_collected
+        && catalog.homes.get(stream).is_some_and(|home| home.origin != origin)
+        && catalog.homes.quarantined_tail_start(Lane { stream, partition: Partition(0), origin }).is_none()
 }
 
 fn update_domain(

@@ -272,6 +272,33 @@ fn tail_stays_quarantined_after_its_domain_is_deleted() {
 }
 
 #[test]
+fn late_events_are_expected_only_after_an_asynchronous_move() {
+    let mut test = TestDomain::started();
+    let stream = test.streams[0];
+    let expected =
+        |test: &TestDomain| [US, EU].map(|origin| may_have_late_events(&test.catalog, stream, origin));
+    test.begin_move(EU);
+    test.end_move(&[(US, 5)], &[]);
+    test.change(DomainChange::Delete(true)).unwrap();
+    assert_eq!(expected(&test), [false, false], "the tail of us is quarantined");
+
+    for id in test.streams {
+        let begin = v1::CatalogBeginMove { stream_id: id.0, region: 1, forced: true, ..Default::default() };
+        apply(&mut test.catalog, CatalogChange::from_home_change(HomeChange::BeginMove(begin))).unwrap();
+        let (revision, ends) =
+            (test.catalog.homes().get(id).unwrap().revision, Cursor::start(id).to_bytes().into());
+        let end = v1::CatalogEndMove { stream_id: id.0, revision, ends, ..Default::default() };
+        apply(&mut test.catalog, CatalogChange::from_home_change(HomeChange::EndMove(end))).unwrap();
+    }
+    test.change(DomainChange::Put(v1::CatalogDomainSettings { home_region: 1, ..Default::default() }))
+        .unwrap();
+    assert_eq!(expected(&test), [false, true]);
+    test.end_move(&[(EU, 3)], &[]);
+    assert_eq!(expected(&test), [false, false], "the first move has collected the late events of eu");
+    assert_eq!(test.catalog.homes().quarantined_ranges(Lane { origin: EU, ..test.lane() }).next(), None);
+}
+
+#[test]
 fn lost_home_leaves_a_hole_only_if_it_was_out_of_sync() {
     for (guaranteed, hole) in [(1, HOLE_LENGTH), (2, 0)] {
         let mut test = TestDomain::started();

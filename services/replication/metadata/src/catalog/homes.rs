@@ -126,6 +126,11 @@ impl StreamHomes {
         self.domain_revision
     }
 
+    /// Returns the terms of a stream that ended at a cut past which nothing was acknowledged.
+    pub fn quarantined_terms(&self, stream: StreamId) -> &[u32] {
+        self.quarantined_terms.get(&stream).map_or(&[][..], Vec::as_slice)
+    }
+
     /// Returns the indexes of the late segments that a failover domain's home wrote past a cut. Their events were never
     /// acknowledged, and no reader may receive them.
     pub fn quarantined_segments(&self, stream: StreamId) -> Vec<usize> {

@@ -66,7 +66,7 @@ pub use command::{
     DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
 };
 pub use cut_lanes::{CutLanes, CutTransaction, LastCut};
-pub use domain_changes::{check_may_survive, majority_of_domain};
+pub use domain_changes::{check_may_survive, majority_of_domain, may_have_late_events};
 pub use domains::{FailoverDomain, domain_move_to_wire, log_ends_to_wire};
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
 pub use error::{CatalogError, CatalogErrorCode};

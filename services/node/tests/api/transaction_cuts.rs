@@ -476,6 +476,28 @@ async fn planned_failover_aborts_a_transaction_that_stays_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planned_failover_fails_until_a_transaction_without_offsets_has_ended() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 1, None)).await;
+    let mut producer = Producer::init(&bank, bank.us(), "sink").await;
+    producer.send_events(1).await;
+    let failed_count = async |dry_run: bool| {
+        let request = v1::FailOverRegionRequest { from: "us".into(), to: "eu".into(), force: false, dry_run };
+        bank.us().topology().fail_over_region(request).await.unwrap().into_inner().failed_count
+    };
+    assert_eq!(failed_count(false).await, 2);
+    pause(bank.eu()).await;
+    producer.commit().await.unwrap();
+    assert_eq!(failed_count(true).await, 2, "the markers are not mirrored");
+    resume(bank.eu()).await;
+    assert_eq!(failed_count(false).await, 0);
+    pause(bank.eu()).await;
+    for stream in bank.outputs {
+        assert_eq!(read_with_kafka(bank.eu(), stream, "1").await, [1], "{stream}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unmirrored_commit_with_min_regions_is_not_confirmed_and_is_aborted() {
     simulate!();
     let bank = Box::pin(Bank::start("us", 2, None)).await;

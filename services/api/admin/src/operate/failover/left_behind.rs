@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use meridian_coordination::stored::GroupId;
 use meridian_groups::region_inventory::{list_unfinished_transactions, request_abort};
 use meridian_metadata::catalog::{Catalog, FeatureLevel, RegionRow};
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
+use meridian_reads::extents::extents_from_wire;
 use meridian_reads::residency::stores_tenant;
-use meridian_types::{Lane, RegionId, ShardId, StreamId, TenantId};
+use meridian_types::home::{Segment, SegmentKind, StreamHome};
+use meridian_types::{Lane, NodeId, Offset, Partition, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::v1::left_behind::Kind;
 use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, sleep};
@@ -21,6 +23,7 @@ const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it then waits for their aborts, and again for their markers to be mirrored.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_ABORTS: usize = 256;
+const MAX_CONCURRENT_STREAM_CHECKS: usize = 64;
 const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn tenant_name(catalog: &Catalog, tenant: TenantId) -> String {
@@ -95,36 +98,82 @@ fn wrote_to_other_home(catalog: &Catalog, region: RegionId, transaction: &v1::St
     homes.any(|home| home.origin.region != region)
 }
 
-/// Waits until `to` has the markers that `from` wrote after the cut of the `moved` streams. Returns a warning otherwise.
-pub(super) async fn wait_for_markers(
+/// Returns the home streams of `to` whose readers there still need an earlier home, each with that home's region: it has
+/// a transaction open before its planned cut, or the marker is not mirrored. The earlier home is `from`, or else each
+/// stream's last one. Earlier moves count too, so a repeated failover gives the same result.
+pub(super) async fn dependent_streams(
     admin: &Admin,
-    (from, to): (&RegionRow, &RegionRow),
-    moved: Vec<StreamId>,
-) -> Option<String> {
-    let (catalog, reads, mut shards) = (admin.catalog().state(), admin.reads(), BTreeSet::<ShardId>::new());
-    for stream in moved {
-        if let Some(row) = catalog.stream(stream)
+    from: Option<RegionId>,
+    to: RegionId,
+    waits: bool,
+) -> BTreeMap<StreamId, RegionId> {
+    let (catalog, deadline) = (admin.catalog().state(), Instant::now() + COMPLETION_TIMEOUT);
+    let mut checks = Vec::new();
+    for (stream, home) in catalog.homes().iter() {
+        if home.origin.region == to
+            && admin.gateway().transactions_enabled()
             && catalog.homes().has_journal(stream)
             && catalog.domain_of(stream).is_none()
-            && catalog.homes().get(stream).is_some_and(|home| home.origin.region == to.id)
+            && let Some(cut) = planned_cut(home, from)
+            && !catalog.origin_has_ended(cut.origin)
         {
-            shards.extend(reads.shards_of_stream(row));
+            checks.push(async move {
+                while !Box::pin(is_stable_in(admin, to, stream, cut)).await {
+                    if !waits || Instant::now() >= deadline {
+                        return Some((stream, cut.origin.region));
+                    }
+                    sleep(TRANSACTION_POLL_INTERVAL).await;
+                }
+                None
+            });
         }
     }
-    shards.retain(|shard| shard.origin == from.origin());
-    let wanted = log_ends_in(reads, from.id, &shards, SURVEY_TIMEOUT).await;
-    let deadline = Instant::now() + COMPLETION_TIMEOUT;
-    while wanted.confirmed == shards && Instant::now() < deadline {
-        let mirrored = log_ends_in(reads, to.id, &shards, SURVEY_TIMEOUT).await.ends;
-        if wanted.ends.iter().all(|(shard, end)| mirrored.get(shard) >= Some(end)) {
-            return None;
+    let results: Vec<Option<(StreamId, RegionId)>> =
+        futures::stream::iter(checks).buffer_unordered(MAX_CONCURRENT_STREAM_CHECKS).collect().await;
+    results.into_iter().flatten().collect()
+}
+
+/// Returns the segment with which the home last left `from`, or any region, unless that move was forced.
+fn planned_cut(home: &StreamHome, from: Option<RegionId>) -> Option<&Segment> {
+    let cut = home.segments.iter().rfind(|segment| {
+        segment.kind != SegmentKind::Late
+            && segment.origin.region != home.origin.region
+            && from.is_none_or(|from| from == segment.origin.region)
+    });
+    cut.filter(|segment| segment.kind == SegmentKind::Planned)
+}
+
+/// Whether the nodes of `region` confirm that they know the outcome of every transaction up to the end of `cut`.
+async fn is_stable_in(admin: &Admin, region: RegionId, stream: StreamId, cut: &Segment) -> bool {
+    let (catalog, reads) = (admin.catalog().state(), admin.reads());
+    let (mut unstable, mut shards) = (BTreeMap::<Lane, Offset>::new(), BTreeSet::<ShardId>::new());
+    for (index, &end) in cut.ends.iter().enumerate() {
+        let lane = Lane { stream, partition: Partition(index as u32), origin: cut.origin };
+        if let Some(shard) = catalog.shard_of(lane).filter(|_| end > Offset::ZERO) {
+            unstable.insert(lane, end);
+            shards.insert(shard);
         }
-        sleep(TRANSACTION_POLL_INTERVAL).await;
     }
-    Some(format!(
-        "region {} may lack the outcomes of the last transactions; keep region {} running until `meridian lag` shows no backlog",
-        to.name, from.name
-    ))
+    let shards: &Vec<ShardId> = &shards.into_iter().collect();
+    let query = |node: NodeId| async move {
+        if node == reads.local_node().node {
+            return reads.local_lane_extents(stream, shards.clone(), None).await.ok();
+        }
+        let response = reads.peers().lane_extents(node, stream, shards, None).await.ok()?;
+        extents_from_wire(&response).ok()
+    };
+    let nodes = reads.nodes_in(|other| other == region);
+    let mut responses: FuturesUnordered<_> = nodes.into_iter().map(query).collect();
+    while !unstable.is_empty()
+        && let Some(extents) = responses.next().await
+    {
+        for extent in extents.unwrap_or_default() {
+            if unstable.get(&extent.lane).is_some_and(|end| extent.last_stable_offset >= *end) {
+                unstable.remove(&extent.lane);
+            }
+        }
+    }
+    unstable.is_empty()
 }
 
 /// Returns the transactions by tenant, transactional ID and start time.

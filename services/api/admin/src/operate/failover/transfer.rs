@@ -18,7 +18,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
 
 use super::left_behind::{
-    hidden_tenants_warning, open_transactions, regional_groups, tenant_name, wait_for_markers,
+    dependent_streams, hidden_tenants_warning, open_transactions, regional_groups, tenant_name,
 };
 use crate::admin::Admin;
 use crate::homes::domain_mover::{check_domain_move, move_domain};
@@ -40,7 +40,11 @@ pub(super) async fn run_transfers(
 ) -> Result<Vec<v1::RegionTransfer>, ApiError> {
     let (mut transfers, mut unmoved_groups) = (Vec::new(), Vec::new());
     let mut are_all_groups_known = true;
-    let sources = source_regions(&admin.catalog().state(), operation);
+    let mut sources = source_regions(&admin.catalog().state(), operation);
+    if operation.is_failback() {
+        // The homes that an earlier attempt has returned have no failback path any more.
+        sources.extend(Box::pin(dependent_streams(admin, None, operation.to, false)).await.into_values());
+    }
     for source in sources {
         let catalog = &admin.catalog().state();
         let (Some(from), Some(to)) = (catalog.region(source), catalog.region(operation.to)) else { continue };
@@ -130,7 +134,6 @@ impl Transfer<'_> {
             response.tenant_moves.push(v1::HomeMove { stream, error, ..Default::default() });
         }
         response.moved_count = homes.values().filter(|entry| entry.error.is_empty()).count() as u64;
-        response.failed_count = homes.len() as u64 - response.moved_count;
         let (mut groups, is_mirror_behind) = groups.map_err(|mut error| {
             let moved = if self.dry_run { 0 } else { response.moved_count };
             error.message = format!(
@@ -162,8 +165,6 @@ impl Transfer<'_> {
                     response.warnings.push(format!("cannot list the open transactions: {}", error.message))
                 }
             }
-            let markers = wait_for_markers(self.admin, (self.from, self.to), homes.keys().copied().collect());
-            response.warnings.extend(Box::pin(markers).await);
         }
         response.left_behind.extend(regional_groups(self.catalog, &groups.stored, streams.as_ref()));
         response.left_behind_count = response.left_behind.len() as u64;
@@ -186,12 +187,30 @@ impl Transfer<'_> {
             record_group_locations(self.admin, &moved, self.to.id, None).await?;
         }
 
+        response.changed |= response.moved_count + response.moved_group_count > 0 && !self.dry_run;
+        if !self.operation.is_forced {
+            Box::pin(self.fail_dependent_streams(&mut homes)).await;
+        }
+        response.failed_count = homes.values().filter(|entry| !entry.error.is_empty()).count() as u64;
+        response.moved_count = homes.len() as u64 - response.failed_count;
         response.moves = homes.into_values().collect();
         sort_and_truncate_moves(&mut response.moves);
         sort_and_truncate_moves(&mut response.group_moves);
         sort_and_truncate_moves(&mut response.tenant_moves);
-        response.changed |= response.moved_count + response.moved_group_count > 0 && !self.dry_run;
         Ok(response)
+    }
+
+    /// Reports a stream as failed while its readers in the new home need the old one to end a transaction.
+    async fn fail_dependent_streams(&self, homes: &mut BTreeMap<StreamId, v1::HomeMove>) {
+        let dependent = dependent_streams(self.admin, Some(self.from.id), self.to.id, !self.dry_run).await;
+        let (from, to) = (&self.from.name, &self.to.name);
+        for stream in dependent.into_keys().filter_map(|id| self.catalog.stream(id)) {
+            let error = format!(
+                "its home is now region {to}, which has not confirmed the end of its transactions in region {from}; keep \
+                 {from} running, let their producers commit or abort, and check `meridian lag`"
+            );
+            homes.insert(stream.id, self.report_entry(stream, error));
+        }
     }
 
     fn is_planned(&self) -> bool {

@@ -25,6 +25,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) fn needs_majority_lease(operation: &Ask) -> bool {
     match operation {
         Ask::Heartbeat(heartbeat) => !heartbeat.leaves,
+        // Without positions, this is the query that precedes the decision to commit.
+        Ask::JournalledCommit(commit) => commit.positions.is_empty(),
         Ask::Commit(_)
         | Ask::ConfirmActive(_)
         | Ask::Receive(_)
@@ -140,6 +142,14 @@ fn is_cut_off(probes: &[Option<bool>], voter_count: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn transaction_needs_the_lease_only_until_it_has_committed() {
+        let mut commit = v1::CommitPart::default();
+        assert!(needs_majority_lease(&Ask::JournalledCommit(commit.clone())));
+        commit.positions.entry(0).or_default();
+        assert!(!needs_majority_lease(&Ask::JournalledCommit(commit)));
+    }
 
     #[test]
     fn only_a_unanimous_majority_declares_a_region_cut_off() {

@@ -125,6 +125,24 @@ pub async fn request_abort(
     }
 }
 
+/// Asks `origin` to abort its open transactions that have offsets for a group, as far as they are mirrored.
+pub(crate) async fn abort_transactions_of_group(
+    manager: &GroupManager,
+    origin: Origin,
+    group: &GroupId,
+) -> Result<(), ApiError> {
+    for (tenant, stored) in list_unfinished_transactions(manager, origin).await? {
+        let has_offsets = stored.positions.iter().any(|positions| {
+            let lane = positions.lanes.first().and_then(|first| first.lane);
+            positions.group == group.name && lane.is_some_and(|lane| lane.stream_id == group.stream.0)
+        });
+        if has_offsets {
+            request_abort(manager, origin.region, tenant, &stored).await;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the transactions of `origin` that are open, or whose outcome has not reached all their lanes and groups.
 ///
 /// # Errors

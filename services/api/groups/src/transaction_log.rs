@@ -35,7 +35,9 @@ impl TransactionFailureLogger {
                 "a new producer was initialised with the same transactional id"
             }
             FenceCause::ExcludedByMove => "a forced move of a stream's home excluded the unconfirmed commit",
-            FenceCause::OpenAtFailover => "the transaction was still open after a planned failover",
+            FenceCause::OpenAtFailover => {
+                "the transaction was still open at the failover of its stream or group"
+            }
             FenceCause::TimedOut => "the transaction was open for longer than transaction.timeout.ms",
             FenceCause::BatchOutsideTransaction => {
                 "the producer sent a batch after its transaction ended, or to a partition that it had \

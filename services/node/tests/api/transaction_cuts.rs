@@ -498,6 +498,21 @@ async fn planned_failover_fails_until_a_transaction_without_offsets_has_ended() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_takeover_of_a_reachable_group_aborts_its_transaction() {
+    simulate!();
+    let bank = Box::pin(Bank::start("us", 1, None)).await;
+    // The group would follow a forced move of its stream without asking us.
+    let stream = Some(stream_ref(bank.requests));
+    let request = v1::MoveHomeRequest { stream, region: "eu".into(), ..Default::default() };
+    let mut producer = Producer::init(&bank, bank.us(), "processor").await;
+    producer.send_offset(1).await;
+    bank.eu().topology().move_home(request).await.unwrap();
+    bank.wait_until_mirrored(bank.us(), Shard::ALL).await;
+    bank.force_failover("us", bank.eu(), 2).await;
+    assert_eq!(producer.commit().await, Err(ResponseError::ProducerFenced));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unmirrored_commit_with_min_regions_is_not_confirmed_and_is_aborted() {
     simulate!();
     let bank = Box::pin(Bank::start("us", 2, None)).await;

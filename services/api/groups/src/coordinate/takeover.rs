@@ -23,6 +23,7 @@ use crate::coordinate::journalled_commits::align_with_cuts;
 use crate::errors::{group_not_found_error, not_leader_error};
 use crate::lookup::{GroupRecord, RowSource, check_outside_domain};
 use crate::majority_lease::are_other_regions_inactive;
+use crate::region_inventory::abort_transactions_of_group;
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::{ActiveRegion, GroupState};
 
@@ -236,6 +237,15 @@ impl GroupRequestContext<'_> {
             match handover {
                 Ok((record, source)) => return Box::pin(self.activate(&record, source, from, true)).await,
                 Err(Obstacle::Unavailable) if self.follows_home(&record, from) => {}
+                Err(Obstacle::PendingTransaction) => {
+                    self.check_may_be_inexact(trigger, Obstacle::PendingTransaction)?;
+                    // The transaction could otherwise commit its output before `from` learns of the takeover.
+                    Box::pin(abort_transactions_of_group(self.manager, record.shard.origin, &self.id))
+                        .await?;
+                    if let Ok((record, source)) = Box::pin(self.request_handover(&record, from)).await {
+                        return Box::pin(self.activate(&record, source, from, true)).await;
+                    }
+                }
                 Err(obstacle) => self.check_may_be_inexact(trigger, obstacle)?,
             }
         }

@@ -287,6 +287,14 @@ impl StreamHome {
         self.offset_before_holes(partition, span.stream_offset(position(&span)))
     }
 
+    /// Returns a lower bound for a partition's start, given each lane's start. Frozen events are interleaved, so the deleted
+    /// ones of all lanes count.
+    pub fn min_start_offset(&self, partition: Partition, start: impl Fn(Origin) -> Offset) -> Offset {
+        let deleted =
+            self.frozen_segments().map(|segment| start(segment.origin).min(segment.end_offset(partition)).0);
+        Offset(deleted.sum()).max(self.first_unread_offset(partition, |span| start(span.origin)))
+    }
+
     /// Returns the lowest stream offset from which a reader receives the same events as from `stream_offset`.
     ///
     /// Positions are reported in this form. A partition therefore never ends with a hole, which a Kafka consumer that
@@ -516,6 +524,8 @@ mod tests {
         assert_eq!([0, 1, 2].map(|term| home.end_of_term(P0, term)), [None, Some(Offset(8)), None]);
         assert_eq!(home.longest_prefix(&cursor(1, 2)), cursor(1, 2));
         assert_eq!(home.longest_prefix(&cursor(1, 5)), cursor(1, 3));
+        let start = |trim: Cursor| home.min_start_offset(P0, |origin| trim.next(origin, P0)).0;
+        assert_eq!([cursor(1, 2), cursor(4, 3), cursor(5, 4)].map(start), [3, 7, 9]);
     }
 
     #[test]

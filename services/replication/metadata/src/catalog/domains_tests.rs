@@ -8,7 +8,7 @@ use meridian_wire::v1;
 use super::homes_tests::{apply, catalog_with};
 use crate::catalog::{
     Catalog, CatalogChange, CommandOutcome, CutOutcome, DomainChange, FailoverDomain, HomeChange,
-    RegionRemovalStep, StreamSettings, UpdateStream,
+    RegionRemovalStep, StreamSettings, UpdateStream, may_have_late_events,
 };
 
 const US: Origin = Origin::first(RegionId(1));

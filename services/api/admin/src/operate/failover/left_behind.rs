@@ -116,6 +116,8 @@ pub(super) async fn dependent_streams(
             && catalog.domain_of(stream).is_none()
             && let Some(cut) = planned_cut(home, from)
             && !catalog.origin_has_ended(cut.origin)
+            // Other regions report a stream's offsets only to the regions that store it.
+            && catalog.stream(stream).is_some_and(|row| !admin.reads().shards_of_stream(row).is_empty())
         {
             checks.push(async move {
                 while !Box::pin(is_stable_in(admin, to, stream, cut)).await {

@@ -287,9 +287,9 @@ impl StreamHome {
         self.offset_before_holes(partition, span.stream_offset(position(&span)))
     }
 
-    /// Returns a lower bound for a partition's start, given each lane's start. Frozen events are interleaved, so the deleted
-    /// ones of all lanes count.
-    pub fn min_start_offset(&self, partition: Partition, start: impl Fn(Origin) -> Offset) -> Offset {
+    /// Returns a partition's start offset, given each lane's start. Frozen events are interleaved, so the deleted ones of
+    /// all lanes count. That is exact if they are a prefix of the order.
+    pub fn start_after_trim(&self, partition: Partition, start: impl Fn(Origin) -> Offset) -> Offset {
         let deleted =
             self.frozen_segments().map(|segment| start(segment.origin).min(segment.end_offset(partition)).0);
         Offset(deleted.sum()).max(self.first_unread_offset(partition, |span| start(span.origin)))
@@ -524,7 +524,7 @@ mod tests {
         assert_eq!([0, 1, 2].map(|term| home.end_of_term(P0, term)), [None, Some(Offset(8)), None]);
         assert_eq!(home.longest_prefix(&cursor(1, 2)), cursor(1, 2));
         assert_eq!(home.longest_prefix(&cursor(1, 5)), cursor(1, 3));
-        let start = |trim: Cursor| home.min_start_offset(P0, |origin| trim.next(origin, P0)).0;
+        let start = |trim: Cursor| home.start_after_trim(P0, |origin| trim.next(origin, P0)).0;
         assert_eq!([cursor(1, 2), cursor(4, 3), cursor(5, 4)].map(start), [3, 7, 9]);
     }
 

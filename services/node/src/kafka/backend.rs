@@ -271,7 +271,7 @@ impl Caller for AuthenticatedNodeBackend {
         let trimmed_before =
             |origin| catalog.trimmed_before_offset(Lane { stream: stream.id, partition, origin });
         let log_start_offset = match &stream.home {
-            Some(home) => home.min_start_offset(partition, trimmed_before),
+            Some(home) => home.start_after_trim(partition, trimmed_before),
             None => trimmed_before(shard_host.local_origin()),
         };
         Ok(PublishResult { base_offset, log_start_offset })

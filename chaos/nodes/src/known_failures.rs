@@ -19,13 +19,13 @@ struct KnownFailure {
 /// `--survive region` excludes these, unless the plan switches it off.
 const FAILOVER: &[KnownFailure] = &[
     KnownFailure {
-        name: "a retry across a forced move is delivered twice if it was rebatched or deleted",
+        name: "a retry across a forced move is delivered twice if it was rebatched",
         invariants: &[RetriesAreStoredOnce],
         trigger: |plan, failure| {
             failure.follows(ForcedMove)
                 && (plan.survives || matches!(failure.workload, Some((_, Home))))
                 && failure.violation.detail.contains("across a move")
-                && (plan.has(AddPartitions) || failure.violation.detail.contains("a copy may be deleted"))
+                && plan.has(AddPartitions)
         },
     },
     KnownFailure {

@@ -69,6 +69,13 @@ impl PartitionBarrier {
         Self { hlc: Hlc::ZERO, ends: vec![Offset::ZERO; partition_count as usize] }
     }
 
+    /// Returns a shard's seal. `recovered_hlc` covers the shard's events from before its region's restore.
+    pub fn seal(ends: Vec<Offset>, last_hlc: Hlc, recovered_hlc: Option<Hlc>) -> Self {
+        // A shard without events must not pass on its clock.
+        let own_hlc = ends.iter().any(|end| *end > Offset::ZERO).then_some(last_hlc);
+        Self { hlc: own_hlc.max(recovered_hlc).unwrap_or(Hlc::ZERO), ends }
+    }
+
     /// Returns the partition count after the barrier.
     pub fn partition_count(&self) -> u32 {
         self.ends.len() as u32
@@ -86,10 +93,7 @@ impl PartitionBarrier {
 
     /// Extends the barrier to the lanes of another shard.
     pub fn add_seal(&mut self, seal: &Self) {
-        // A shard without events must not pass on its clock.
-        if seal.lane_ends().next().is_some() {
-            self.hlc = self.hlc.max(seal.hlc);
-        }
+        self.hlc = self.hlc.max(seal.hlc);
         self.ends.iter_mut().zip(&seal.ends).for_each(|(end, sealed)| *end = (*end).max(*sealed));
     }
 
@@ -131,7 +135,7 @@ mod tests {
 
     #[test]
     fn combines_stored_seals() {
-        let seal = |hlc, ends: [u64; 3]| PartitionBarrier { hlc: Hlc(hlc), ends: ends.map(Offset).to_vec() };
+        let seal = |hlc, ends: [u64; 3]| PartitionBarrier::seal(ends.map(Offset).to_vec(), Hlc(hlc), None);
         let mut barrier = PartitionBarrier::empty(3);
         for part in [seal(7, [4, 0, 0]), seal(5, [0, 2, 0]), seal(99, [0, 0, 0])] {
             let mut row = part.to_row(BarrierRowKind::Seal, StreamId(6));
@@ -140,7 +144,9 @@ mod tests {
             row.value.truncate(row.value.len() - 1);
             assert_eq!(PartitionBarrier::from_row(&row), None);
         }
-        assert_eq!(barrier, seal(7, [4, 2, 0]));
+        assert_eq!((barrier.hlc, &barrier), (Hlc(7), &seal(7, [4, 2, 0])));
+        barrier.add_seal(&PartitionBarrier::seal(vec![Offset::ZERO; 3], Hlc(99), Some(Hlc(8))));
+        assert_eq!(barrier.hlc, Hlc(8), "events from before a restore precede the barrier");
         assert_eq!(parse_barrier_key(&[0; 13]), None);
     }
 }

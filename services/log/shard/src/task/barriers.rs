@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use meridian_batch::{BatchLimits, decode_batch};
 use meridian_storage::StateRow;
+use meridian_storage::index::{Index, IndexError};
 use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier, parse_barrier_key};
 use meridian_types::home::StreamHome;
-use meridian_types::{Lane, LeaderEpoch, Offset, Partition, StreamId, TenantId, Timestamp};
+use meridian_types::{
+    Hlc, Incarnation, Lane, LeaderEpoch, Offset, Origin, Partition, ShardId, StreamId, TenantId, Timestamp,
+};
 use tokio::sync::oneshot;
 
 use super::ShardTaskState;
@@ -25,6 +28,8 @@ use crate::{
 #[derive(Default)]
 pub(super) struct LeaderBarriers {
     epoch: Option<LeaderEpoch>,
+    /// See [`last_recovered_hlc`].
+    recovered_hlc: Option<Hlc>,
     /// The stream and partition count of every seal.
     seals: BTreeSet<(StreamId, u32)>,
     /// The partition count of each stream's last barrier. Loaded on demand.
@@ -43,7 +48,22 @@ pub(super) struct PossibleRetry {
     batch: Bytes,
 }
 
+/// Returns the highest HLC in the shard's past incarnations, which a leader recovers before it receives publishes.
+fn last_recovered_hlc(index: &Index, shard: ShardId) -> Result<Option<Hlc>, IndexError> {
+    let mut hlc: Option<Hlc> = None;
+    for incarnation in (1..shard.origin.incarnation.0).map(Incarnation) {
+        let past = ShardId { origin: Origin { incarnation, ..shard.origin }, ..shard };
+        hlc = hlc.max(index.last_applied_frame(past)?.map(|frame| frame.hlc));
+    }
+    Ok(hlc)
+}
+
 impl LeaderBarriers {
+    /// Returns the time for a new batch, which follows the recovered events even if the clock is behind them.
+    pub(super) fn publish_time(&self, now: Timestamp) -> Timestamp {
+        self.recovered_hlc.map_or(now, |hlc| now.max(Timestamp(hlc.time().0 + 1)))
+    }
+
     fn sealed_count(&self, stream: StreamId) -> u32 {
         self.seals.range((stream, 0)..=(stream, u32::MAX)).next_back().map_or(0, |(_, count)| *count)
     }
@@ -61,6 +81,10 @@ impl ShardTaskState {
             let mut fenced_revisions = BTreeMap::new();
             fenced_revisions.extend(self.stored_barrier_keys(&[BarrierRowKind::MoveFence as u8]));
             self.barriers = LeaderBarriers { epoch, seals, fenced_revisions, ..LeaderBarriers::default() };
+            match last_recovered_hlc(&self.task.index, self.task.shard) {
+                Ok(hlc) => self.barriers.recovered_hlc = hlc,
+                Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
+            }
         }
         true
     }
@@ -136,7 +160,7 @@ impl ShardTaskState {
         {
             let replica = &self.task.replica;
             let ends = (0..partition_count).map(|no| replica.next_offset(stream, Partition(no))).collect();
-            let seal = PartitionBarrier { hlc: replica.last_hlc(), ends };
+            let seal = PartitionBarrier::seal(ends, replica.last_hlc(), self.barriers.recovered_hlc);
             self.append_row(seal.to_row(BarrierRowKind::Seal, stream), Timestamp(0));
         }
     }
@@ -204,5 +228,32 @@ impl ShardTaskState {
         let rows =
             StoreStateRowsRequest { request_id, tenant: TenantId(0), payload: StateRow::encode_all(&[row]) };
         self.step_at(ReplicaInput::StoreStateRows(rows), self.task.clock.now().max(earliest_time));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use meridian_storage::index::MemoryKeyValueStore;
+    use meridian_storage::{ChainHash, Frame, FrameHeader, FrameLocation};
+
+    use super::*;
+    use crate::frame_index_update;
+    use crate::tests_support::{TEST_SHARD, tick_frame};
+
+    #[test]
+    fn restored_shard_publishes_after_its_recovered_events() {
+        let index = Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap();
+        let header = FrameHeader { hlc: Hlc::at(Timestamp(50)), ..tick_frame(1).header };
+        let frame = Frame::build(header, ChainHash::GENESIS, Bytes::new());
+        let location = FrameLocation { file_number: 0, byte_offset: 4096, len: 100 };
+        index.apply(TEST_SHARD, &[frame_index_update(&frame, location)]).unwrap();
+        for (incarnation, now, expected) in [(1, 10, 10), (2, 10, 51), (3, 10, 51), (2, 60, 60)] {
+            let origin = Origin { incarnation: Incarnation(incarnation), ..TEST_SHARD.origin };
+            let recovered_hlc = last_recovered_hlc(&index, ShardId { origin, ..TEST_SHARD }).unwrap();
+            let barriers = LeaderBarriers { recovered_hlc, ..LeaderBarriers::default() };
+            assert_eq!(barriers.publish_time(Timestamp(now)), Timestamp(expected));
+        }
     }
 }

@@ -227,10 +227,11 @@ impl ShardTaskState {
                 || is_marker(&publish.batch)
         };
         if placement.accepts_events(shard) || (is_internal() && placement.accepts_internal_writes(shard)) {
-            self.step(match home_revision {
+            let input = match home_revision {
                 0 => ReplicaInput::Publish(publish),
                 revision => ReplicaInput::PublishAtHomeRevision(publish, revision),
-            });
+            };
+            self.step_at(input, self.barriers.publish_time(self.task.clock.now()));
             if let Some(retry) = possible_retry {
                 self.append_retry_row(retry);
             }

@@ -62,13 +62,6 @@ impl StateRowUpdates {
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
         let Self { mut rows, mut overwritten_bytes_by_seq, purge_through_seq } = self;
         if purge_through_seq > Seq::ZERO {
-            rows.retain(|key, (seq, value)| {
-                let is_retained = *seq > purge_through_seq || is_live_barrier(key, value);
-                if !is_retained {
-                    *overwritten_bytes_by_seq.entry(*seq).or_default() += (key.len() + value.len()) as u64;
-                }
-                is_retained
-            });
             purge_state_rows(
                 kv,
                 shard,
@@ -76,6 +69,13 @@ impl StateRowUpdates {
                 &rows,
                 (&mut overwritten_bytes_by_seq, &mut *batch),
             )?;
+            rows.retain(|key, (seq, value)| {
+                let is_retained = *seq > purge_through_seq || is_live_barrier(key, value);
+                if !is_retained {
+                    *overwritten_bytes_by_seq.entry(*seq).or_default() += (key.len() + value.len()) as u64;
+                }
+                is_retained
+            });
         }
         for (key, (seq, value)) in rows {
             let full_key = state_row_key(shard, &key);
@@ -108,8 +108,8 @@ fn is_live_barrier(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(&[BarrierRowKind::Barrier as u8]) && !value.is_empty()
 }
 
-/// Deletes the state rows that were last written at or before `through_seq`, except for partition barriers and the rows
-/// whose keys are in `new_rows`.
+/// Deletes the state rows that were last written at or before `through_seq`, except for partition barriers. A key's last
+/// write may be in `new_rows`.
 fn purge_state_rows(
     kv: &dyn KeyValueStore,
     shard: ShardId,
@@ -123,7 +123,8 @@ fn purge_state_rows(
         let stored_entries = kv.scan(Family::Cursors, &range, ScanDirection::Forward, ROWS_PER_PURGE_SCAN)?;
         for (full_key, value) in &stored_entries {
             let ((seq, value), key) = (split_seq_and_value(full_key, value)?, &full_key[prefix.len()..]);
-            if seq <= through_seq && !new_rows.contains_key(key) && !is_live_barrier(key, value) {
+            let (last_seq, last_value) = new_rows.get(key).map_or((seq, value), |new| (new.0, &new.1[..]));
+            if last_seq <= through_seq && !is_live_barrier(key, last_value) {
                 *overwritten.entry(seq).or_default() += (key.len() + value.len()) as u64;
                 batch.delete(Family::Cursors, full_key.clone());
             }

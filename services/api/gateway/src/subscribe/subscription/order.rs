@@ -100,7 +100,10 @@ impl Subscription {
         let Some(row) = catalog.homes().get(self.stream).and_then(|_| catalog.stream(self.stream)) else {
             return Ok(());
         };
-        state.reader.is_lockstep = !row.past_partition_counts.is_empty();
+        // While ranges are loaded, the flag records how they were loaded.
+        if state.reader.loaded_ranges.is_empty() {
+            state.reader.is_lockstep = !row.past_partition_counts.is_empty();
+        }
         if state.reload_order(&self.gateway, self.stream) {
             self.restart_merge();
             self.update_lanes(row);

@@ -287,12 +287,14 @@ impl StreamHome {
         self.offset_before_holes(partition, span.stream_offset(position(&span)))
     }
 
-    /// Returns a partition's start offset, given each lane's start. Frozen events are interleaved, so the deleted ones of
-    /// all lanes count. That is exact if they are a prefix of the order.
+    /// Returns a partition's start offset, given each lane's start. While frozen events remain, this is a lower bound:
+    /// a trim need not be a prefix of their order, so only a lane's own deleted events are sure to precede its start.
     pub fn start_after_trim(&self, partition: Partition, start: impl Fn(Origin) -> Offset) -> Offset {
-        let deleted =
-            self.frozen_segments().map(|segment| start(segment.origin).min(segment.end_offset(partition)).0);
-        Offset(deleted.sum()).max(self.first_unread_offset(partition, |span| start(span.origin)))
+        self.frozen_segments()
+            .filter(|segment| start(segment.origin) < segment.end_offset(partition))
+            .map(|segment| start(segment.origin))
+            .min()
+            .unwrap_or_else(|| self.first_unread_offset(partition, |span| start(span.origin)))
     }
 
     /// Returns the lowest stream offset from which a reader receives the same events as from `stream_offset`.
@@ -525,7 +527,9 @@ mod tests {
         assert_eq!(home.longest_prefix(&cursor(1, 2)), cursor(1, 2));
         assert_eq!(home.longest_prefix(&cursor(1, 5)), cursor(1, 3));
         let start = |trim: Cursor| home.start_after_trim(P0, |origin| trim.next(origin, P0)).0;
-        assert_eq!([cursor(1, 2), cursor(4, 3), cursor(5, 4)].map(start), [3, 7, 9]);
+        assert_eq!([cursor(1, 2), cursor(4, 3), cursor(5, 4)].map(start), [1, 7, 9]);
+        // Either lane may have the partition's first event.
+        assert_eq!([cursor(4, 0), cursor(0, 3)].map(start), [0, 0]);
     }
 
     #[test]

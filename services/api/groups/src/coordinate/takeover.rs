@@ -242,8 +242,11 @@ impl GroupRequestContext<'_> {
                     // The transaction could otherwise commit its output before `from` learns of the takeover.
                     Box::pin(abort_transactions_of_group(self.manager, record.shard.origin, &self.id))
                         .await?;
-                    if let Ok((record, source)) = Box::pin(self.request_handover(&record, from)).await {
-                        return Box::pin(self.activate(&record, source, from, true)).await;
+                    match Box::pin(self.request_handover(&record, from)).await {
+                        Ok((record, source)) => {
+                            return Box::pin(self.activate(&record, source, from, true)).await;
+                        }
+                        Err(obstacle) => self.check_may_be_inexact(trigger, obstacle)?,
                     }
                 }
                 Err(obstacle) => self.check_may_be_inexact(trigger, obstacle)?,

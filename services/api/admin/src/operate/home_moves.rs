@@ -2,8 +2,8 @@
 
 use meridian_gateway::catalog_changes::DEFAULT_NODE_CONFIRMATION_TIMEOUT;
 use meridian_metadata::catalog::{
-    CatalogChange, CommandOutcome, FailoverChange, HomeChange, RegionRow, check_home_region,
-    check_stream_moves_alone, require_stream_home,
+    Catalog, CatalogChange, CommandOutcome, FailoverChange, HomeChange, RegionRow, StreamRow,
+    check_home_region, check_stream_moves_alone, require_stream_home,
 };
 use meridian_types::home::Move;
 use meridian_types::{RegionId, StreamId};
@@ -45,6 +45,25 @@ async fn wait_for_new_home(admin: &Admin, home: RegionId) {
     Box::pin(admin.catalog().wait_for_propagation(entry_count, nodes, deadline.into_std())).await;
 }
 
+/// Checks that the caller may manage every stream that a forced move of `stream` takes along.
+fn check_may_move_coupled_streams(
+    catalog: &Catalog,
+    stream: &StreamRow,
+    tenant_name: &str,
+    may_manage: impl Fn(&StreamRow) -> bool,
+) -> Result<(), ApiError> {
+    let coupled = catalog.homes().coupled_streams(&[stream.id].into());
+    if coupled.into_iter().filter_map(|id| catalog.stream(id)).all(|row| may_manage(row.as_ref())) {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot force the move of stream {}: it shares transactions with streams that you may not manage, and they \
+         must move with it. Omit --force, or ask for the permission manage-streams on tenant {tenant_name}",
+        stream.name
+    );
+    Err(ApiError::new(Reason::PermissionDenied, message))
+}
+
 /// Implements MoveHome.
 pub(super) async fn move_home(
     admin: &Admin,
@@ -71,17 +90,10 @@ pub(super) async fn move_home(
     {
         check_stream_moves_alone(&catalog, &stream)?;
         if request.force {
-            let coupled = catalog.homes().coupled_streams(&[stream.id].into());
-            let mut rows = coupled.into_iter().filter_map(|id| catalog.stream(id));
             // `can_see_stream` checks the permission of this call.
-            if rows.any(|row| !admin.gateway().can_see_stream(&principal.tenant_name, &row.name)) {
-                let message = format!(
-                    "cannot force the move of stream {}: it shares transactions with streams that you may not manage, \
-                     and they must move with it. Omit --force, or ask for the permission manage-streams on tenant {}",
-                    stream.name, principal.tenant_name
-                );
-                return Err(ApiError::new(Reason::PermissionDenied, message));
-            }
+            check_may_move_coupled_streams(&catalog, &stream, principal.tenant_name.as_str(), |row| {
+                admin.gateway().can_see_stream(&principal.tenant_name, &row.name)
+            })?;
         }
         check_target_reachable(admin, target).await?;
         if !request.force && !home.is_ordered() && !is_region_reachable(admin, home.origin.region).await {
@@ -107,4 +119,58 @@ pub(super) async fn move_home(
     }
     let stream = stream_to_wire(&admin.catalog().state(), principal.tenant_name.as_str(), &stream);
     Ok(v1::MoveHomeResponse { stream: Some(stream), changed })
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_metadata::catalog::{BootstrapCluster, Command, MAX_FEATURE_LEVEL, NodeRow};
+    use meridian_types::{NodeId, RegionName, TenantId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn forced_move_needs_permission_for_the_coupled_streams() {
+        let mut catalog = Catalog::default();
+        let mut apply = |change: CatalogChange| catalog.apply(Command::new(Timestamp(1), change)).unwrap();
+        apply(CatalogChange::BootstrapCluster(BootstrapCluster {
+            cluster: "00000000-0000-0000-0000-0000000000c1".parse().unwrap(),
+            feature_level: MAX_FEATURE_LEVEL,
+            regions: vec![RegionRow::at_first_incarnation(RegionId(1), RegionName::new("us").unwrap(), 16)],
+            founders: vec![NodeRow {
+                id: NodeId(1),
+                region: RegionId(1),
+                disk: "00000000-0000-0000-0000-0000000000d1".parse().unwrap(),
+                peer_address: "http://n1:1".to_owned(),
+                client_address: "http://n1:2".to_owned(),
+                max_feature_level: MAX_FEATURE_LEVEL,
+                added_after_bootstrap: false,
+                replaced_node: None,
+            }],
+        }));
+        let [debits, credits, audit] = ["debits", "credits", "audit"].map(|name| {
+            let home = Some(v1::HomeSettings { region: "us".to_owned(), ..Default::default() });
+            let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
+            let create = v1::CatalogCreateHomeStream {
+                tenant_id: TenantId::DEFAULT.0,
+                name: name.to_owned(),
+                settings,
+            };
+            match apply(CatalogChange::from_home_change(HomeChange::CreateStream(create))) {
+                CommandOutcome::StreamCreated { stream, .. } => stream.id,
+                other => panic!("{other:?}"),
+            }
+        });
+        let coupled = v1::CatalogCoupleStreams { stream_ids: vec![debits.0, credits.0] };
+        apply(CatalogChange::from_home_change(HomeChange::CoupleStreams(coupled)));
+
+        let refusal = |moved: StreamId, denied: StreamId| {
+            let stream = catalog.stream(moved).unwrap();
+            check_may_move_coupled_streams(&catalog, stream, "default", |row| row.id != denied).err()
+        };
+        assert!(refusal(debits, audit).is_none());
+        assert!(refusal(audit, credits).is_none());
+        let error = refusal(debits, credits).unwrap();
+        assert_eq!(error.reason, Reason::PermissionDenied);
+        assert!(!error.message.contains("credits"), "the caller may not see that stream");
+    }
 }

@@ -43,7 +43,7 @@ pub fn fingerprint(records: BatchRecordIter) -> u64 {
 }
 
 /// Whether an origin that was replaced by force has not been the home since.
-pub(crate) fn expects_late_events(home: &StreamHome) -> bool {
+pub fn expects_late_events(home: &StreamHome) -> bool {
     home.segments.iter().enumerate().any(|(index, cut)| {
         cut.kind == SegmentKind::Forced
             && cut.origin != home.origin
@@ -73,11 +73,33 @@ pub fn parse_retry_row(row: &StateRow) -> Option<(Offset, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use meridian_batch::{
+        BatchBuilder, BatchLimits, Codec, Event, Header, IdempotentProducer, ProducerSequence, decode_batch,
+    };
     use meridian_storage::partition_barrier::parse_barrier_key;
     use meridian_types::home::Move;
-    use meridian_types::{Cursor, Origin, Partition, RegionId, StreamId, Timestamp};
+    use meridian_types::{
+        Cursor, Origin, Partition, ProducerEpoch, ProducerId, RegionId, StreamId, Timestamp,
+    };
 
     use super::*;
+
+    #[test]
+    fn fingerprint_matches_golden_value() {
+        let base_sequence = ProducerSequence::ZERO.plus(3);
+        let producer = IdempotentProducer { id: ProducerId(7), epoch: ProducerEpoch(1), base_sequence };
+        for timestamp in [Timestamp(1), Timestamp(2)] {
+            let empty = Event { timestamp, ..Event::default() };
+            let mut event = Event { key: Some(Bytes::from("k")), value: Some(Bytes::new()), ..empty.clone() };
+            event.headers.push(Header { key: "h".to_owned(), value: None });
+            let mut builder = BatchBuilder::new(Codec::None).with_producer(producer);
+            builder.push(&event).unwrap();
+            builder.push(&empty).unwrap();
+            let records = decode_batch(builder.build().unwrap(), &BatchLimits::FOR_STORED_BATCHES).unwrap();
+            assert_eq!(fingerprint(records), 0xd52d_6cd2_c227_8b2f);
+        }
+    }
 
     #[test]
     fn compaction_finds_the_stream_of_a_row() {

@@ -8,6 +8,7 @@ use meridian_wire::v1::home_segment::Kind;
 use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 
+use crate::add_partitions::increase_partitions;
 use crate::link_controls::{pause, resume};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
@@ -28,6 +29,15 @@ async fn wait_for_segment(nodes: &[TestNode], kind: Option<Kind>) {
 
 /// Publishes `late` in us, forces the home to eu, and publishes `new` there. Returns once the late events are appended.
 async fn fail_over(policy: v1::CleanupPolicy, late: Vec<bytes::Bytes>, new: bytes::Bytes) -> Vec<TestNode> {
+    let nodes = Box::pin(force_move(policy, late)).await;
+    assert!(!nodes[1].publish_batch(batch_request(STREAM, 0, new)).await.unwrap().duplicate);
+    resume(&nodes[1]).await;
+    wait_for_segment(&nodes, Some(Kind::Late)).await;
+    nodes
+}
+
+/// Publishes `late` in us, and forces the home to eu. Leaves eu's mirroring paused.
+async fn force_move(policy: v1::CleanupPolicy, late: Vec<bytes::Bytes>) -> Vec<TestNode> {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (us, eu) = (&nodes[0], &nodes[1]);
     let home = Some(v1::HomeSettings { region: "us".into(), ..Default::default() });
@@ -45,9 +55,6 @@ async fn fail_over(policy: v1::CleanupPolicy, late: Vec<bytes::Bytes>, new: byte
     }
     let request = v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() };
     eu.topology().move_home(request).await.unwrap();
-    assert!(!eu.publish_batch(batch_request(STREAM, 0, new)).await.unwrap().duplicate);
-    resume(eu).await;
-    wait_for_segment(&nodes, Some(Kind::Late)).await;
     nodes
 }
 
@@ -148,6 +155,34 @@ async fn batch_that_was_retried_in_the_new_home_is_delivered_once() {
     for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, late, retried)).await {
         assert_values(node, false, &["retried", "next (late)"]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_batch_is_either_abandoned_or_acknowledged() {
+    simulate!();
+    let late = [batch_of(&["abandoned"], Some((7, 0, 0))), batch_of(&["rejected"], Some((8, 0, 0)))];
+    let nodes = Box::pin(force_move(v1::CleanupPolicy::Unspecified, late.to_vec())).await;
+    let eu = &nodes[1];
+    increase_partitions(eu, STREAM, 2).await;
+    let retry = |index: usize, abandon_term: u32| {
+        let request = batch_request(STREAM, 0, late[index].clone());
+        Box::pin(eu.publish_batch(v1::PublishBatchesRequest { partitions: 1, abandon_term, ..request }))
+    };
+    let is_final = |error: meridian_wire::ApiError| {
+        error.reason == meridian_wire::Reason::PartitionsChanged
+            && !error.metadata.contains_key("abandon_term")
+    };
+    for index in 0..2 {
+        assert_eq!(retry(index, 0).await.unwrap_err().metadata["abandon_term"], "2");
+    }
+    assert!(retry(0, 2).await.is_err_and(is_final));
+    resume(eu).await;
+    wait_for_segment(&nodes, Some(Kind::Late)).await;
+    for node in &nodes {
+        assert_values(node, false, &["rejected (late)"]).await;
+    }
+    assert!(retry(0, 2).await.is_err_and(is_final));
+    assert!(retry(1, 2).await.unwrap().duplicate);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -60,7 +60,7 @@ pub(crate) enum KeyStatus {
 /// Identifies the hidden events in a part of a late span.
 #[derive(Default)]
 pub(crate) struct LateFilter {
-    /// Fingerprints of the other homes' batches that may be retries.
+    /// Fingerprints of the other homes' batches that may be retries, and of abandoned batches.
     pub fingerprints: HashSet<u64>,
     pub first_offset: Offset,
     /// The status of each event's key, from `first_offset` on. Empty unless the topic is compacted.
@@ -68,7 +68,7 @@ pub(crate) struct LateFilter {
 }
 
 impl LateFilter {
-    /// Whether another copy of the batch precedes it in the stream's order.
+    /// Whether another copy of the batch precedes it in the stream's order, or its producer abandoned it.
     pub fn was_retried(&self, records: &BatchRecordIter) -> bool {
         !self.fingerprints.is_empty() && self.fingerprints.contains(&fingerprint(records.clone()))
     }
@@ -300,6 +300,11 @@ impl FilterScan {
         let _permit = permits.acquire().await;
         let FilterKey { lane, first_offset, is_compacted, .. } = self.key;
         let mut filter = LateFilter { first_offset, ..LateFilter::default() };
+        for (partition, hash) in self.reads.catalog().state().homes().abandoned_batches(lane.stream) {
+            if partition == lane.partition {
+                filter.fingerprints.insert(hash);
+            }
+        }
         for span in spans_since_cut(&self.home, lane.partition, &self.late_span) {
             let head_end = span.lane_start.plus(RETRY_SEARCH_OFFSETS).min(span.lane_end);
             let tail_start = Offset(span.lane_end.0.saturating_sub(RETRY_SEARCH_OFFSETS)).max(head_end);

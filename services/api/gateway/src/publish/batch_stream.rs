@@ -27,6 +27,7 @@ use tonic::Status;
 
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::{PUBLISH_RATE_LIMIT_KINDS, QuotaLimitKind};
+use crate::publish::abandon::reject_if_abandoned;
 use crate::publish::batch::{
     AckPolicy, BatchMemoryPermits, BatchSource, EnqueueError, QueuedBatch, ValidatedBatch,
     deadline_from_timeout, publish_error_to_api, queue_full_error,
@@ -131,6 +132,7 @@ async fn read_publish_requests(
             Err(status) => return responses.end_with_status(status),
         };
         let mut pending_response = PendingResponse::new(Arc::clone(gateway), permit, request.request_id);
+        let abandon_term = request.abandon_term;
         let checked_batch = validate_batch_request(
             gateway,
             request,
@@ -144,6 +146,7 @@ async fn read_publish_requests(
             .as_ref()
             .and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
         let is_in_domain = cached_stream.as_ref().is_some_and(|cached_stream| cached_stream.is_in_domain);
+        pending_response.home_term = cached_stream.as_ref().and_then(|cached_stream| cached_stream.home_term);
         let enqueue_result = match checked_batch {
             Err(error) if error.reason == Reason::QuotaExceeded => {
                 gateway.record_rejection(&error);
@@ -157,6 +160,10 @@ async fn read_publish_requests(
                     break error;
                 }
                 Err(EnqueueError::Rejected(error))
+            }
+            Ok(batch) if abandon_term > 0 => {
+                tokio::spawn(abandon_and_respond(pending_response, batch, abandon_term));
+                continue;
             }
             Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
             Ok(batch) => match burst.local_leader(gateway, &batch) {
@@ -364,6 +371,7 @@ struct CachedStream {
     /// catalog in memory.
     catalog: Weak<Catalog>,
     row: Arc<StreamRow>,
+    home_term: Option<(StreamId, u16)>,
     is_in_domain: bool,
 }
 
@@ -409,6 +417,7 @@ async fn validate_batch_request(
                 stream_ref,
                 catalog: Arc::downgrade(&state),
                 row: row.clone(),
+                home_term: gateway.catalog().state().homes().get(row.id).map(|home| (row.id, home.term)),
                 is_in_domain: gateway.catalog().state().domain_of(row.id).is_some(),
             });
             row
@@ -418,9 +427,11 @@ async fn validate_batch_request(
         message = throttle_received_batch(gateway, row.tenant, message).await?;
     }
     *partitions = row.settings.partitions;
-    let partitioning = (request.partitions > 0).then(|| KeyPartitioning {
+    // A count of 0 is always outdated, so a request to abandon a batch never stores it.
+    let assumed_partitions = if request.abandon_term > 0 { 0 } else { request.partitions };
+    let partitioning = (request.partitions > 0 || request.abandon_term > 0).then(|| KeyPartitioning {
         current_partitions: *partitions,
-        ..KeyPartitioning::new(request.partitions)
+        ..KeyPartitioning::new(assumed_partitions)
     });
     if partitioning.is_some() {
         let increases = gateway.partition_increases();
@@ -448,6 +459,17 @@ async fn validate_batch_request(
 fn copy_batch_to_free_message(batch: Bytes, message_bytes: u64) -> Bytes {
     let fills_message = message_bytes <= batch.len() as u64 + MAX_REQUEST_OVERHEAD_BYTES;
     if fills_message { batch } else { Bytes::copy_from_slice(&batch) }
+}
+
+/// Abandons a batch. If it is too late for that, asks the shard whether the batch has arrived in the meantime.
+async fn abandon_and_respond(mut pending: PendingResponse, batch: ValidatedBatch, term: u32) {
+    let result = reject_if_abandoned(&pending.gateway, &batch.publish_request, term).await;
+    if let Err(error) = result {
+        pending.home_term = None;
+        return pending.send(Err(error));
+    }
+    let enqueued = pending.gateway.enqueue_batch(batch).await;
+    finish_publish_and_respond(pending, enqueued).await;
 }
 
 async fn finish_publish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBatch, ApiError>) {

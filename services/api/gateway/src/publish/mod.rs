@@ -2,6 +2,7 @@
 //!
 //! A batch is never acknowledged before its shard has acknowledged it.
 
+mod abandon;
 pub mod batch;
 pub(crate) mod batch_stream;
 mod confirm;

@@ -12,13 +12,15 @@ use std::time::Duration;
 
 use meridian_mirror::DurabilityWaiter;
 use meridian_shard::{PublishAck, PublishError, PublishRejection, PublishReply};
-use meridian_wire::{ApiError, v1};
+use meridian_types::StreamId;
+use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::gateway::Gateway;
 use crate::gateway::usage_counters::PendingBatchUsage;
+use crate::publish::abandon::must_abandon_batches;
 use crate::publish::batch::{BatchMemoryPermits, deadline_exceeded_error, publish_error_to_api};
 use crate::publish::confirm::{confirm_reply, must_confirm_reply};
 use crate::publish::durability::FramePosition;
@@ -39,6 +41,8 @@ pub(crate) struct PendingResponse {
     request_id: u64,
     /// The stream's partition count, or 0 if unknown.
     pub partition_count: u32,
+    /// For a home stream, its term before the batch was queued. A rejection covers the late events of earlier terms.
+    pub home_term: Option<(StreamId, u16)>,
     /// Set once the batch is stored locally and is waiting for other regions.
     stored_batch: Option<Box<StoredBatch>>,
 }
@@ -55,7 +59,7 @@ impl PendingResponse {
         permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
         request_id: u64,
     ) -> Self {
-        Self { gateway, permit, request_id, partition_count: 0, stored_batch: None }
+        Self { gateway, permit, request_id, partition_count: 0, home_term: None, stored_batch: None }
     }
 
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
@@ -66,7 +70,13 @@ impl PendingResponse {
         );
         let result = match result {
             Ok(published) => BatchOutcome::Published(published),
-            Err(error) => {
+            Err(mut error) => {
+                if error.reason == Reason::PartitionsChanged
+                    && let Some((stream, term)) = self.home_term
+                    && must_abandon_batches(&self.gateway.catalog().state(), stream)
+                {
+                    error = error.with("abandon_term", term);
+                }
                 self.gateway.record_rejection(&error);
                 BatchOutcome::Error(error.into())
             }

@@ -61,7 +61,12 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::Homes(command)
             if matches!(
                 command.change,
-                Some(HomeChange::MoveTogether(_) | HomeChange::CoupleStreams(_) | HomeChange::Domain(_))
+                Some(
+                    HomeChange::MoveTogether(_)
+                        | HomeChange::CoupleStreams(_)
+                        | HomeChange::AbandonBatch(_)
+                        | HomeChange::Domain(_)
+                )
             ) =>
         {
             FeatureLevel::V0_4

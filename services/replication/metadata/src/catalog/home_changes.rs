@@ -184,6 +184,7 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             }
             changed
         }
+        Some(HomeChange::AbandonBatch(batch)) => catalog.homes.abandon_batch(batch),
         Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
         Some(HomeChange::EndMove(end)) if catalog.domain_of(StreamId(end.stream_id)).is_some() => false,
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use meridian_types::home::{Move, Segment, SegmentKind, StreamHome};
-use meridian_types::{Lane, Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
+use meridian_types::{Lane, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind as WireKind;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
@@ -14,6 +14,9 @@ use super::cut_lanes::CutLanes;
 use super::domains::{FailoverDomain, origin_from_wire};
 use super::error::{CatalogError, malformed_error};
 use super::fields::field_to_u16;
+
+/// Limits what a stream's publishers can add to the catalog.
+const MAX_ABANDONED_BATCHES_PER_STREAM: usize = 10_000;
 
 /// The state of all home streams and ordered streams, and the tenants' default settings for Kafka clients.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,6 +34,8 @@ pub struct StreamHomes {
     pub(super) domains: RedBlackTreeMapSync<TenantId, Arc<FailoverDomain>>,
     pub(super) domain_revision: u64,
     pub(super) cut_lanes: CutLanes,
+    /// The partition and fingerprint of each batch whose late copy is hidden.
+    abandoned_batches: RedBlackTreeMapSync<StreamId, RedBlackTreeSetSync<(Partition, u64)>>,
 }
 
 // The messages contain no floating-point numbers.
@@ -100,7 +105,33 @@ impl StreamHomes {
         self.frozen_orders.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);
         self.quarantined_terms.remove_mut(&stream);
+        self.abandoned_batches.remove_mut(&stream);
         self.cut_lanes.remove_lanes(|_, lane| lane.stream == stream);
+    }
+
+    /// Iterates over the partitions and fingerprints of the batches that a stream's producers have abandoned.
+    pub fn abandoned_batches(&self, stream: StreamId) -> impl Iterator<Item = (Partition, u64)> {
+        self.abandoned_batches.get(&stream).into_iter().flatten().copied()
+    }
+
+    /// Whether the stream is below its limit of abandoned batches.
+    pub fn can_abandon_batches(&self, stream: StreamId) -> bool {
+        self.abandoned_batches
+            .get(&stream)
+            .is_none_or(|batches| batches.size() < MAX_ABANDONED_BATCHES_PER_STREAM)
+    }
+
+    /// Returns whether the batch is abandoned now. After its term that is too late, because readers may have received it.
+    pub(super) fn abandon_batch(&mut self, command: v1::CatalogAbandonBatch) -> bool {
+        let stream = StreamId(command.stream_id);
+        let batch = (Partition(command.partition), command.fingerprint);
+        let batches = self.abandoned_batches.get(&stream).cloned().unwrap_or_default();
+        let is_accepted = self.can_abandon_batches(stream)
+            && self.get(stream).is_some_and(|home| u32::from(home.term) == command.term);
+        if is_accepted {
+            self.abandoned_batches.insert_mut(stream, batches.insert(batch));
+        }
+        is_accepted || batches.contains(&batch)
     }
 
     /// The transactions that were open at the cuts of failover domains.
@@ -199,6 +230,11 @@ impl StreamHomes {
             if let Some(frozen) = &home.frozen_order {
                 homes.frozen_orders.insert_mut(StreamId(home.stream_id), Arc::new(home_from_wire(frozen)?));
             }
+            if !home.abandoned_batches.is_empty() {
+                let batches =
+                    home.abandoned_batches.iter().map(|row| (Partition(row.partition), row.fingerprint));
+                homes.abandoned_batches.insert_mut(StreamId(home.stream_id), batches.collect());
+            }
             if home.converted {
                 homes.converted_streams.insert_mut(StreamId(home.stream_id));
             }
@@ -245,6 +281,10 @@ fn home_to_wire(stream: StreamId, home: &StreamHome, homes: &StreamHomes) -> v1:
             .frozen_orders
             .get(&stream)
             .map(|frozen| Box::new(home_to_wire(stream, frozen, &StreamHomes::default()))),
+        abandoned_batches: homes
+            .abandoned_batches(stream)
+            .map(|(Partition(partition), fingerprint)| v1::CatalogAbandonedBatch { partition, fingerprint })
+            .collect(),
         converted: homes.converted_streams.contains(&stream),
         voters: home.voters.iter().map(|voter| (*voter).into()).collect(),
     }

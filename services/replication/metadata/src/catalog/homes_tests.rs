@@ -141,6 +141,20 @@ fn only_a_forced_move_replaces_another_move() {
 }
 
 #[test]
+fn batch_is_abandoned_only_in_the_term_of_its_rejection() {
+    let mut catalog = catalog_with(2);
+    let stream = create(&mut catalog, "us", false, &[]).unwrap();
+    let batch =
+        |fingerprint| v1::CatalogAbandonBatch { stream_id: stream.0, term: 1, partition: 1, fingerprint };
+    assert!(catalog.homes.abandon_batch(batch(7)));
+    begin(&mut catalog, stream, EU, false).unwrap();
+    assert!(end(&mut catalog, stream, 1, Some(3)));
+    assert!(catalog.homes.abandon_batch(batch(7)), "a retry must get the same answer");
+    assert!(!catalog.homes.abandon_batch(batch(8)));
+    assert_eq!(catalog.homes.abandoned_batches(stream).collect::<Vec<_>>(), [(Partition(1), 7)]);
+}
+
+#[test]
 fn cancelled_move_keeps_the_home_and_its_term() {
     let mut catalog = catalog_with(2);
     let stream = create(&mut catalog, "us", false, &[]).unwrap();

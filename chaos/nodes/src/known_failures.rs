@@ -4,7 +4,6 @@
 
 use crate::plan::Action::*;
 use crate::plan::Plan;
-use crate::plan::StreamKind::*;
 use crate::plan::Workload::*;
 use crate::report::Circumstance::*;
 use crate::report::Failure;
@@ -17,26 +16,13 @@ struct KnownFailure {
 }
 
 /// `--survive region` excludes these, unless the plan switches it off.
-const FAILOVER: &[KnownFailure] = &[
-    KnownFailure {
-        name: "a retry across a forced move is delivered twice if it was rebatched",
-        invariants: &[RetriesAreStoredOnce],
-        trigger: |plan, failure| {
-            failure.follows(ForcedMove)
-                && (plan.survives || matches!(failure.workload, Some((_, Home))))
-                && failure.violation.detail.contains("across a move")
-                && plan.has(AddPartitions)
-        },
+const FAILOVER: &[KnownFailure] = &[KnownFailure {
+    name: "an ordered stream's transactional consumers repeat input after an asynchronous takeover",
+    invariants: &[InputIsProcessedOnce],
+    trigger: |_, failure| {
+        failure.follows(ConsumersChangedRegion) && !failure.violation.detail.contains("took effect 0 times")
     },
-    KnownFailure {
-        name: "an ordered stream's transactional consumers repeat input after an asynchronous takeover",
-        invariants: &[InputIsProcessedOnce],
-        trigger: |_, failure| {
-            failure.follows(ConsumersChangedRegion)
-                && !failure.violation.detail.contains("took effect 0 times")
-        },
-    },
-];
+}];
 
 const DISKS_AND_BACKUPS: &[KnownFailure] = &[
     KnownFailure {

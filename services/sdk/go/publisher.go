@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"sync"
 	"time"
 
@@ -294,6 +295,7 @@ func (p *Publisher) nextRequest(now time.Time) (*meridianv1.PublishBatchesReques
 			StreamId:   p.streamID,
 			Batch:      next.encoded,
 		}
+		request.AbandonTerm = next.abandonTerm
 		if next.hasKeyedEvents {
 			request.Partitions = p.keyPartitions
 		}
@@ -420,7 +422,11 @@ func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *
 		batch.tries--
 		p.onSequenceError(now, partition, batch, err)
 	case err.Reason == ReasonPartitionsChanged && (p.isAddingPartitions || p.pendingSwitch != nil):
-		lane.markForRepartition(batch)
+		if term, _ := strconv.ParseUint(err.Details["abandon_term"], 10, 32); term > 0 {
+			lane.abandon(now, batch, uint32(term))
+		} else {
+			lane.markForRepartition(batch)
+		}
 	default:
 		batch.rejection = rejectionError(batch.tries, err)
 		p.failRejected(now, partition)

@@ -3,6 +3,7 @@
 package meridian
 
 import (
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -44,6 +45,8 @@ type batch struct {
 	// True if the batch is treated as not stored, and its events must be assigned to partitions again.
 	needsRepartition bool
 	rejection        *PublishError
+	// If not 0, every further attempt asks the node to abandon the batch.
+	abandonTerm uint32
 }
 
 // reader returns a reader over the batch's events, whether or not the batch has been encoded.
@@ -246,8 +249,16 @@ func (l *lane) markForRepartition(first *batch) {
 	isAfter := false
 	for _, batch := range l.window {
 		isAfter = isAfter || batch == first
-		batch.needsRepartition = batch.needsRepartition || isAfter && !batch.isDone
+		batch.needsRepartition = batch.needsRepartition || isAfter && !batch.isDone && (batch == first || batch.abandonTerm == 0)
 	}
+}
+
+// abandon resends a rejected batch and all later ones, because a replaced home may have stored them. Each then needs its own rejection.
+func (l *lane) abandon(now time.Time, first *batch, term uint32) {
+	for _, batch := range l.window[slices.Index(l.window, first):] {
+		batch.abandonTerm = max(batch.abandonTerm, term)
+	}
+	l.resendAt(now)
 }
 
 // isDrained reports whether nothing is in flight and the outcome of every sent batch is known.

@@ -126,7 +126,11 @@ class Outbox:
                 self.attempts[self._request_id] = number, batch
                 hashed_with = self.key_partitions if batch.has_keys else 0
                 return proto.PublishBatchesRequest(
-                    request_id=self._request_id, partition=number, stream_id=self.stream_id, partitions=hashed_with
+                    request_id=self._request_id,
+                    partition=number,
+                    stream_id=self.stream_id,
+                    partitions=hashed_with,
+                    abandon_term=batch.abandon_term,
                 ), batch
         return None
 
@@ -193,9 +197,7 @@ class Outbox:
             batch.tries -= 1
             retry = self._on_sequence_error(now, partition, batch, error)
         elif error.reason == Reason.PARTITIONS_CHANGED and self._is_moving:
-            # Later batches cannot be stored either, because their sequence numbers would leave a gap.
-            for later in partition.window[partition.window.index(batch) :]:
-                later.must_move = True
+            partition.on_partitions_changed(batch, int(error.details.get("abandon_term", 0)))
         else:
             is_ambiguous = error.reason in (Reason.INTERNAL, Reason.DAMAGED, "")
             batch.rejection = PublishError(error, batch.tries > 1 or is_ambiguous)

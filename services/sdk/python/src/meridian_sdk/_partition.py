@@ -33,6 +33,8 @@ class Batch:
         self.first_time = self.last_time = timestamp_ms
         self.count = self.size = self.tries = 0
         self.producer = NO_PRODUCER
+        # If not 0, every further attempt asks the node to abandon the batch.
+        self.abandon_term = 0
         # Indexes of the events that have both a key and an explicit partition.
         self.pinned: set[int] = set()
         self.has_keys = self.is_closed = self.is_sent = self.was_first = self.must_move = False
@@ -118,6 +120,15 @@ class Partition:
         while self.window and self.window[0].outcome:
             del self.window[0]
         self.rejections = self.violations = self.sequence_errors = 0
+
+    def on_partitions_changed(self, rejected: Batch, abandon_term: int) -> None:
+        # Later batches cannot be stored either, because their sequence numbers would leave a gap.
+        for batch in self.window[self.window.index(rejected) :]:
+            if abandon_term:
+                # A replaced home may have stored the batch, so it is resent and needs its own rejection.
+                batch.abandon_term = max(batch.abandon_term, abandon_term)
+            elif batch is rejected or not batch.abandon_term:
+                batch.must_move = True
 
     def renew(self) -> list[Batch]:
         """Ends the session and requeues its batches, except those that may be stored, which it returns."""

@@ -370,7 +370,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
                         deadline_ms: self.durability.deadline_ms(),
                         stream_id: self.settings.stream_id.0,
                         partitions: if batch.has_keyed_events { self.settings.partition_count } else { 0 },
-                        abandon_term: 0,
+                        abandon_term: batch.abandon_term,
                     });
                 }
                 Err((error, DiscardedBatch { waiters, event_count, .. })) => {

@@ -159,6 +159,34 @@ fn resends_later_batch_after_partitions_changed_error() {
     assert!(fixture.take_outcomes().is_empty());
 }
 
+#[test]
+fn abandons_every_batch_in_doubt_before_rebatching() {
+    let mut fixture = Harness::new(1, 1);
+    fixture.start_session();
+    fixture.core.on_connected(fixture.now, NODE);
+    for (number, key) in [(0, Some(1)), (1, None)] {
+        fixture.core.push(fixture.now, &event(number, key), None, number).unwrap();
+    }
+    let terms =
+        |sent: &[PublishBatchesRequest]| sent.iter().map(|request| request.abandon_term).collect::<Vec<_>>();
+    let rejection = |request: &PublishBatchesRequest| response(request, Err(Reason::PartitionsChanged), 2);
+    let sent = fixture.send();
+    let error = ApiError::new(Reason::PartitionsChanged, "because").with("abandon_term", 3);
+    let result = Some(BatchOutcome::Error(error.into()));
+    fixture.core.on_response(fixture.now, PublishBatchesResponse { result, ..rejection(&sent[0]) });
+    fixture.core.on_response(fixture.now, response(&sent[1], Err(Reason::ProducerExpired), 2));
+    // Only the first response on each connection arrives.
+    for expected in [&[3, 3][..], &[3]] {
+        let sent = fixture.send();
+        assert_eq!(terms(&sent), expected);
+        fixture.core.on_response(fixture.now, rejection(&sent[0]));
+        fixture.core.on_disconnected(NODE, None);
+        fixture.core.on_connected(fixture.now, NODE);
+    }
+    fixture.start_session();
+    assert_eq!(terms(&fixture.send()), [0, 0]);
+}
+
 /// Partitions are added at random points, while requests and responses are lost, late or rejected.
 #[test]
 fn random_partition_increase_preserves_key_order_exactly_once() {

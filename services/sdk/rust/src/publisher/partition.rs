@@ -86,6 +86,8 @@ pub(super) struct SequencedBatch<W> {
     pub(super) send_attempts: u32,
     /// The server's permanent error. The batch fails once all earlier batches are resolved, and no later batch is sent.
     pub(super) rejection: Option<PublishError>,
+    /// If not 0, every further attempt asks the server to abandon the batch.
+    abandon_term: u32,
 }
 
 /// A batch that is ready to be written to the connection.
@@ -94,6 +96,7 @@ pub(super) struct OutgoingBatch {
     pub(super) bytes: Bytes,
     /// True if some of the batch's events were partitioned by key.
     pub(super) has_keyed_events: bool,
+    pub(super) abandon_term: u32,
 }
 
 /// An unstored batch that was removed from its partition's send queue, because its events may need to move to other
@@ -360,7 +363,12 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
         self.outstanding_request_count += 1;
         self.in_flight_node = Some(self.target_node);
         self.last_used_at = now;
-        Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), has_keyed_events }))
+        Ok(Some(OutgoingBatch {
+            sequence: batch.sequence,
+            bytes: batch.bytes.clone(),
+            has_keyed_events,
+            abandon_term: batch.abandon_term,
+        }))
     }
 
     fn assign_sequence_to_next_batch(
@@ -400,6 +408,7 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
             state,
             send_attempts,
             rejection,
+            abandon_term: 0,
         });
         Ok(())
     }
@@ -509,9 +518,16 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
 
     /// Marks the batch with `sequence` and all later batches as not stored, after a partition increase. The later
     /// batches cannot be stored, because there is now a gap before their sequence numbers.
-    pub(super) fn mark_not_stored_from(&mut self, sequence: ProducerSequence) {
-        let later_batches = self.sequenced_batches.iter_mut().skip_while(|batch| batch.sequence != sequence);
-        later_batches.for_each(|batch| batch.state = BatchState::NotStored);
+    ///
+    /// With `abandon_term`, a replaced home may have stored them. Each is then resent, and needs its own rejection.
+    pub(super) fn on_partitions_changed(&mut self, sequence: ProducerSequence, abandon_term: Option<u32>) {
+        for batch in self.sequenced_batches.iter_mut().skip_while(|batch| batch.sequence != sequence) {
+            if let Some(term) = abandon_term {
+                batch.abandon_term = batch.abandon_term.max(term);
+            } else if batch.sequence == sequence || batch.abandon_term == 0 {
+                batch.state = BatchState::NotStored;
+            }
+        }
     }
 
     /// Removes and returns, in order, all batches that are not stored. If any of these batches has a sequence number,

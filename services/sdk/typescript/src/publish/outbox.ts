@@ -37,6 +37,8 @@ class Batch extends BatchBuilder {
   /** Number of attempts that may have stored the batch. */
   tries = 0;
   sends = 0;
+  /** If not 0, every further attempt asks the node to abandon the batch. */
+  abandonTerm = 0;
 }
 
 class Partition {
@@ -128,7 +130,7 @@ export class Outbox {
   }
 
   /** Returns the batches to send now, and marks them as in flight. */
-  *takeReady(now: number): Generator<{ partition: number; partitions: number; batch: Buffer }> {
+  *takeReady(now: number): Generator<{ partition: number; partitions: number; batch: Buffer; abandonTerm: number }> {
     for (const [index, partition] of this.#partitions.entries()) {
       const batch = partition.queue[0];
       if (!batch || partition.isInFlight || partition.resumeAt > now) continue;
@@ -143,7 +145,8 @@ export class Outbox {
       batch.tries++;
       batch.sends++;
       this.#rotateSticky(index);
-      yield { partition: index, partitions: batch.hasKeys ? this.partitionCount : 0, batch: batch.encoded };
+      const partitions = batch.hasKeys ? this.partitionCount : 0;
+      yield { partition: index, partitions, batch: batch.encoded, abandonTerm: batch.abandonTerm };
     }
   }
 
@@ -206,6 +209,11 @@ export class Outbox {
 
   #onRejected(partition: Partition, batch: Batch, error: MeridianError, now: number): void {
     const { reason, details } = error;
+    if (reason === 'PARTITIONS_CHANGED' && details.abandon_term && this.#move) {
+      // A replaced home may have stored the batch, so it stays in doubt and is resent.
+      batch.abandonTerm = Math.max(batch.abandonTerm, Number(details.abandon_term));
+      return;
+    }
     const isSequenceError = reason === 'OUT_OF_SEQUENCE' || reason === 'PRODUCER_EXPIRED';
     const isExcluded = excludesRegion(error);
     // These errors leave it open whether this attempt stored the batch. All others say that it did not.

@@ -179,10 +179,10 @@ export class Sender {
   }
 
   #sendReady(call: Call<typeof publishBatches>, time: number): void {
-    for (const { partition, partitions, batch } of this.outbox.takeReady(time)) {
+    for (const { partition, partitions, batch, abandonTerm } of this.outbox.takeReady(time)) {
       const request = { requestId: BigInt(partition), streamId: this.outbox.streamId, partition, partitions };
       const fieldHeader = new BinaryWriter().tag(BATCH_FIELD, WireType.LengthDelimited).uint32(batch.length).finish();
-      call.send({ ...this.options.request, ...request }, fieldHeader, batch);
+      call.send({ ...this.options.request, ...request, abandonTerm }, fieldHeader, batch);
     }
   }
 

@@ -139,7 +139,9 @@ impl<W: BatchWaiters> PublisherCore<W> {
                 if error.reason == Reason::PartitionsChanged
                     && (self.is_repartitioning || self.recreated_stream.is_some()) =>
             {
-                return partition.mark_not_stored_from(sequence);
+                let abandon_term = error.metadata.get("abandon_term").and_then(|term| term.parse().ok());
+                self.should_wake_tasks = true;
+                return partition.on_partitions_changed(sequence, abandon_term);
             }
             CallFailure::Rejected(error) => error,
             CallFailure::NonMeridianResponse { code, message } => {

@@ -33,6 +33,8 @@ final class PartitionQueue {
     boolean isDone;
     /** True if the batch is not stored, and its events must be assigned to partitions again. */
     boolean mustMove;
+    /** If not 0, every further attempt asks the node to abandon the batch. */
+    int abandonTerm;
     PublishException rejection;
 
     Batch(byte[] buffer, long createdMs) {

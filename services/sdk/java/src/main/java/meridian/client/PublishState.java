@@ -34,7 +34,7 @@ final class PublishState {
   }
 
   /** A request. {@code partitions} is the count that mapped its keys, or 0. It has no batch if a new session is needed first. */
-  record Attempt(long id, long streamId, int partition, int partitions, Session session, Batch batch) {}
+  record Attempt(long id, long streamId, int partition, int partitions, int abandonTerm, Session session, Batch batch) {}
 
   /** A pending move to a recreated stream or to another region. */
   private record Switch(int partitions, MeridianException cause, boolean republish) {}
@@ -139,7 +139,7 @@ final class PublishState {
       if (partition.readyAtMs(keyPartitions == partitions.size()) <= nowMs) {
         Batch batch = partition.next(session, nowMs);
         int hashedAmong = batch != null && batch.hasKeys ? keyPartitions : 0;
-        Attempt attempt = new Attempt(++requests, streamId, index, hashedAmong, partition.session, batch);
+        Attempt attempt = new Attempt(++requests, streamId, index, hashedAmong, batch == null ? 0 : batch.abandonTerm, partition.session, batch);
         if (batch != null) {
           attempts.put(attempt.id(), attempt);
           scanStart = index + 1;
@@ -280,7 +280,15 @@ final class PublishState {
       onSequenceError(partition, batch, error);
     } else if (error.is("PARTITIONS_CHANGED") && (pendingSwitch != null || keyPartitions < partitions.size())) {
       // Later batches cannot be stored either, because their sequence numbers would leave a gap.
-      partition.window.stream().dropWhile(other -> other != batch).forEach(other -> other.mustMove = !other.isDone);
+      int abandonTerm = (int) error.number("abandon_term");
+      partition.window.stream().dropWhile(other -> other != batch).forEach(other -> {
+        if (abandonTerm > 0) {
+          // A replaced home may have stored the batch, so it is resent and needs its own rejection.
+          other.abandonTerm = Math.max(other.abandonTerm, abandonTerm);
+        } else if (other == batch || other.abandonTerm == 0) {
+          other.mustMove = !other.isDone;
+        }
+      });
     } else {
       batch.rejection = new PublishException(error, batch.tries > 0);
     }

@@ -102,6 +102,7 @@ final class Sender implements Runnable {
           state.onSession(producer.getId(), producer.getEpoch());
         } else {
           call.send(options.template().toBuilder().setRequestId(attempt.id()).setStreamId(attempt.streamId())
+              .setAbandonTerm(attempt.abandonTerm())
               .setPartition(attempt.partition()).setPartitions(attempt.partitions()).setBatch(attempt.batch().writer.encode(
                   options.compression(), attempt.session().id(), attempt.session().epoch(), attempt.batch().sequence)).build());
         }

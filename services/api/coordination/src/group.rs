@@ -656,6 +656,15 @@ impl Group {
         }
     }
 
+    /// Returns the number of units that are assigned. Partitions that are equal modulo this number may share keys.
+    pub fn assignment_unit_count(&self) -> usize {
+        let (colocation, assigned_count) = (&self.partition_colocation, self.partition_ownership.len());
+        if colocation.lacks_increase_to(assigned_count) {
+            return 1;
+        }
+        colocation.assignment_unit_count().map_or(usize::MAX, |count| count as usize).min(assigned_count)
+    }
+
     /// Assigns each free partition to the member that should own it, and revokes the partitions that must move to
     /// another member. Returns whether the group has changed since `old_generation`.
     fn rebalance(&mut self, partitions: u32, now: CurrentTime, old_generation: u64) -> bool {
@@ -669,12 +678,7 @@ impl Group {
         if is_unchanged && !self.partition_ownership.iter().any(is_assignable) {
             return false;
         }
-        let (colocation, assigned_count) = (&self.partition_colocation, self.partition_ownership.len());
-        let unit_count = if colocation.lacks_increase_to(assigned_count) {
-            1
-        } else {
-            colocation.assignment_unit_count().map_or(usize::MAX, |count| count as usize).min(assigned_count)
-        };
+        let unit_count = self.assignment_unit_count();
         let partition_sets: Vec<ColocatedPartitionsOwnership> = (0..unit_count)
             .map(|first_partition| {
                 ColocatedPartitionsOwnership::compute(

@@ -281,6 +281,7 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
     increase_partitions(&node, "a", 5).await;
     let response_after_increase = heartbeat(&node, next_heartbeat("m", &join_response)).await.unwrap();
     assert_eq!((response_after_increase.partitions.len(), response_after_increase.stream_partitions), (5, 5));
+    assert_eq!((join_response.assignment_units, response_after_increase.assignment_units), (2, 1));
     assert_eq!(response_after_increase.partitions[..2], join_response.partitions, "what it had it keeps");
     assert_eq!(
         Cursor::from_bytes(&response_after_increase.cursor).unwrap(),

@@ -311,6 +311,7 @@ impl RegionState {
             next_within_ms: request.session_timeout_ms,
             active_region: String::new(),
             stream_partitions: stream.partition_count(),
+            assignment_units: stream.partition_count(),
         })
     }
 

@@ -179,6 +179,7 @@ impl GroupRequestContext<'_> {
             // The partition count that this assignment was made for. The stream may have gained partitions since the
             // request arrived.
             stream_partitions: group.partition_ownership.len() as u32,
+            assignment_units: group.assignment_unit_count() as u32,
         }
     }
 

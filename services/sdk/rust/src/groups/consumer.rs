@@ -251,6 +251,14 @@ impl GroupConsumer {
         self.session.with_member(|member, _| member.set_paused(partitions, true));
     }
 
+    /// Like [`GroupConsumer::pause`], but keeps key order after partitions are added to the stream.
+    ///
+    /// Also holds back every partition that can share keys with these partitions, until you pass these partitions to
+    /// [`GroupConsumer::resume`]. If the group's coordinator is older than 0.4.0, that is all of the member's partitions.
+    pub fn pause_in_key_order(&mut self, partitions: &[Partition]) {
+        self.session.with_member(|member, _| member.pause_in_key_order(partitions));
+    }
+
     /// Resumes delivery from paused partitions, at the position where it stopped.
     pub fn resume(&mut self, partitions: &[Partition]) {
         self.session.with_member(|member, _| member.set_paused(partitions, false));

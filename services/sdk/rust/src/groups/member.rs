@@ -92,6 +92,8 @@ pub(super) struct Assignment {
     pub(super) active_region: String,
     /// The stream's partition count that the assignment was made for.
     pub(super) stream_partition_count: u32,
+    /// Partitions that are equal modulo this number may share keys. 0 if the node does not report it.
+    pub(super) unit_count: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,6 +197,11 @@ pub(super) struct Member {
     /// events if the session expired only here, and the member then gets the partition back.
     delivered_end_by_lost_lane: BTreeMap<Lane, Offset>,
     paused_partitions: BTreeSet<Partition>,
+    /// Paused partitions that also hold back the partitions that may share their keys. A lost partition stays here
+    /// until the next assignment, because a commit can report its loss before that of the others.
+    paused_in_key_order: BTreeSet<Partition>,
+    /// See [`Assignment::unit_count`]. Never 0.
+    unit_count: u32,
     active_region: String,
     /// When the last successful heartbeat was sent. `None` if the member has not joined.
     session_renewed_at: Option<Instant>,
@@ -225,6 +232,8 @@ impl Member {
             owned_partitions: BTreeMap::new(),
             delivered_end_by_lost_lane: BTreeMap::new(),
             paused_partitions: BTreeSet::new(),
+            paused_in_key_order: BTreeSet::new(),
+            unit_count: 1,
             active_region: String::new(),
             session_renewed_at: None,
             latest_heartbeat_id: 0,
@@ -341,6 +350,10 @@ impl Member {
         let still_assigned: BTreeSet<(Partition, u64)> =
             assignment.partitions.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
         self.lose_partitions_where(|partition, owned| !still_assigned.contains(&(partition, owned.epoch)));
+        let previously_held_back = self.held_back_partitions();
+        self.paused_in_key_order.retain(|partition| self.owned_partitions.contains_key(partition));
+        self.unit_count = assignment.unit_count.max(1);
+        self.read_plan_version += u64::from(self.held_back_partitions() != previously_held_back);
         let (mut newly_assigned, mut newly_revoked) = (Vec::new(), Vec::new());
         for assigned in assignment.partitions {
             if let Some(owned) = self.owned_partitions.get_mut(&assigned.partition) {
@@ -554,8 +567,9 @@ impl Member {
     pub(super) fn read_plan(&self) -> Option<PartitionReadPlan> {
         let mut start_cursor = Cursor::start(self.stream);
         let mut partitions = Vec::new();
+        let held_back = self.held_back_partitions();
         for (&partition, owned) in &self.owned_partitions {
-            if owned.state == PartitionState::Reading && !self.paused_partitions.contains(&partition) {
+            if owned.state == PartitionState::Reading && !held_back.contains(&partition) {
                 partitions.push(partition);
                 for (&origin, offsets) in &owned.offsets {
                     start_cursor.set(origin, partition, offsets.delivered_end_offset);
@@ -631,10 +645,29 @@ impl Member {
             let has_changed = if is_paused {
                 self.paused_partitions.insert(*partition)
             } else {
-                self.paused_partitions.remove(partition)
+                self.paused_partitions.remove(partition) | self.paused_in_key_order.remove(partition)
             };
             self.read_plan_version += u64::from(has_changed);
         }
+    }
+
+    /// Pauses partitions, and holds back those that may share their keys.
+    pub(super) fn pause_in_key_order(&mut self, partitions: &[Partition]) {
+        for partition in partitions {
+            if self.owned_partitions.contains_key(partition) && self.paused_in_key_order.insert(*partition) {
+                self.read_plan_version += 1;
+            }
+        }
+    }
+
+    /// Returns the owned partitions that a pause of either kind stops.
+    fn held_back_partitions(&self) -> BTreeSet<Partition> {
+        let unit_of = |partition: &Partition| partition.0 % self.unit_count;
+        let paused_units: BTreeSet<u32> = self.paused_in_key_order.iter().map(unit_of).collect();
+        let is_held_back = |partition: &Partition| {
+            self.paused_partitions.contains(partition) || paused_units.contains(&unit_of(partition))
+        };
+        self.owned_partitions.keys().copied().filter(is_held_back).collect()
     }
 
     /// Returns the owned partitions that are not revoked.

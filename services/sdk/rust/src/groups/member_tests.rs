@@ -42,6 +42,8 @@ fn unreachable_error() -> SdkError {
 struct Fixture {
     member: Member,
     now: Instant,
+    /// The unit count that heartbeat responses report.
+    unit_count: u32,
 }
 
 impl Fixture {
@@ -49,7 +51,7 @@ impl Fixture {
         let now = Instant::now();
         let config =
             MemberConfig { session_timeout: SESSION_TIMEOUT, max_poll_interval: 6 * SECOND, commit_interval };
-        Self { member: Member::new(config, now), now }
+        Self { member: Member::new(config, now), now, unit_count: 0 }
     }
 
     /// Creates a member that has joined and owns these partitions, each from offset 10.
@@ -117,6 +119,7 @@ impl Fixture {
             cursor,
             active_region: String::new(),
             stream_partition_count: 0,
+            unit_count: self.unit_count,
         };
         self.step(Input::HeartbeatAcked { heartbeat_id: heartbeat, sent_at: self.now, assignment })
     }
@@ -410,6 +413,34 @@ fn paused_partition_stays_assigned_and_resumes() {
     assert_eq!((fixture.read_positions(), fixture.member.partitions().len()), (vec![(1, 10)], 2));
     fixture.member.set_paused(&[Partition(0)], false);
     assert_eq!(fixture.read_positions(), [(0, 13), (1, 10)]);
+}
+
+#[test]
+fn pause_in_key_order_holds_back_partitions_that_share_keys() {
+    // Assigns four partitions, and returns whether the member must resubscribe.
+    let assign = |fixture: &mut Fixture, unit_count: u32, epoch: u64| {
+        let version = fixture.member.read_plan_version();
+        fixture.unit_count = unit_count;
+        fixture.advance_clock(SECOND);
+        let heartbeat = fixture.next_heartbeat();
+        fixture.respond(heartbeat.id, 2, &[0, 1, 2, 3].map(|partition| assigned_partition(partition, epoch)));
+        fixture.member.read_plan_version() != version
+    };
+    let mut fixture = Fixture::joined_with_partitions(&[0, 1]);
+    assert!(fixture.deliver(0, 13));
+    fixture.member.pause_in_key_order(&[Partition(0), Partition(7)]);
+    assert_eq!(fixture.member.read_plan(), None, "an older node reports no units");
+    assert!(assign(&mut fixture, 2, 1));
+    assert_eq!(fixture.read_positions(), [(1, 10), (3, 10)]);
+    assert!(!assign(&mut fixture, 2, 1));
+    fixture.member.set_paused(&[Partition(0)], false);
+    assert_eq!(fixture.read_positions(), [(0, 13), (1, 10), (2, 10), (3, 10)]);
+
+    fixture.member.pause_in_key_order(&[Partition(0)]);
+    assert!(assign(&mut fixture, 4, 1));
+    assert_eq!(fixture.read_positions(), [(1, 10), (2, 10), (3, 10)]);
+    assert!(assign(&mut fixture, 4, 2));
+    assert_eq!(fixture.read_positions().len(), 4, "a reassignment clears the pause");
 }
 
 #[test]

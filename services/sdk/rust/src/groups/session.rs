@@ -379,5 +379,6 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         cursor,
         active_region: response.active_region,
         stream_partition_count: response.stream_partitions,
+        unit_count: response.assignment_units,
     })
 }

@@ -372,6 +372,12 @@ func (g *GroupConsumer) Pause(partitions ...uint32) {
 	g.update(func(m *member) { m.pause(true, partitions) })
 }
 
+// PauseInKeyOrder is like Pause, but keeps key order after partitions are added to the stream. It also holds back every partition that
+// can share keys with the given ones, until those are resumed. If the group's coordinator is older than 0.4.0, that is all partitions.
+func (g *GroupConsumer) PauseInKeyOrder(partitions ...uint32) {
+	g.update(func(m *member) { m.pauseInKeyOrder(partitions) })
+}
+
 // Resume resumes delivery from the given partitions. Without arguments, it resumes all partitions.
 func (g *GroupConsumer) Resume(partitions ...uint32) {
 	g.update(func(m *member) { m.pause(false, partitions) })

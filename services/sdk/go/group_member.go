@@ -31,6 +31,8 @@ type member struct {
 	stream uint64
 	// The stream's partition count that the last assignment was made for.
 	streamPartitions uint32
+	// Partitions that are equal modulo this number may share keys. At least 1 after the first assignment.
+	unitCount uint32
 	// Generation of the last response. An expired member sends it too, and is fenced if another process now has its instance ID.
 	generation uint64
 	// Send time of the last answered heartbeat. Zero if the member has to join.
@@ -39,6 +41,9 @@ type member struct {
 	held      map[uint32]*heldPartition
 	// Partitions announced to the application. Only these are read.
 	announced map[uint32]*heldPartition
+	// Paused partitions that also hold back the partitions that may share their keys. A lost partition stays here until the next
+	// assignment, because a commit can report its loss before that of the others.
+	pausedInKeyOrder map[uint32]*heldPartition
 	// End of the delivered but uncommitted events in each lane of a former partition. Used to flag repeats if the partition comes back.
 	redeliverBefore map[laneKey]uint64
 	// Incremented when the held partitions change. A response to a heartbeat of an older version is stale.
@@ -62,7 +67,9 @@ type heldPartition struct {
 	repeatedRegion uint32
 	isRevoked      bool
 	isPaused       bool
-	lanes          map[Origin]*laneProgress
+	// Whether the partition may share keys with one in pausedInKeyOrder.
+	isHeldBack bool
+	lanes      map[Origin]*laneProgress
 }
 
 // laneProgress holds the offsets after a lane's last delivered, processed and committed event.
@@ -70,7 +77,7 @@ type laneProgress struct{ delivered, done, committed uint64 }
 
 func newMember(session, maxHandling time.Duration, isManual bool) member {
 	return member{
-		session: session, maxHandling: maxHandling, isManual: isManual,
+		session: session, maxHandling: maxHandling, isManual: isManual, pausedInKeyOrder: map[uint32]*heldPartition{},
 		held: map[uint32]*heldPartition{}, announced: map[uint32]*heldPartition{}, redeliverBefore: map[laneKey]uint64{},
 	}
 }
@@ -221,6 +228,9 @@ func (m *member) applyAssignment(response *meridianv1.HeartbeatResponse, pos *po
 		m.readVersion++
 	}
 	m.held, m.stream = held, response.GetStreamId()
+	m.unitCount = max(response.GetAssignmentUnits(), 1)
+	maps.DeleteFunc(m.pausedInKeyOrder, func(number uint32, partition *heldPartition) bool { return held[number] != partition })
+	m.updateHeldBack()
 }
 
 func newHeldPartition(assigned *meridianv1.AssignedPartition, pos *position) *heldPartition {
@@ -277,7 +287,7 @@ func (m *member) release(partitions []*heldPartition) {
 
 // isReadable reports whether the partition's events may be delivered.
 func (m *member) isReadable(partition *heldPartition) bool {
-	return partition != nil && m.held[partition.number] == partition && !partition.isRevoked && !partition.isPaused
+	return partition != nil && m.held[partition.number] == partition && !partition.isRevoked && !partition.isPaused && !partition.isHeldBack
 }
 
 // readable returns the partitions to read and the position to read from.
@@ -302,6 +312,35 @@ func (m *member) pause(isPaused bool, numbers []uint32) {
 	for number, partition := range m.held {
 		if (len(numbers) == 0 || slices.Contains(numbers, number)) && partition.isPaused != isPaused {
 			partition.isPaused = isPaused
+			m.readVersion++
+		}
+	}
+	if !isPaused {
+		maps.DeleteFunc(m.pausedInKeyOrder, func(number uint32, _ *heldPartition) bool {
+			return len(numbers) == 0 || slices.Contains(numbers, number)
+		})
+		m.updateHeldBack()
+	}
+}
+
+// pauseInKeyOrder pauses the given partitions, or all if numbers is empty, and holds back those that may share their keys.
+func (m *member) pauseInKeyOrder(numbers []uint32) {
+	for number, partition := range m.held {
+		if len(numbers) == 0 || slices.Contains(numbers, number) {
+			m.pausedInKeyOrder[number] = partition
+		}
+	}
+	m.updateHeldBack()
+}
+
+func (m *member) updateHeldBack() {
+	pausedUnits := map[uint32]bool{}
+	for number := range m.pausedInKeyOrder {
+		pausedUnits[number%m.unitCount] = true
+	}
+	for number, partition := range m.held {
+		if isHeldBack := pausedUnits[number%m.unitCount]; partition.isHeldBack != isHeldBack {
+			partition.isHeldBack = isHeldBack
 			m.readVersion++
 		}
 	}

@@ -277,3 +277,34 @@ func TestManualCommit(t *testing.T) {
 		t.Error("markProcessed accepted an event of a reassigned partition")
 	}
 }
+
+func TestPauseInKeyOrderHoldsBackPartitionsThatShareKeys(t *testing.T) {
+	fixture := &memberFixture{t: t, now: time.Unix(1_000_000, 0), member: newMember(10*time.Second, 20*time.Second, false)}
+	fixture.step(memberStep{action: doNothing})
+	assign := func(units uint32, partitions string) func(*memberFixture) {
+		return func(l *memberFixture) {
+			response := heartbeatResponse(1, 1, partitions)
+			response.AssignmentUnits = units
+			if err := l.member.onResponse(l.heartbeat, response, l.now); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	expect := func(action func(*memberFixture), readable string) {
+		t.Helper()
+		version := fixture.member.readVersion
+		fixture.step(memberStep{action: action})
+		expectReadable(readable)(fixture)
+		if fixture.member.readVersion == version {
+			t.Error("the subscription was not replaced")
+		}
+	}
+	pause := func(l *memberFixture) { l.member.pauseInKeyOrder([]uint32{0, 7}) }
+	expect(assign(0, "0/1 1/1"), "0:10 1:10")
+	expect(pause, "")
+	expect(assign(2, "0/1 1/1 2/1 3/1"), "1:10 3:10")
+	expect(func(l *memberFixture) { l.member.pause(false, []uint32{0}) }, "0:10 1:10 2:10 3:10")
+	expect(pause, "1:10 3:10")
+	expect(assign(4, "0/1 1/1 2/1 3/1"), "1:10 2:10 3:10")
+	expect(assign(4, "0/2 1/1 2/1 3/1"), "0:10 1:10 2:10 3:10")
+}

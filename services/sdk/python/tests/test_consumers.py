@@ -20,6 +20,7 @@ from meridian_sdk import (
     group,
     proto,
 )
+from meridian_sdk._member import Member
 from meridian_sdk._nodes import Node, Nodes
 from meridian_sdk._records import NO_PRODUCER, encode_batch, encode_record
 from meridian_sdk._settings import Endpoint
@@ -169,6 +170,29 @@ def test_paused_partition_continues_where_it_stopped(client):
     assert next(member).value == b"c"
     member.resume()
     assert next(member).value == b"b"
+
+
+def test_pause_in_key_order_holds_back_partitions_that_share_keys(client, monkeypatch):
+    units, on_response = 2, Member.on_response
+
+    def report_units(self, response, *args):
+        response.assignment_units = units
+        on_response(self, response, *args)
+
+    monkeypatch.setattr(Member, "on_response", report_units)
+    publisher, member = client.publisher("wide"), client.group_consumer("wide", "g")
+    publisher.publish("a", partition=0)
+    publisher.publish("b", partition=0)
+    next(member)
+    member.pause_in_key_order(0)
+    publisher.publish("c", partition=2)
+    publisher.publish("d", partition=3)
+    assert next(member).value == b"d"
+    # An older node reports no units.
+    units = 0
+    until(lambda: all(each.is_held_back for each in member._inner._member.held.values()))
+    member.resume(0)
+    assert [event.value for event in islice(member, 2)] == [b"b", b"c"]
 
 
 def test_member_rejoins_after_sleeping_for_an_hour(client, monkeypatch):

@@ -174,7 +174,7 @@ class FakeNode:
         group.members = sorted({*group.members} - {me} if request.leaves else {*group.members, me})
         group.owners = {number: owner for number, owner in group.owners.items() if owner[0] != me or number in holds}
         count = stream.row.settings.partitions
-        response = proto.HeartbeatResponse(stream_id=stream.row.id, stream_partitions=count)
+        response = proto.HeartbeatResponse(stream_id=stream.row.id, stream_partitions=count, assignment_units=count)
         for number in range(0 if request.leaves else count):
             is_mine = group.members[number % len(group.members)] == me
             if is_mine:

@@ -25,6 +25,8 @@ class Assignment:
     repeated_region: int = 0
     is_revoked: bool = False
     is_paused: bool = False
+    # Whether the partition may share keys with one in `Member.paused_in_key_order`.
+    is_held_back: bool = False
 
 
 def holds_of(assignments: Iterable[Assignment]) -> list[proto.HeldPartition]:
@@ -39,6 +41,11 @@ class Member:
         self.held: dict[int, Assignment] = {}
         # The assignments that the application knows about. Only these are read.
         self.announced: dict[int, Assignment] = {}
+        # Partitions that are equal modulo this number may share keys.
+        self.unit_count = 1
+        # A lost partition stays here until the next response, because a commit can report its loss before that of the
+        # partitions that it holds back.
+        self.paused_in_key_order: set[Assignment] = set()
         # The end of the delivered but uncommitted events of former assignments.
         self.redelivered_before: dict[Lane, int] = {}
         # Changes with `held`. The response to a heartbeat of an older version is stale.
@@ -99,6 +106,17 @@ class Member:
         self.read_version += self.stream_partitions != response.stream_partitions
         self.stream_id, self.stream_partitions = response.stream_id, response.stream_partitions
         self.generation, self.expires_at = response.generation, expires_at
+        self.unit_count = response.assignment_units or 1
+        self.set_paused_in_key_order(set(filter(self.is_held, self.paused_in_key_order)))
+
+    def set_paused_in_key_order(self, assignments: set[Assignment]) -> None:
+        """Holds back exactly these partitions and those that may share their keys."""
+        self.paused_in_key_order = assignments
+        paused_units = {each.partition % self.unit_count for each in assignments}
+        for number, each in self.held.items():
+            is_held_back = number % self.unit_count in paused_units
+            self.read_version += each.is_held_back != is_held_back
+            each.is_held_back = is_held_back
 
     def changes(self) -> tuple[list[Assignment], list[Assignment], list[Assignment]]:
         """Returns the lost, revoked and new assignments that the application has not been told about."""

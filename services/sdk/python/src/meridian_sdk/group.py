@@ -79,6 +79,14 @@ class AsyncGroupConsumer(AsyncReader[T]):
         """Suspends delivery from these partitions, or from all current ones. They stay assigned to this member."""
         self._set_paused(partitions, True)
 
+    def pause_in_key_order(self, *partitions: int) -> None:
+        """Like `pause`, but also holds back the partitions that can share their keys after partitions are added."""
+        self._check_open()
+        with self._lock:
+            selected = {each for number, each in self._member.held.items() if not partitions or number in partitions}
+            self._member.set_paused_in_key_order(self._member.paused_in_key_order | selected)
+        call_soon(self._io.loop, self._changed.notify)
+
     def resume(self, *partitions: int) -> None:
         """Resumes delivery from these partitions, or from all."""
         self._set_paused(partitions, False)
@@ -90,6 +98,10 @@ class AsyncGroupConsumer(AsyncReader[T]):
                 if (not partitions or number in partitions) and assignment.is_paused != is_paused:
                     assignment.is_paused = is_paused
                     self._member.read_version += 1
+            if not is_paused:
+                paused = self._member.paused_in_key_order
+                resumed = {each for each in paused if not partitions or each.partition in partitions}
+                self._member.set_paused_in_key_order(paused - resumed)
         call_soon(self._io.loop, self._changed.notify)
 
     async def close(self, timeout: float | None = None) -> None:
@@ -139,7 +151,7 @@ class AsyncGroupConsumer(AsyncReader[T]):
         with self._lock:
             if any(member.changes()):
                 return False
-            readable = [each for each in member.announced.values() if not each.is_paused]
+            readable = [each for each in member.announced.values() if not each.is_paused and not each.is_held_back]
             offsets = {lane: at.delivered for each in readable for lane, at in each.lanes.items()}
             start = proto.SubscribeStart(
                 stream=proto.StreamRef(stream=self._stream),
@@ -214,6 +226,10 @@ class GroupConsumer(BlockingReader["AsyncGroupConsumer[T]", T], Generic[T]):
     def pause(self, *partitions: int) -> None:
         """Suspends delivery from these partitions, or from all current ones. They stay assigned to this member."""
         self._inner.pause(*partitions)
+
+    def pause_in_key_order(self, *partitions: int) -> None:
+        """Like `pause`, but also holds back the partitions that can share their keys after partitions are added."""
+        self._inner.pause_in_key_order(*partitions)
 
     def resume(self, *partitions: int) -> None:
         """Resumes delivery from these partitions, or from all."""

@@ -514,7 +514,13 @@ type PublishBatchesRequest struct {
 	Partitions uint32 `protobuf:"varint,8,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	// Expected ID of the stream. If the stream was deleted and recreated under the same name, the request fails with
 	// STREAM_RECREATED. 0 disables the check.
-	StreamId      uint64 `protobuf:"varint,7,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
+	StreamId uint64 `protobuf:"varint,7,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
+	// Abandons the batch, so that readers skip any copy that arrives late from a home that was replaced by force.
+	//
+	// If PARTITIONS_CHANGED has the metadata `abandon_term`, resend that batch and the partition's later unacknowledged
+	// batches with the value, in every further attempt. Each is then either acknowledged as a duplicate, or rejected with
+	// PARTITIONS_CHANGED. Once a batch's rejection has no `abandon_term`, publish its events in a new producer session.
+	AbandonTerm   uint32 `protobuf:"varint,9,opt,name=abandon_term,json=abandonTerm,proto3" json:"abandon_term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -601,6 +607,13 @@ func (x *PublishBatchesRequest) GetPartitions() uint32 {
 func (x *PublishBatchesRequest) GetStreamId() uint64 {
 	if x != nil {
 		return x.StreamId
+	}
+	return 0
+}
+
+func (x *PublishBatchesRequest) GetAbandonTerm() uint32 {
+	if x != nil {
+		return x.AbandonTerm
 	}
 	return 0
 }
@@ -1936,7 +1949,8 @@ type Mark struct {
 	// have not been sent, even if `caught_up` is true. A mark is also sent whenever this list changes.
 	Stalled []*StalledTransaction `protobuf:"bytes,3,rep,name=stalled,proto3" json:"stalled,omitempty"`
 	// If not empty, a warning for the client to log: a group member has read past the cut of a forced move, so it receives
-	// events in another order than other readers.
+	// events in another order than other readers; or an unreachable origin could not confirm the key order of the next
+	// events.
 	Warning       string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2289,7 +2303,7 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\vEventResult\x123\n" +
 	"\bposition\x18\x01 \x01(\v2\x15.meridian.v1.PositionH\x00R\bposition\x12*\n" +
 	"\x05error\x18\x02 \x01(\v2\x12.meridian.v1.ErrorH\x00R\x05errorB\b\n" +
-	"\x06result\"\xb1\x02\n" +
+	"\x06result\"\xd4\x02\n" +
 	"\x15PublishBatchesRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
@@ -2304,7 +2318,8 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\b \x01(\rR\n" +
 	"partitions\x12\x1b\n" +
-	"\tstream_id\x18\a \x01(\x04R\bstreamId\"\xca\x01\n" +
+	"\tstream_id\x18\a \x01(\x04R\bstreamId\x12!\n" +
+	"\fabandon_term\x18\t \x01(\rR\vabandonTerm\"\xca\x01\n" +
 	"\x16PublishBatchesResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +

@@ -503,8 +503,12 @@ type HeartbeatResponse struct {
 	ActiveRegion string `protobuf:"bytes,6,opt,name=active_region,json=activeRegion,proto3" json:"active_region,omitempty"`
 	// Partition count of the stream. Pass it as `SubscribeStart.assigned_stream_partitions`.
 	StreamPartitions uint32 `protobuf:"varint,7,opt,name=stream_partitions,json=streamPartitions,proto3" json:"stream_partitions,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Partitions whose numbers are equal modulo this value can hold uncommitted events of the same key, because partitions
+	// were added. To keep key order, pause them together and read them through one subscription. Equals
+	// `stream_partitions` if no partitions share keys. 0 on standby and from nodes before 0.4.0: treat it as 1.
+	AssignmentUnits uint32 `protobuf:"varint,8,opt,name=assignment_units,json=assignmentUnits,proto3" json:"assignment_units,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *HeartbeatResponse) Reset() {
@@ -582,6 +586,13 @@ func (x *HeartbeatResponse) GetActiveRegion() string {
 func (x *HeartbeatResponse) GetStreamPartitions() uint32 {
 	if x != nil {
 		return x.StreamPartitions
+	}
+	return 0
+}
+
+func (x *HeartbeatResponse) GetAssignmentUnits() uint32 {
+	if x != nil {
+		return x.AssignmentUnits
 	}
 	return 0
 }
@@ -2118,7 +2129,7 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
 	"\agive_up\x18\x03 \x01(\bR\x06giveUp\x12.\n" +
 	"\x13repeated_before_hlc\x18\x04 \x01(\x04R\x11repeatedBeforeHlc\x12'\n" +
-	"\x0frepeated_region\x18\x05 \x01(\rR\x0erepeatedRegion\"\xa0\x02\n" +
+	"\x0frepeated_region\x18\x05 \x01(\rR\x0erepeatedRegion\"\xcb\x02\n" +
 	"\x11HeartbeatResponse\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
@@ -2130,7 +2141,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x06cursor\x18\x04 \x01(\fR\x06cursor\x12$\n" +
 	"\x0enext_within_ms\x18\x05 \x01(\x04R\fnextWithinMs\x12#\n" +
 	"\ractive_region\x18\x06 \x01(\tR\factiveRegion\x12+\n" +
-	"\x11stream_partitions\x18\a \x01(\rR\x10streamPartitions\"\x84\x02\n" +
+	"\x11stream_partitions\x18\a \x01(\rR\x10streamPartitions\x12)\n" +
+	"\x10assignment_units\x18\b \x01(\rR\x0fassignmentUnits\"\x84\x02\n" +
 	"\rCommitRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +

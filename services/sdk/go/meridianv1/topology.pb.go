@@ -1417,7 +1417,7 @@ type FailOverRegionResponse struct {
 	Forced bool `protobuf:"varint,1,opt,name=forced,proto3" json:"forced,omitempty"`
 	// Number of streams that were moved, or would be in a dry run.
 	MovedCount uint64 `protobuf:"varint,2,opt,name=moved_count,json=movedCount,proto3" json:"moved_count,omitempty"`
-	// Number of streams whose home stays in `from`.
+	// Number of streams whose home stays in `from`, or that still need `from` to end a transaction after a planned move.
 	FailedCount uint64 `protobuf:"varint,3,opt,name=failed_count,json=failedCount,proto3" json:"failed_count,omitempty"`
 	// Up to 1,000 of these streams, with the failed ones first.
 	Moves []*HomeMove `protobuf:"bytes,4,rep,name=moves,proto3" json:"moves,omitempty"`

@@ -488,7 +488,8 @@ class PublishBatchesRequest(Message):
     deadline_ms: int
     partitions: int
     stream_id: int
-    def __init__(self, *, request_id: int | None = ..., stream: StreamRef | None = ..., partition: int | None = ..., batch: bytes | None = ..., durability: Durability | None = ..., deadline_ms: int | None = ..., partitions: int | None = ..., stream_id: int | None = ...) -> None: ...
+    abandon_term: int
+    def __init__(self, *, request_id: int | None = ..., stream: StreamRef | None = ..., partition: int | None = ..., batch: bytes | None = ..., durability: Durability | None = ..., deadline_ms: int | None = ..., partitions: int | None = ..., stream_id: int | None = ..., abandon_term: int | None = ...) -> None: ...
 
 class PublishBatchesResponse(Message):
     request_id: int
@@ -826,7 +827,8 @@ class HeartbeatResponse(Message):
     next_within_ms: int
     active_region: str
     stream_partitions: int
-    def __init__(self, *, stream_id: int | None = ..., generation: int | None = ..., partitions: Iterable[AssignedPartition] | None = ..., cursor: bytes | None = ..., next_within_ms: int | None = ..., active_region: str | None = ..., stream_partitions: int | None = ...) -> None: ...
+    assignment_units: int
+    def __init__(self, *, stream_id: int | None = ..., generation: int | None = ..., partitions: Iterable[AssignedPartition] | None = ..., cursor: bytes | None = ..., next_within_ms: int | None = ..., active_region: str | None = ..., stream_partitions: int | None = ..., assignment_units: int | None = ...) -> None: ...
 
 class CommitRequest(_Request[CommitResponse]):
     stream: StreamRef

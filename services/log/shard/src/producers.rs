@@ -201,6 +201,14 @@ impl ProducerCache {
         Some(oldest == Some(sequence))
     }
 
+    /// Makes the next attempt of the batch at `sequence` count as its first, because its predecessor was just rejected.
+    /// The client assumes that such a batch is not stored, and publishes its events again.
+    pub(crate) fn forget_gap_attempt(&mut self, key: ProducerKey, sequence: i32) {
+        if let Some(entry) = self.entries.get_mut(&key) {
+            entry.sequence_rejected_for_gap.take_if(|rejected| *rejected == sequence);
+        }
+    }
+
     /// Counts a producer load, and evicts producers after every `max_producers / 4` loads. Otherwise, producers whose
     /// batches are all rejected would accumulate in the cache.
     pub fn evict_if_due(&mut self, applied: Seq) {

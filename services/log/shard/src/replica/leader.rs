@@ -300,6 +300,10 @@ impl Replica {
         if let Some(KeyPartitioning { current_partitions, .. }) =
             partitioning.filter(KeyPartitioning::is_outdated)
         {
+            if let Some(producer) = producer {
+                let next_sequence = producer.base_sequence.plus(event_count).get();
+                leader.producers.forget_gap_attempt((stream, partition, producer.id), next_sequence);
+            }
             let rejection = PublishRejection::PartitionsChanged {
                 partition_count: current_partitions,
                 is_next_in_sequence,

@@ -171,6 +171,27 @@ fn only_the_first_stored_batches_of_a_producer_get_retry_rows() {
     node.shut_down(process);
 }
 
+#[test]
+fn gap_is_not_accepted_behind_a_batch_with_outdated_partitions() {
+    let (mut node, partition) = (SimNode::new(37), partition_in_shard(0));
+    node.placement = |sole_replica| Arc::new(ForcedHomePlacement(sole_replica));
+    let process = runtime().block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let shard = process.host.local_shard(STREAM, partition).unwrap();
+        let outdated = Some(KeyPartitioning { assumed_partitions: 1, ..KeyPartitioning::new(64) });
+        // Batch 6 is stored only once it is retried without batch 5.
+        for (sequence, partitioning, is_stored) in
+            [(5, outdated, false), (6, None, false), (5, outdated, false), (6, None, false), (6, None, true)]
+        {
+            let request = ShardPublishRequest { partitioning, ..build_publish(partition, sequence, 1, 0) };
+            assert_eq!(shard.begin_publish(request).await.unwrap().await.unwrap().is_ok(), is_stored);
+        }
+        process
+    });
+    node.shut_down(process);
+}
+
 thread_local! {
     /// The cut of the local lane and the end of its tail, once the home has left and returned. Shards run on the test's thread.
     static TAIL: Cell<Option<(Offset, Offset)>> = const { Cell::new(None) };

@@ -48,6 +48,8 @@ type fakeNode struct {
 	home          *meridianv1.HomeStatus
 	// If set, the node stores batches, but reports that it could not confirm them.
 	isCutOff bool
+	// If set, the node rejects each batch for which this returns an error.
+	script func(*meridianv1.PublishBatchesRequest) *meridianv1.Error
 }
 
 // invalidValue violates the contract of a fakeNode's stream.
@@ -161,6 +163,12 @@ func (n *fakeNode) appendBatch(request *meridianv1.PublishBatchesRequest) *merid
 		response.Result = &meridianv1.PublishBatchesResponse_Error{Error: &meridianv1.Error{Reason: reason, Code: uint32(code), Metadata: metadata}}
 		return response
 	}
+	if n.script != nil {
+		if err := n.script(request); err != nil {
+			response.Result = &meridianv1.PublishBatchesResponse_Error{Error: err}
+			return response
+		}
+	}
 	if n.isClosed.Load() {
 		reject(ReasonNotReady, codes.Unavailable).GetError().Metadata[closedDetail] = "true"
 		return response
@@ -257,6 +265,43 @@ func mustConnect(t *testing.T, settings Settings) *Client {
 	}
 	t.Cleanup(func() { _ = client.Close() })
 	return client
+}
+
+func TestAbandonsEveryBatchInDoubtBeforeRepartitioning(t *testing.T) {
+	partitionsChanged := func(metadata map[string]string) *meridianv1.Error {
+		return &meridianv1.Error{Reason: ReasonPartitionsChanged, Code: uint32(codes.FailedPrecondition), Metadata: metadata}
+	}
+	notReady := &meridianv1.Error{Reason: ReasonNotReady, Code: uint32(codes.Unavailable)}
+	// The second batch needs its own rejection, although the first is already abandoned.
+	steps := []*meridianv1.Error{
+		partitionsChanged(map[string]string{"partitions": "2", "abandon_term": "3"}), notReady,
+		partitionsChanged(nil), notReady,
+		partitionsChanged(nil),
+	}
+	var terms []uint32
+	node, bothSent := newReliableNode(1, ""), make(chan struct{})
+	node.script = func(request *meridianv1.PublishBatchesRequest) *meridianv1.Error {
+		<-bothSent
+		if terms = append(terms, request.GetAbandonTerm()); len(terms) > len(steps) {
+			return nil
+		}
+		return steps[len(terms)-1]
+	}
+	publisher := newTestPublisher(t, node, PublisherOptions{})
+	for index := range 2 {
+		if _, err := publisher.Send(t.Context(), Event{Key: []byte("k")}); err != nil {
+			t.Fatal(err)
+		}
+		for inFlight := 0; inFlight <= index; time.Sleep(time.Millisecond) {
+			publisher.mu.Lock()
+			inFlight = len(publisher.attempts)
+			publisher.mu.Unlock()
+		}
+	}
+	close(bothSent)
+	if err := publisher.Close(t.Context()); err != nil || node.stored() != 2 || !slices.Equal(terms, []uint32{0, 0, 3, 3, 3, 0}) {
+		t.Errorf("%d events are stored after requests with terms %v: %v", node.stored(), terms, err)
+	}
 }
 
 // Despite lost responses, rejections and a partition increase, each event is stored once, at its acknowledged position, and in order for

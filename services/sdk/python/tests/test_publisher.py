@@ -147,6 +147,30 @@ def test_retry_repeats_the_same_batch(fake, client, intercept):
     assert batches == [batches[0]] * 2 and values(fake.events("s")) == [b"a"]
 
 
+def test_every_batch_in_doubt_is_abandoned_before_repartitioning(fake, client, intercept):
+    changed = proto.Error(reason=Reason.PARTITIONS_CHANGED, metadata={"partitions": "2", "abandon_term": "3"})
+    abandoned, not_ready = proto.Error(reason=Reason.PARTITIONS_CHANGED), proto.Error(reason=Reason.NOT_READY, code=14)
+    # The second batch needs its own rejection, although the first is already abandoned.
+    errors, terms, unanswered = [changed, not_ready, abandoned, not_ready, abandoned], [], []
+
+    def script(request, forward):
+        terms.append(request.abandon_term)
+        if not errors:
+            yield from forward()
+            return
+        unanswered.append(request.request_id)
+        # The first response waits until both batches are in flight.
+        while unanswered and len(terms) > 1:
+            yield proto.PublishBatchesResponse(request_id=unanswered.pop(0), error=errors.pop(0))
+
+    intercept(proto.PublishBatchesRequest, script)
+    with client.publisher("s") as publisher:
+        publisher.send("a", key="k")
+        until(lambda: terms)
+        publisher.send("b", key="k")
+    assert terms == [0, 0, 3, 3, 3, 0] and values(fake.events("s")) == [b"a", b"b"]
+
+
 def test_only_the_clients_own_errors_get_advice_appended():
     assert str(MeridianError(Reason.STREAM_EXISTS, "a remedy", code=6)) == "STREAM_EXISTS: a remedy"
     assert (error := UnreachableError("down")).advice in str(error)

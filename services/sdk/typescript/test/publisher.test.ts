@@ -111,6 +111,21 @@ test('pending events follow added partitions and a recreated stream', async (t) 
   await failed;
 });
 
+test('a batch in doubt is abandoned before it is repartitioned', async (t) => {
+  const { client, control, values } = await setUp(t);
+  const [publisher, batches, terms] = [await client.publisher('s'), [] as Buffer[], [] as number[]];
+  await client.admin.updateStream('s', { partitions: 2 });
+  const reason = 'PARTITIONS_CHANGED';
+  const fault = script(batches, { reason, metadata: { partitions: '2', abandon_term: '3' } }, 'drop', { reason });
+  control.fault = (method, message, listener) => {
+    if (method === 'PublishBatches') terms.push(fromBinary(PublishBatchesRequestSchema, message).abandonTerm);
+    return fault(method, message, listener);
+  };
+  await publisher.publish({ key: 'k', value: 'a' });
+  assert.deepEqual([terms, batches[2], values()], [[0, 3, 3, 0], batches[0], ['a']]);
+  assert.notEqual(batches[3]!.readBigInt64BE(43), batches[0]!.readBigInt64BE(43), 'the session has ended');
+});
+
 test('invalid events fail with a clear error, and the publisher stays usable', async (t) => {
   const { client } = await setUp(t);
   const publisher = await client.publisher('s');

@@ -75,6 +75,24 @@ class StateTest implements PublishState.Listener {
   }
 
   @Test
+  void abandonsEveryBatchInDoubtBeforeRepartitioning() {
+    add("a");
+    Attempt first = send();
+    add("b");
+    Attempt second = send();
+    reject(first, "PARTITIONS_CHANGED", Map.of("partitions", "2", "abandon_term", "3"));
+    for (Attempt original : List.of(first, second)) {
+      state.onDisconnected(Errors.unreachable("test"));
+      Attempt again = send();
+      assertEquals(List.of(original.batch(), original.session(), 3), List.of(again.batch(), again.session(), again.abandonTerm()));
+      reject(again, "PARTITIONS_CHANGED", Map.of());
+    }
+    Attempt moved = send();
+    assertEquals(List.of(2L, 0, 2), List.of(moved.session().id(), moved.abandonTerm(), moved.batch().deliveries.size()));
+    assertEquals(List.of(), failures);
+  }
+
+  @Test
   void aContractViolationFailsAlone() {
     add("a", "bad", "c");
     reject(send(), "BAD_BATCH", Map.of("event_index", "1"));

@@ -183,6 +183,9 @@ async fn late_batch_is_either_abandoned_or_acknowledged() {
     }
     assert!(retry(0, 2).await.is_err_and(is_final));
     assert!(retry(1, 2).await.unwrap().duplicate);
+    let without_producer = batch_request(STREAM, 0, batch_of(&["plain"], None));
+    let request = v1::PublishBatchesRequest { partitions: 1, abandon_term: 3, ..without_producer };
+    assert!(Box::pin(eu.publish_batch(request)).await.is_err_and(is_final));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -463,6 +463,10 @@ fn copy_batch_to_free_message(batch: Bytes, message_bytes: u64) -> Bytes {
 
 /// Abandons a batch. If it is too late for that, asks the shard whether the batch has arrived in the meantime.
 async fn abandon_and_respond(mut pending: PendingResponse, batch: ValidatedBatch, term: u32) {
+    if batch.publish_request.producer.is_none() {
+        // Such a batch cannot be abandoned, so naming a term again would make its client resend it forever.
+        pending.home_term = None;
+    }
     let result = reject_if_abandoned(&pending.gateway, &batch.publish_request, term).await;
     if let Err(error) = result {
         pending.home_term = None;

@@ -44,7 +44,7 @@ use meridian_transport::byte_budget::BytePermit;
 const DEFAULT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 const SUGGESTED_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a batch waits for its shard to elect a leader before the publish fails with NOT_LEADER.
-const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Suggested delay before a client retries after NOT_LEADER. It is short because the node itself holds the retry until
 /// the election ends.
@@ -97,6 +97,11 @@ pub struct QueuedBatch {
 }
 
 impl QueuedBatch {
+    /// Whether a remote home has responded to the batch.
+    pub(super) fn has_reached_home(&self) -> bool {
+        self.storing_regions.as_ref().is_some_and(|report| report.get().is_some())
+    }
+
     /// Lets the batch be acknowledged before its failover domain has confirmed it. For transaction markers only.
     pub fn skip_confirmation(&mut self) {
         self.confirmed_regions = Some(Vec::new());

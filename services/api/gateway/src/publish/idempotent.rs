@@ -16,8 +16,13 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{AckPolicy, BatchMemoryPermits, BatchSource, ValidatedBatch};
+use crate::publish::batch::{
+    AckPolicy, BatchMemoryPermits, BatchSource, ELECTION_WAIT_TIMEOUT, ValidatedBatch,
+};
+use crate::publish::route::HomeRoute;
 use meridian_reads::lane_read::read_with_permit;
+
+const HOME_ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the partition of an event. `keyless_partition` is used for events that have neither a partition nor a key.
 pub(crate) fn partition_of_event(event: &v1::Event, keyless_partition: u32, partitions: u32) -> Partition {
@@ -178,10 +183,33 @@ pub(crate) async fn publish_idempotent(
             BatchSource::MeridianClient(partitioning),
         )
         .await?;
-    gateway
-        .finish_publish(gateway.enqueue_batch(checked_batch).await?)
-        .await
-        .map_err(partitions_changed_to_not_ready)
+    store_batch(gateway, checked_batch).await.map_err(partitions_changed_to_not_ready)
+}
+
+/// Stores a batch, and waits as long for an election in a remote home as for a local one. The home cannot hold the batch
+/// meanwhile, so it is sent again.
+async fn store_batch(gateway: &Gateway, mut batch: ValidatedBatch) -> Result<v1::PublishedBatch, ApiError> {
+    let election_deadline = batch.deadline.min(batch.started_at + ELECTION_WAIT_TIMEOUT);
+    loop {
+        let is_forwarded = matches!(batch.route(gateway), HomeRoute::Remote(_));
+        let retry = is_forwarded.then(|| ValidatedBatch {
+            publish_request: batch.publish_request.clone(),
+            memory: BatchMemoryPermits::default(),
+            ..batch
+        });
+        let mut queued = gateway.enqueue_batch(batch).await?;
+        let result = gateway.wait_for_ack(&mut queued).await?;
+        let retry_at = Instant::now() + HOME_ELECTION_POLL_INTERVAL;
+        match (retry, result) {
+            (Some(retry), Err(PublishRejection::NotLeader))
+                if retry_at < election_deadline && queued.has_reached_home() =>
+            {
+                batch = ValidatedBatch { memory: queued.into_memory(), ..retry };
+            }
+            (_, result) => return gateway.finish_acknowledged_publish(&queued, result).await,
+        }
+        tokio::time::sleep_until(retry_at).await;
+    }
 }
 
 /// Checks whether a batch was already stored in the partition that its keys mapped to before the partition count

@@ -498,6 +498,22 @@ async fn planned_failover_fails_until_a_transaction_without_offsets_has_ended() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_failover_reports_an_open_transaction_with_another_target_or_force() {
+    simulate!();
+    let bank = Box::pin(Bank::start_in(&["us", "eu", "ap"], "us", 1, None)).await;
+    Producer::init(&bank, bank.us(), "sink").await.send_events(1).await;
+    let fail_over = async |to: &str, force: bool, dry_run: bool| {
+        let request = v1::FailOverRegionRequest { from: "us".into(), to: to.into(), force, dry_run };
+        bank.eu().topology().fail_over_region(request).await.unwrap().into_inner()
+    };
+    assert_eq!(fail_over("eu", false, false).await.failed_count, 2);
+    assert_eq!(fail_over("ap", false, true).await.failed_count, 2);
+    let forced = fail_over("eu", true, false).await;
+    assert_eq!(forced.failed_count, 0);
+    assert!(forced.warnings.iter().any(|warning| warning.contains("streams: 2")), "{forced:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forced_takeover_of_a_reachable_group_aborts_its_transaction() {
     simulate!();
     let bank = Box::pin(Bank::start("us", 1, None)).await;

@@ -98,9 +98,9 @@ fn wrote_to_other_home(catalog: &Catalog, region: RegionId, transaction: &v1::St
     homes.any(|home| home.origin.region != region)
 }
 
-/// Returns the home streams of `to` whose readers there still need an earlier home, each with that home's region: it has
-/// a transaction open before its planned cut, or the marker is not mirrored. The earlier home is `from`, or else each
-/// stream's last one. Earlier moves count too, so a repeated failover gives the same result.
+/// Returns the home streams whose readers still need an earlier home, each with that home's region: it has a transaction
+/// open before its planned cut, or the marker is not mirrored. The earlier home is `from`, or else the last one of each
+/// stream of `to`. Earlier moves count too, so a repeated failover gives the same result, even with another target.
 pub(super) async fn dependent_streams(
     admin: &Admin,
     from: Option<RegionId>,
@@ -110,7 +110,8 @@ pub(super) async fn dependent_streams(
     let (catalog, deadline) = (admin.catalog().state(), Instant::now() + COMPLETION_TIMEOUT);
     let mut checks = Vec::new();
     for (stream, home) in catalog.homes().iter() {
-        if home.origin.region == to
+        let region = home.origin.region;
+        if (region == to || from.is_some())
             && admin.gateway().transactions_enabled()
             && catalog.homes().has_journal(stream)
             && catalog.domain_of(stream).is_none()
@@ -120,7 +121,7 @@ pub(super) async fn dependent_streams(
             && catalog.stream(stream).is_some_and(|row| !admin.reads().shards_of_stream(row).is_empty())
         {
             checks.push(async move {
-                while !Box::pin(is_stable_in(admin, to, stream, cut)).await {
+                while !Box::pin(is_stable_in(admin, [to, region], stream, cut)).await {
                     if !waits || Instant::now() >= deadline {
                         return Some((stream, cut.origin.region));
                     }
@@ -145,8 +146,8 @@ fn planned_cut(home: &StreamHome, from: Option<RegionId>) -> Option<&Segment> {
     cut.filter(|segment| segment.kind == SegmentKind::Planned)
 }
 
-/// Whether the nodes of `region` confirm that they know the outcome of every transaction up to the end of `cut`.
-async fn is_stable_in(admin: &Admin, region: RegionId, stream: StreamId, cut: &Segment) -> bool {
+/// Whether the nodes of `regions` confirm that they know the outcome of every transaction up to the end of `cut`.
+async fn is_stable_in(admin: &Admin, regions: [RegionId; 2], stream: StreamId, cut: &Segment) -> bool {
     let (catalog, reads) = (admin.catalog().state(), admin.reads());
     let (mut unstable, mut shards) = (BTreeMap::<Lane, Offset>::new(), BTreeSet::<ShardId>::new());
     for (index, &end) in cut.ends.iter().enumerate() {
@@ -164,7 +165,7 @@ async fn is_stable_in(admin: &Admin, region: RegionId, stream: StreamId, cut: &S
         let response = reads.peers().lane_extents(node, stream, shards, None).await.ok()?;
         extents_from_wire(&response).ok()
     };
-    let nodes = reads.nodes_in(|other| other == region);
+    let nodes = reads.nodes_in(|region| regions.contains(&region));
     let mut responses: FuturesUnordered<_> = nodes.into_iter().map(query).collect();
     while !unstable.is_empty()
         && let Some(extents) = responses.next().await

@@ -152,8 +152,11 @@ impl Transfer<'_> {
         response.warnings.extend(hidden_tenants_warning(self.admin, self.from.id, self.to));
 
         // A failback does not evacuate a region, so it reports only what belongs to the streams that it moves.
-        let streams: Option<BTreeSet<StreamId>> =
+        let mut streams: Option<BTreeSet<StreamId>> =
             self.operation.is_failback().then(|| homes.keys().copied().collect());
+        if let Some(streams) = &mut streams {
+            streams.extend(Box::pin(self.dependent_streams(false)).await);
+        }
         // Wait for the transactions before the groups move, because they may commit offsets of those groups.
         if self.is_planned() && self.admin.gateway().transactions_enabled() {
             if !self.dry_run && !is_mirror_behind {
@@ -188,9 +191,7 @@ impl Transfer<'_> {
         }
 
         response.changed |= response.moved_count + response.moved_group_count > 0 && !self.dry_run;
-        if !self.operation.is_forced {
-            Box::pin(self.fail_dependent_streams(&mut homes)).await;
-        }
+        Box::pin(self.report_dependent_streams(&mut homes, &mut response.warnings)).await;
         response.failed_count = homes.values().filter(|entry| !entry.error.is_empty()).count() as u64;
         response.moved_count = homes.len() as u64 - response.failed_count;
         response.moves = homes.into_values().collect();
@@ -200,14 +201,42 @@ impl Transfer<'_> {
         Ok(response)
     }
 
-    /// Reports a stream as failed while its readers in the new home need the old one to end a transaction.
-    async fn fail_dependent_streams(&self, homes: &mut BTreeMap<StreamId, v1::HomeMove>) {
-        let dependent = dependent_streams(self.admin, Some(self.from.id), self.to.id, !self.dry_run).await;
-        let (from, to) = (&self.from.name, &self.to.name);
-        for stream in dependent.into_keys().filter_map(|id| self.catalog.stream(id)) {
+    async fn dependent_streams(&self, waits: bool) -> Vec<StreamId> {
+        // A failback concerns only the streams that have returned.
+        let earlier_home = (!self.operation.is_failback()).then_some(self.from.id);
+        let dependent = dependent_streams(self.admin, earlier_home, self.to.id, waits).await;
+        dependent
+            .into_iter()
+            .filter(|(_, region)| *region == self.from.id)
+            .map(|(stream, _)| stream)
+            .collect()
+    }
+
+    /// Reports the streams whose readers need the old home to end a transaction. They fail a planned transfer. A forced one
+    /// cannot wait for that region, so it only warns.
+    async fn report_dependent_streams(
+        &self,
+        homes: &mut BTreeMap<StreamId, v1::HomeMove>,
+        warnings: &mut Vec<String>,
+    ) {
+        let (from, is_forced) = (&self.from.name, self.operation.is_forced);
+        let dependent = self.dependent_streams(!self.dry_run && !is_forced).await;
+        let mut streams = dependent.iter().filter_map(|id| self.catalog.stream(*id));
+        if is_forced {
+            warnings.extend(streams.next().map(|stream| {
+                format!(
+                    "consumers may be blocked by transactions that were open in region {from} at an earlier planned move \
+                     (streams: {}, including {}); wait for the region, or see `meridian transaction skip --help`",
+                    dependent.len(),
+                    stream.name
+                )
+            }));
+            return;
+        }
+        for stream in streams {
             let error = format!(
-                "its home is now region {to}, which has not confirmed the end of its transactions in region {from}; keep \
-                 {from} running, let their producers commit or abort, and check `meridian lag`"
+                "its new home still needs the outcome of transactions in region {from}; keep {from} running, let their \
+                 producers commit or abort, and check `meridian lag`"
             );
             homes.insert(stream.id, self.report_entry(stream, error));
         }

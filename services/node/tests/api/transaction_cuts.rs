@@ -589,6 +589,25 @@ async fn cut_off_region_commits_to_ordinary_streams_but_not_to_uncoupled_homes()
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planned_move_of_one_output_waits_until_a_majority_has_its_commits() {
+    simulate!();
+    let bank = Box::pin(Bank::start_in(&["us", "eu", "ap", "sa"], "us", 1, None)).await;
+    let mut producer = Producer::init(&bank, bank.us(), "sink").await;
+    pause(&bank.nodes[2]).await;
+    pause(&bank.nodes[3]).await;
+    producer.send_events(1).await;
+    producer.commit().await.unwrap();
+
+    let (mut topology, stream) = (bank.eu().topology(), Some(stream_ref(bank.outputs[0])));
+    let request = v1::MoveHomeRequest { stream, region: "eu".into(), ..Default::default() };
+    let mut moving = Box::pin(topology.move_home(request));
+    let early = tokio::time::timeout(std::time::Duration::from_secs(1), &mut moving).await;
+    assert!(early.is_err(), "ap and sa could still exclude the commit from the other output: {early:?}");
+    resume(&bank.nodes[2]).await;
+    moving.await.unwrap();
+}
+
 async fn assert_cut_with_lag(lagging: Shard, last: i64, excluded: &[i32]) {
     let bank = Box::pin(Bank::start("us", 1, None)).await;
     Box::pin(bank.commit_with_lag(lagging, [1, 2, 3])).await;

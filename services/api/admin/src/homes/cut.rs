@@ -10,7 +10,8 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_coordination::commit_journal::journal_key_prefix;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
-use meridian_metadata::catalog::{FeatureLevel, StreamRow};
+use meridian_groups::transactions::journal::have_shared_commits_settled;
+use meridian_metadata::catalog::{FeatureLevel, StreamRow, regions_of_shard, survives_region_loss};
 use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
 use meridian_reads::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
 use meridian_reads::local_replicas::run_blocking;
@@ -21,7 +22,9 @@ use meridian_shard::{PublishError, PublishRejection, ShardHandle};
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, move_fence_rows};
 use meridian_types::home::StreamHome;
-use meridian_types::{Cursor, Lane, NodeId, Offset, Origin, Partition, Seq, ShardId, StreamId, TenantId};
+use meridian_types::{
+    Cursor, Lane, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId, StreamId, TenantId,
+};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
 
@@ -44,7 +47,8 @@ pub(super) fn shards_of_stream(
 }
 
 /// Implements `ReadFencedEnds` for a home move. Returns the stream's final lane offset ranges in the shards that this
-/// node leads, and the IDs of the stream's other shards in this region.
+/// node leads, and the IDs of the stream's other shards in this region. Those include the [`journal_to_fence`], unless
+/// this node has fenced it and the earlier commits have settled.
 ///
 /// # Errors
 /// NOT_READY if this node does not learn of the move in time.
@@ -74,7 +78,35 @@ pub(crate) async fn local_fenced_end_offsets(
         join_all(shards.iter().copied().map(wait_for_appended)).await.into_iter().flatten().collect();
     let (extents, mut other_shards) = admin.reads().confirm_local_extents(stream, &settled).await?;
     other_shards.extend(shards.into_iter().filter(|shard| !settled.contains(shard)));
+    if let Some((journal, target)) = journal_to_fence(admin, &row) {
+        let fence_journal = Box::pin(async {
+            let LeaderLocation::Local(leader) = admin.region().leader_location(journal) else { return false };
+            fence_shard(admin, &leader, stream, revision).await.is_some()
+                && have_shared_commits_settled(admin.groups(), &leader, &row, target).await
+        });
+        if journal.origin != admin.shard_host().local_origin()
+            || !timeout(FENCE_TIMEOUT, fence_journal).await.unwrap_or(false)
+        {
+            other_shards.insert(journal);
+        }
+    }
     Ok((extents, other_shards))
+}
+
+/// Returns the shard of the old home's transaction coordinator and the move's target, if a stream's pending move leaves
+/// coupled streams behind, and other regions could force those away.
+fn journal_to_fence(admin: &Admin, stream: &StreamRow) -> Option<(ShardId, RegionId)> {
+    let catalog = admin.catalog().state();
+    let homes = catalog.homes();
+    let home = homes.get(stream.id).filter(|_| homes.is_coupled(stream.id))?;
+    let (target, journal) = (home.pending_move?.to, journal_shard(admin, home.origin, stream.tenant)?);
+    let stays = |id: StreamId| homes.get(id).is_some_and(|other| other.pending_move != home.pending_move);
+    let needs_fence = target != home.origin.region
+        && catalog.domain_of(stream.id).is_none()
+        && survives_region_loss(&catalog)
+        && regions_of_shard(&catalog, journal.no).any(|region| region.id == home.origin.region)
+        && homes.coupled_streams(&BTreeSet::from([stream.id])).into_iter().any(stays);
+    needs_fence.then_some((journal, target))
 }
 
 /// Commits a move fence, which also stops a later leader that does not know of the move. Waits until the batches before
@@ -109,6 +141,7 @@ async fn fetch_fenced_end_offsets(
 ) -> BTreeMap<Lane, Offset> {
     let (mut pending_shards, mut ends) =
         (shards_of_stream(admin, stream, |origin| origin == home.origin), BTreeMap::new());
+    pending_shards.extend(journal_to_fence(admin, stream).map(|(journal, _)| journal));
     let query = |node: NodeId| async move {
         if node == admin.local_node().node {
             return local_fenced_end_offsets(admin, stream.id, home.revision).await.ok();

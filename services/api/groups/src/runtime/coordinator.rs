@@ -2,9 +2,9 @@
 //!
 //! A coordinator never outlives its leader epoch, and stops after a log write fails.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use meridian_coordination::departed::DepartedMembers;
@@ -13,7 +13,7 @@ use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TransactionTable;
 use meridian_shard::ShardHandle;
-use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId};
+use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId, StreamId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -176,6 +176,8 @@ pub struct Coordinator {
     group_cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
     /// The shard's transactions, loaded on first use.
     pub transactions: OnceCell<Mutex<TransactionTable>>,
+    /// The home revisions in the move fences that the shard had when `transactions` was loaded.
+    pub inherited_move_fences: OnceLock<BTreeMap<StreamId, u32>>,
     /// Notified when a transaction has ended on all its participants.
     pub transaction_ended: watch::Sender<()>,
     /// Makes updates of Kafka membership rows atomic: held from reading a row's version until the new row is queued.
@@ -387,6 +389,7 @@ impl Coordinators {
             latest_hlc_reader: self.latest_hlc_reader.clone(),
             group_cells: Mutex::default(),
             transactions: OnceCell::new(),
+            inherited_move_fences: OnceLock::new(),
             transaction_ended: watch::Sender::new(()),
             kafka_membership_write_lock: tokio::sync::Mutex::default(),
         });

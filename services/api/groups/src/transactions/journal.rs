@@ -11,9 +11,10 @@ use meridian_coordination::transactions::{TransactionKey, TransactionTable, posi
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_metadata::catalog::{
-    Catalog, CatalogChange, HomeChange, possible_homes, regions_of_shard, survives_region_loss,
+    Catalog, CatalogChange, HomeChange, StreamRow, possible_homes, regions_of_shard, survives_region_loss,
 };
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in};
+use meridian_shard::ShardHandle;
 use meridian_types::home::SegmentKind;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Origin, Partition, RegionId, Seq, ShardId, StreamId, TenantId};
@@ -48,6 +49,62 @@ pub(super) fn has_left(catalog: &Catalog, origin: Origin, stream: u64) -> bool {
         home.origin != origin
             || home.pending_move.is_some_and(|pending_move| pending_move.to != origin.region)
     }) && survives_region_loss(catalog)
+}
+
+/// Whether an earlier coordinator was told of a planned move of the stream that `catalog` does not show yet.
+pub(super) fn has_missed_move(catalog: &Catalog, coordinator: &Coordinator, stream: u64) -> bool {
+    let fence = coordinator.inherited_move_fences.get().and_then(|fences| fences.get(&StreamId(stream)));
+    let home = catalog.homes().get(StreamId(stream));
+    fence.zip(home).is_some_and(|(revision, home)| u64::from(*revision) > home.revision)
+        && survives_region_loss(catalog)
+}
+
+/// Whether a planned move may have separated a commit's streams, so that a forced move would cut only some of them.
+pub(super) fn spans_planned_move(
+    catalog: &Catalog,
+    coordinator: &Coordinator,
+    record: &v1::CommitRecord,
+) -> bool {
+    let origin = coordinator.shard_leader.id.origin;
+    let streams: Vec<u64> = written_parts(record).map(|part| part.stream_id).collect();
+    let left_count = streams.iter().filter(|id| has_left(catalog, origin, **id)).count();
+    let is_uncertain =
+        streams.len() > 1 && streams.iter().any(|id| has_missed_move(catalog, coordinator, *id));
+    (is_uncertain || (1..streams.len()).contains(&left_count))
+        && !NodeMutant::CommitWithoutMajority.is_enabled()
+}
+
+/// Whether the commits that wrote to `stream` and to other home streams without waiting have settled, so that it can
+/// move to `target` alone. The caller must first commit a move fence to the journal's shard, which `leader` leads.
+pub async fn have_shared_commits_settled(
+    manager: &GroupManager,
+    leader: &ShardHandle,
+    stream: &StreamRow,
+    target: RegionId,
+) -> bool {
+    let Some(coordinator) = manager.coordinators().for_shard(leader) else { return false };
+    let Ok(table) = manager.load_transactions(&coordinator).await else { return false };
+    let catalog = manager.catalog().state();
+    // The move must not depend on one particular third region. Later records may depend on such a record.
+    let needs_third_region = |part: &v1::CommitPart| {
+        cut_regions(&catalog, part.stream_id)
+            .is_some_and(|regions| regions.len() == 2 && !regions.contains(&target))
+    };
+    let is_shared = |record: &v1::CommitRecord| {
+        record.waiting_id.is_empty()
+            && written_parts(record).count() > 1
+            && written_parts(record).any(|part| part.stream_id == stream.id.0)
+    };
+    let is_pending = table
+        .lock()
+        .journal(stream.tenant)
+        .pending()
+        .take_while(|commit| !commit.record.parts.iter().any(needs_third_region))
+        .any(|commit| is_shared(&commit.record));
+    let writer = &coordinator.row_writer;
+    !is_pending
+        && writer.wait_committed(writer.last_queued_ticket()).await.is_ok()
+        && coordinator.confirm_leadership().await.is_ok()
 }
 
 /// Returns the regions in which a forced move can cut a stream's commits, or `None` if the stream does not exist.
@@ -245,11 +302,8 @@ pub(super) async fn describe_commit(
     let mut parts = try_join_all(written.into_iter().map(describe_events)).await?;
     let Some(id) = parts.first().map(|part| commit_id(origin, part)) else { return Ok(None) };
     let id = v1::CommitId { domain_term: catalog.homes().cut_lanes().last_term(tenant), ..id };
-    // After a planned move of some of the streams, a forced move would cut only the others.
-    let moved_count = parts.iter().filter(|part| has_left(&catalog, origin, part.stream_id)).count();
     let must_wait = domain_term.is_none()
-        && ((1..parts.len()).contains(&moved_count)
-            || is_mixed_commit(&catalog, transaction)
+        && (is_mixed_commit(&catalog, transaction)
             || required_regions(&catalog, parts.iter().map(|part| part.stream_id)) > 1)
         && !NodeMutant::CommitWithoutMajority.is_enabled();
     let mut groups: Vec<_> = transaction.positions.iter().map(positions_to_part).collect();

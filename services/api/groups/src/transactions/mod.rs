@@ -22,6 +22,7 @@ use meridian_coordination::group::CurrentTime;
 use meridian_coordination::transactions::adoption::CompletionStage;
 use meridian_coordination::transactions::{TRANSACTION_KEY_PREFIX, TransactionTable};
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
+use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -36,7 +37,7 @@ use self::completion::{complete_transaction, unconfirmed_commit_error};
 use self::cut::check_streams_move_with_domain;
 use self::journal::{
     check_groups_have_not_moved, check_not_aborted_by_home_move, couple_streams, describe_commit,
-    required_regions, settle_waiting_commit,
+    required_regions, settle_waiting_commit, spans_planned_move,
 };
 use self::role::{Role, coordinator_id};
 use super::errors::{commit_error_to_api, home_unavailable_error};
@@ -157,7 +158,13 @@ impl GroupManager {
                 }
                 let record = decided.and(record.take());
                 let response = table.handle_request(tenant, &request, now);
-                if let Some(record) = record.filter(|_| response.refusal() == Refusal::Unspecified) {
+                if let Some(mut record) = record.filter(|_| response.refusal() == Refusal::Unspecified) {
+                    // Checked under the table's lock: either this commit sees a move, or the move sees its record.
+                    if role == Role::Regional
+                        && spans_planned_move(&self.catalog().state(), coordinator, &record)
+                    {
+                        record.waiting_id.clone_from(&key.1);
+                    }
                     table.record_commit(&key, record, now);
                 }
                 Ok(response)
@@ -257,6 +264,11 @@ impl GroupManager {
                     transactions.restore_row(&row, now);
                 }
             }
+            let prefix = vec![BarrierRowKind::MoveFence as u8];
+            let fences = self.scan_state_rows(prefix, coordinator.shard_leader.id).await?;
+            coordinator
+                .inherited_move_fences
+                .get_or_init(|| fences.iter().filter_map(|row| parse_barrier_key(&row.key)).collect());
             Ok(Mutex::new(transactions))
         };
         coordinator.transactions.get_or_try_init(load_from_log).await

@@ -17,8 +17,8 @@ use super::super::errors::not_leader_error;
 use super::super::lookup::wait_until_commits_applied;
 use super::adoption::follow_domain;
 use super::journal::{
-    check_not_aborted_by_home_move, couple_pending_commits, has_left, is_mixed_commit, look_up_log_ends,
-    required_regions, settle_commits,
+    check_not_aborted_by_home_move, couple_pending_commits, has_left, has_missed_move, is_mixed_commit,
+    look_up_log_ends, required_regions, settle_commits,
 };
 use super::markers::write_missing_markers;
 use super::role::Role;
@@ -123,6 +123,8 @@ impl GroupManager {
             for coordinator in &coordinators {
                 let Some(table) = coordinator.transactions.get() else { continue };
                 let needs_regions = |stored: &v1::StoredTransaction| {
+                    // The catalog must not be older than the one that made the commit wait.
+                    let catalog = self.catalog().state();
                     let streams = &stored.journalled_streams;
                     let mut written = stored.lanes.iter().map(|lane| StreamId(lane.stream_id));
                     written.any(|stream| self.check_knows_stream(&catalog, stream).is_err())
@@ -131,6 +133,7 @@ impl GroupManager {
                         || check_not_aborted_by_home_move(&catalog, stored).is_err()
                         || required_regions(&catalog, streams.iter().copied()) > 1
                         || streams.iter().any(|id| has_left(&catalog, self.shard_host().local_origin(), *id))
+                        || streams.iter().any(|id| has_missed_move(&catalog, coordinator, *id))
                 };
                 let (tenants, _) = self.update_transactions(coordinator, table, |table, now| {
                     table.on_streams_changed(needs_regions, |stream| catalog.is_stream_deleted(stream), now);

@@ -102,6 +102,16 @@ mod tests {
     }
 
     #[test]
+    fn row_encoding_is_stable() {
+        let key = b"\xfa\0\0\0\0\0\0\0\x06\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04";
+        let value = b"\xd5\x2d\x6c\xd2\xc2\x27\x8b\x2f";
+        let stored = StateRow { key: Bytes::from_static(key), value: Bytes::from_static(value) };
+        assert_eq!(parse_retry_row(&stored), Some((Offset(4), 0xd52d_6cd2_c227_8b2f)));
+        let lane = Lane { stream: StreamId(6), partition: Partition(2), origin: Origin::first(RegionId(1)) };
+        assert_eq!(retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 0xd52d_6cd2_c227_8b2f), stored);
+    }
+
+    #[test]
     fn compaction_finds_the_stream_of_a_row() {
         let lane = Lane { stream: StreamId(6), partition: Partition(2), origin: Origin::first(RegionId(1)) };
         let row = retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 5);

@@ -197,3 +197,17 @@ async fn deleted_retry_still_hides_its_late_copy() {
     trim_first_event_of_eu(&nodes[1]).await;
     assert_values(&nodes[1], false, &["next (late)"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_publish_is_sent_again_after_not_leader() {
+    simulate!();
+    let late = vec![batch_of(&["unmirrored"], Some((7, 0, 0)))];
+    let nodes = Box::pin(force_move(v1::CleanupPolicy::Unspecified, late)).await;
+    wait_for_segment(&nodes, Some(Kind::Forced)).await;
+    // eu lacks sequence 0, and answers the first attempt after such a gap with NOT_LEADER.
+    let producer = Some(v1::Producer { id: 7, epoch: 0, sequence: 1 });
+    let request = v1::PublishRequest { producer, ..publish_request(STREAM, vec![event_with_value("next")]) };
+    let results = nodes[0].publish(request).await.unwrap();
+    assert_eq!(published_position(&results[0]).unwrap().offset, 0);
+    assert_values(&nodes[1], false, &["next"]).await;
+}

@@ -183,7 +183,7 @@ pub(crate) async fn publish_idempotent(
             BatchSource::MeridianClient(partitioning),
         )
         .await?;
-    store_batch(gateway, checked_batch).await.map_err(partitions_changed_to_not_ready)
+    Box::pin(store_batch(gateway, checked_batch)).await.map_err(partitions_changed_to_not_ready)
 }
 
 /// Stores a batch, and waits as long for an election in a remote home as for a local one. The home cannot hold the batch

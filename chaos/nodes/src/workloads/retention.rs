@@ -161,8 +161,17 @@ async fn check_expiry(writer: &Writer<'_>, region: &str, end: &Cursor) {
     sleep(MAX_AGE + EXPIRY_MARGIN).await;
     let mut reading = Reading::new(format!("the reader of the expired stream in {region}"));
     if timeout(REQUEST_TIMEOUT, read_to(writer, region, &mut reading, end)).await.is_err() {
-        writer.report(Invariant::Progress.violated(format!("{} did not reach the end", reading.name)));
-    } else if let Some(detail) = find_deleted_event(&reading, end) {
+        return writer
+            .report(Invariant::Progress.violated(format!("{} did not reach the end", reading.name)));
+    }
+    // An origin retains its expired events until a lost region has mirrored them. Region IDs start at 1.
+    let regions = writer.context.regions();
+    if writer.context.live_regions().len() < regions.len() {
+        reading.events.retain(|event| {
+            regions.get(usize::from(event.position.lane.origin.region.0) - 1) != Some(&region)
+        });
+    }
+    if let Some(detail) = find_deleted_event(&reading, end) {
         writer.report(Invariant::ExpiredEventsAreDeleted.violated(detail));
     } else {
         writer.count("events expired");

@@ -95,7 +95,7 @@ async fn events_stored_in(writer: &Writer<'_>, region: &str) -> BTreeSet<usize> 
 
 async fn restore_and_read(writer: &Writer<'_>, directory: &str, number: u64) -> Reading {
     let context = writer.context;
-    let (region, stream) = (context.random_region(), context.name("restored"));
+    let (mut region, stream) = (context.random_region(), context.name("restored"));
     let args = format!(
         "backup restore {directory} --backup {number} --stream {} --as {stream} --timeout 10s",
         writer.stream
@@ -105,6 +105,10 @@ async fn restore_and_read(writer: &Writer<'_>, directory: &str, number: u64) -> 
         if error.detail.contains("does not exist: the stream has") {
             context.observe(Circumstance::RestoreLacksPartition);
         }
+        // A surviving tenant's stream can be restored only in its home.
+        let is_advised =
+            |name: &&str| error.detail.contains(&format!("restore the stream with --region {name},"));
+        region = context.live_regions().into_iter().find(is_advised).unwrap_or(region);
         writer.count("restore failed");
         sleep(RESTORE_RETRY_DELAY).await;
     }

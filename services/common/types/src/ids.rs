@@ -114,6 +114,37 @@ impl Offset {
     pub const fn plus(self, events: u64) -> Self {
         Self(self.0 + events)
     }
+
+    /// The number of offsets in an *era*. A lane that may have lost its last events, because it was restored, continues
+    /// in a later era. No offset is then used twice, so a position from before the restore cannot skip new events.
+    pub const ERA_LENGTH: u64 = 10_000_000_000_000;
+
+    /// The last era. Its offsets stay below 2^53, which JavaScript numbers represent exactly.
+    pub const MAX_ERA: u32 = 899;
+
+    /// Returns the era that contains this offset.
+    pub const fn era(self) -> u32 {
+        (self.0 / Self::ERA_LENGTH) as u32
+    }
+
+    /// Returns the same position in `era`, or this offset if it is in a later era.
+    #[must_use]
+    pub const fn advanced_to_era(self, era: u32) -> Self {
+        self.plus(era.saturating_sub(self.era()) as u64 * Self::ERA_LENGTH)
+    }
+
+    /// Returns the number of offsets from `earlier` to this one, without the jumps between eras. Use it for lags and
+    /// other counts. The result is 0 only if `earlier` is not before this offset, or differs from it by whole eras.
+    pub const fn count_since(self, earlier: Self) -> u64 {
+        if self.0 <= earlier.0 {
+            return 0;
+        }
+        match (self.0 % Self::ERA_LENGTH).checked_sub(earlier.0 % Self::ERA_LENGTH) {
+            Some(count) => count,
+            // `earlier` is among the lost offsets, so the exact count is unknown.
+            None => 1,
+        }
+    }
 }
 
 impl Seq {

@@ -549,6 +549,7 @@ fn build_read_responses(
     let batches = batches.into_iter().map(|batch| v1::ReadLaneResponse {
         base_offset: batch.base_offset.0,
         events: batch.event_count,
+        hole_len: batch.hole_len,
         hlc: batch.hlc,
         batch: batch.batch,
         end: None,

@@ -63,12 +63,15 @@ async fn resolve_batches(
             resolved.push(batch);
             continue;
         }
-        let stored_bytes = batch.batch.len();
+        let (stored_bytes, hole_len) = (batch.batch.len(), batch.hole_len);
         let Some(mut parts) =
             Box::pin(resolve_late_batch(gateway, home, lane, batch, min_hidden_status)).await?
         else {
             return Ok((!resolved.is_empty()).then_some(resolved));
         };
+        if let Some(first) = parts.first_mut() {
+            first.hole_len = hole_len;
+        }
         parts.retain(|part| part.next_offset() > from);
         growth_bytes += parts.iter().map(|part| part.batch.len()).sum::<usize>().saturating_sub(stored_bytes);
         resolved.append(&mut parts);
@@ -101,7 +104,14 @@ pub async fn resolve_late_kafka_batches(
         let (base_offset, event_count) = (view.base_offset(), view.last_offset_delta().unsigned_abs() + 1);
         if base_offset < span_end {
             let transaction_status = TransactionStatus::Committed;
-            batches.push(LaneBatch { base_offset, event_count, hlc: 0, batch, transaction_status });
+            batches.push(LaneBatch {
+                hole_len: 0,
+                base_offset,
+                event_count,
+                hlc: 0,
+                batch,
+                transaction_status,
+            });
         }
     }
     let resolved =
@@ -210,7 +220,14 @@ fn split_late_batch(
         } else {
             (batch, TransactionStatus::Committed)
         };
-        parts.push(LaneBatch { base_offset: first.offset, event_count, hlc, batch, transaction_status });
+        parts.push(LaneBatch {
+            hole_len: 0,
+            base_offset: first.offset,
+            event_count,
+            hlc,
+            batch,
+            transaction_status,
+        });
     }
     Ok(parts)
 }

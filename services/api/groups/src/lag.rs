@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_gateway::late_events::resolve_late_batches;
+use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{Cursor, Lane, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
@@ -46,8 +47,8 @@ impl GroupManager {
         }
         let now = self.clock().now();
         let oldest_event_ages = futures::stream::iter(lagging_lanes).map(|(lane, next_offset)| async move {
-            let stored_at = match self.gateway().find_frame(lane, next_offset).await {
-                Ok(Some((_, hlc))) => Some(hlc.time()),
+            let stored_at = match hlc_at(self.gateway(), lane, next_offset).await {
+                Ok(Some(hlc)) => Some(hlc.time()),
                 Ok(None) => Some(self.retention_cutoff(row).unwrap_or(now)),
                 Err(_) => None,
             };
@@ -127,8 +128,8 @@ impl GroupManager {
         }
     }
 
-    /// Advances `next_offset` past transaction markers, aborted events and hidden late events, which consumers never
-    /// commit and so do not count as lag.
+    /// Advances `next_offset` past holes, transaction markers, aborted events and hidden late events, which consumers
+    /// never commit and so do not count as lag.
     pub(super) async fn next_visible_offset(&self, extent: &StoredLaneExtent, next_offset: Offset) -> Offset {
         let (Ok(offset) | Err(offset)) = self.try_next_visible_offset(extent, next_offset).await;
         offset
@@ -151,6 +152,7 @@ impl GroupManager {
             }
             // A late transaction counts as aborted even if it is open.
             let may_be_hidden = is_late_event(&catalog, lane, next_offset)
+                || next_offset.era() < extent.end_offset.era()
                 || (self.gateway().transactions_enabled() && next_offset < extent.last_stable_offset);
             if !may_be_hidden {
                 break;
@@ -162,7 +164,7 @@ impl GroupManager {
             else {
                 return Err(next_offset);
             };
-            if batches.first().is_some_and(|batch| batch.base_offset > next_offset) {
+            if batches.first().is_some_and(|batch| batch.previous_end() > next_offset) {
                 // Stop searching, because the next events are stored only in another region.
                 break;
             }
@@ -173,6 +175,11 @@ impl GroupManager {
             }
             let hidden_count = batches.iter().take_while(|batch| batch.is_marker_or_aborted()).count();
             next_offset = batches[..hidden_count].last().map_or(next_offset, LaneBatch::next_offset);
+            if let Some(visible) =
+                batches.get(hidden_count).filter(|batch| batch.previous_end() <= next_offset)
+            {
+                next_offset = next_offset.max(visible.base_offset);
+            }
             if hidden_count < batches.len().max(1) {
                 break;
             }

@@ -44,13 +44,13 @@ pub(crate) fn split_at_gap(
     };
     batches.retain(|batch| batch.next_offset() > from);
     let starts_gap = |pair: &[LaneBatch]| {
-        pair[1].base_offset > pair[0].next_offset()
+        pair[1].previous_end() > pair[0].next_offset()
             || (has_unknown_outcome(&pair[1]) && !has_unknown_outcome(&pair[0]))
     };
     if let Some(last) = batches.windows(2).position(starts_gap) {
         batches.truncate(last + 1);
     }
-    let first_offset = batches.first()?.base_offset;
+    let first_offset = batches.first()?.previous_end();
     match batches.iter().take_while(|batch| has_unknown_outcome(batch)).last() {
         Some(last) if first_offset <= from || read_mode == ReadMode::Subscription => Some(LocalGap {
             end_offset: last.next_offset(),
@@ -115,7 +115,7 @@ impl GapSearch {
             return false;
         }
         let is_usable = |batch: &&LaneBatch| {
-            batch.base_offset < self.gap.end_offset
+            batch.previous_end() < self.gap.end_offset
                 && !(needs_transaction_outcome && batch.transaction_status == TransactionStatus::Open)
         };
         let usable_batch_count = batches.iter().take_while(is_usable).count();

@@ -12,6 +12,8 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 /// A stored batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneBatch {
+    /// The number of unused offsets directly before the batch. Unlike a gap, such a *hole* never had events.
+    pub hole_len: u64,
     pub base_offset: Offset,
     pub event_count: u32,
     pub hlc: u64,
@@ -24,12 +26,18 @@ impl LaneBatch {
     /// Returns an empty batch that marks a gap: the events before `base_offset` are no longer retained.
     pub fn gap_before(base_offset: Offset) -> Self {
         Self {
+            hole_len: 0,
             base_offset,
             event_count: 0,
             hlc: 0,
             batch: Bytes::new(),
             transaction_status: TransactionStatus::Committed,
         }
+    }
+
+    /// Returns the start of the hole before the batch, or its base offset. A reader before this offset is in a gap.
+    pub fn previous_end(&self) -> Offset {
+        Offset(self.base_offset.0.saturating_sub(self.hole_len))
     }
 
     pub fn next_offset(&self) -> Offset {
@@ -55,7 +63,7 @@ pub fn to_read_committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (
         }
         visible_batches.push(match batch.transaction_status {
             TransactionStatus::Open => {
-                end = batch.base_offset;
+                end = batch.previous_end();
                 break;
             }
             TransactionStatus::Unknown => LaneBatch {
@@ -154,6 +162,7 @@ mod tests {
             (&plain_batch, TransactionStatus::Committed),
         ];
         let to_lane_batch = |(base, (batch, status)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
+            hole_len: 0,
             base_offset: Offset(base),
             event_count: 1,
             hlc: 1,

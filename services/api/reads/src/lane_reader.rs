@@ -70,8 +70,8 @@ impl LaneReader<'_> {
     /// Reads consecutive batches, and returns them with the lane's end in this region. Returns `None` if `holds_memory_permit`
     /// is set and the memory budget is exhausted.
     ///
-    /// If the first batch starts after `start_offset`, no reachable region has the offsets in between, and the caller
-    /// must report that gap to its client.
+    /// If the first batch's hole starts after `start_offset`, no reachable region has the offsets in between, and the
+    /// caller must report that gap to its client.
     ///
     /// A caller that knows that `start_offset` is in a local gap can pass the gap in `known_gap`, to avoid a local
     /// read. On return, `known_gap` is set if the batches came from another region.
@@ -128,7 +128,7 @@ impl LaneReader<'_> {
                 Ok(Some((mut batches, _, memory))) => {
                     if search.accept_batches(&mut batches) {
                         debug_assert!(
-                            (batches[0].base_offset..batches[0].next_offset()).contains(&start_offset),
+                            (batches[0].previous_end()..batches[0].next_offset()).contains(&start_offset),
                             "the first batch that fills a gap contains the requested offset"
                         );
                         *known_gap = Some(gap);

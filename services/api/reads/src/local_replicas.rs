@@ -125,7 +125,8 @@ impl ReadRouter {
         let batches = events.map(|frame| LaneBatch {
             base_offset: frame.header.base_offset,
             event_count: frame.header.event_count,
-            hlc: frame.header.hlc.0,
+            hole_len: frame.header.extension.hole_len,
+            hlc: frame.header.event_hlc().0,
             batch: frame.payload,
             transaction_status: TransactionStatus::Committed,
         });

@@ -54,11 +54,11 @@ pub async fn read_from_other_regions(
         let is_usable =
             |batch: &LaneBatch| batch.event_count > 0 && batch.transaction_status != TransactionStatus::Open;
         let batches: Vec<LaneBatch> = batches.into_iter().take_while(is_usable).collect();
-        let Some(first_offset) = batches.first().map(|first| first.base_offset) else { continue };
+        let Some(first_offset) = batches.first().map(LaneBatch::previous_end) else { continue };
         if first_offset <= from {
             return RemoteRead { batches, highest_lane_end: None };
         }
-        if closest.first().is_none_or(|first| first_offset < first.base_offset) {
+        if closest.first().is_none_or(|first| first_offset < first.previous_end()) {
             closest = batches;
         }
     }

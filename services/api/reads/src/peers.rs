@@ -149,6 +149,7 @@ impl PeerReadClient<'_> {
                     transaction_status_from_wire(response.fate()),
                 );
                 batches.push(LaneBatch {
+                    hole_len: response.hole_len,
                     base_offset,
                     event_count,
                     hlc: response.hlc,

@@ -244,8 +244,10 @@ impl OrderedStream {
         {
             return vec![LaneBatch::gap_before(Offset(u64::MAX))];
         }
-        let has_events_at_offset = read.batches.first().is_some_and(|first| first.base_offset <= from);
-        if has_events_at_offset { read.batches } else { Vec::new() }
+        let mut next = from;
+        let is_consecutive =
+            |batch: &LaneBatch| batch.previous_end() <= std::mem::replace(&mut next, batch.next_offset());
+        read.batches.into_iter().take_while(is_consecutive).collect()
     }
 
     /// Estimates the byte limit for a read that should return `event_count` events and not many more.

@@ -194,6 +194,26 @@ pub fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor, may_be_stal
     })
 }
 
+/// Moves `cursor` back from the offsets that a restore has removed from lanes other than the home's. No move will order
+/// them. Positions past a forced cut stay, because they may be those of late events.
+pub fn without_lost_offsets(home: &StreamHome, cursor: &Cursor, era_of: impl Fn(Lane) -> u32) -> Cursor {
+    let mut remaining = cursor.clone();
+    for (lane, next) in cursor.lanes() {
+        let last_segment = home.segments.iter().rfind(|segment| segment.origin == lane.origin);
+        if lane.origin != home.origin
+            && next.era() < era_of(lane)
+            && last_segment.is_none_or(|segment| segment.kind != SegmentKind::Forced)
+        {
+            remaining.set(
+                lane.origin,
+                lane.partition,
+                next.min(home.ordered_end(lane.partition, lane.origin)),
+            );
+        }
+    }
+    remaining
+}
+
 /// Removes the batches at or after offset `limit` from a read that started at `from`. Returns the end offset to report.
 pub fn truncate_batches_at(
     limit: Offset,
@@ -201,10 +221,12 @@ pub fn truncate_batches_at(
     batches: &mut Vec<LaneBatch>,
     lane_end: Offset,
 ) -> Offset {
-    let starts_after_limit = batches.first().is_some_and(|first| first.base_offset >= limit);
+    let first_after_limit = batches.first().filter(|first| first.base_offset >= limit && from < limit);
+    // A restored stream's span can end inside a hole.
+    let hole_len = first_after_limit.map(|first| limit.0.saturating_sub(first.previous_end().0));
     batches.retain(|batch| batch.base_offset < limit);
-    if starts_after_limit && from < limit {
-        batches.push(LaneBatch::gap_before(limit));
+    if let Some(hole_len) = hole_len {
+        batches.push(LaneBatch { hole_len, ..LaneBatch::gap_before(limit) });
     }
     lane_end.min(limit)
 }

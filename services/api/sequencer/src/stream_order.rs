@@ -141,7 +141,7 @@ impl StreamOrder {
                     window.event_spans(partition).filter(|span| span.stream_offset(span.lane_end) > from);
                 let spans = unread.take_while(|span| {
                     start == from
-                        && stream.estimate_read_bytes(span.stream_start.0.saturating_sub(from.0)) < max_bytes
+                        && stream.estimate_read_bytes(span.stream_start.count_since(from)) < max_bytes
                 });
                 Ok((spans.collect(), start))
             }
@@ -150,7 +150,8 @@ impl StreamOrder {
 
     /// Lowers the byte limit of a read that needs only `event_count` events, because an ordered stream's spans are short.
     pub fn limit_read_bytes(&self, event_count: u64, max_bytes: usize) -> usize {
-        self.cuts().map_or(max_bytes, |(stream, _)| stream.estimate_read_bytes(event_count).min(max_bytes))
+        self.cuts()
+            .map_or(max_bytes, |(stream, _)| stream.estimate_read_bytes(event_count.max(1)).min(max_bytes))
     }
 
     /// Whether the stream offset before `offset` is unused or quarantined.

@@ -540,10 +540,13 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn last_stable_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
-        Ok(self
-            .index
-            .first_open_transaction_offset(lane)?
-            .map_or(state.end_offset, |first| first.clamp(state.start_offset, state.end_offset)))
+        let Some(first) = self.index.first_open_transaction_offset(lane)? else {
+            return Ok(state.end_offset);
+        };
+        // Readers cross a hole only with the batch that follows it, so they could not reach the hole's end.
+        let frame = self.index.read_lane(lane, first, 1)?.pop();
+        let stable = frame.map_or(first, |frame| frame.previous_end.min(first));
+        Ok(stable.clamp(state.start_offset, state.end_offset))
     }
 
     /// Whether the lane has had a transaction since it was last empty.

@@ -20,6 +20,7 @@ use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 use meridian_reads::reads::ReadRouter;
 use meridian_reads::residency::stores_stream;
+use meridian_reads::routed_read::read_lane_in_region;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_reads::visibility::quarantine_end;
 use meridian_shard::retry_rows::{MAX_RETRY_ROWS_PER_SPAN, fingerprint, parse_retry_row, retry_rows_prefix};
@@ -306,7 +307,8 @@ impl FilterScan {
             }
         }
         for span in spans_since_cut(&self.home, lane.partition, &self.late_span) {
-            let head_end = span.lane_start.plus(RETRY_SEARCH_OFFSETS).min(span.lane_end);
+            let era = self.first_era_of(span).await?;
+            let head_end = span.lane_start.advanced_to_era(era).plus(RETRY_SEARCH_OFFSETS).min(span.lane_end);
             let tail_start = Offset(span.lane_end.0.saturating_sub(RETRY_SEARCH_OFFSETS)).max(head_end);
             for range in [span.lane_start..head_end, tail_start..span.lane_end] {
                 let lane = Lane { origin: span.origin, ..lane };
@@ -319,6 +321,17 @@ impl FilterScan {
             filter.key_statuses = self.find_key_statuses().await?;
         }
         Ok(filter)
+    }
+
+    /// Returns the era of a span's first event, which can follow a hole.
+    async fn first_era_of(&self, span: Span) -> Result<u32, PeerError> {
+        if span.lane_start.era() == span.lane_end.era() {
+            return Ok(span.lane_start.era());
+        }
+        let lane = Lane { origin: span.origin, ..self.key.lane };
+        let read = Box::pin(read_lane_in_region(&self.reads, lane, span.lane_start, 1)).await;
+        let (batches, _) = read.map_err(PeerError::Rejected)?;
+        Ok(batches.first().map_or(span.lane_end, |batch| batch.base_offset).era())
     }
 
     /// Returns the fingerprints that a span's home recorded, including those of deleted batches.
@@ -437,7 +450,7 @@ impl FilterScan {
                     "offset {from} of lane {lane} is not mirrored yet"
                 )));
             }
-            let skipped = from..batches[0].base_offset.min(range.end);
+            let skipped = from..batches[0].previous_end().min(range.end);
             if !skipped.is_empty() {
                 let is_pending = self.has_unreachable_holder(lane, skipped);
                 gap_status = gap_status.max(if is_pending { KeyStatus::Pending } else { KeyStatus::Unknown });

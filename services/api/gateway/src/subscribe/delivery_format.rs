@@ -299,6 +299,7 @@ impl BatchSplitter {
             batch_response(
                 self.lane,
                 LaneBatch {
+                    hole_len: 0,
                     base_offset: first_offset,
                     event_count,
                     hlc: self.hlc,

@@ -32,6 +32,7 @@ fn lane_batch(event_count: u32, bytes: usize, codec: Codec) -> LaneBatch {
         builder.push(&event(number, bytes)).unwrap();
     }
     LaneBatch {
+        hole_len: 0,
         base_offset: BASE_OFFSET,
         event_count,
         hlc: u64::MAX,
@@ -270,6 +271,7 @@ fn sends_oversized_event_alone() {
     }
     let batch = with_offset_and_epoch(builder.build().unwrap(), BASE_OFFSET, EPOCH);
     let stored_batch = LaneBatch {
+        hole_len: 0,
         base_offset: BASE_OFFSET,
         event_count: 4,
         hlc: 0,
@@ -298,6 +300,7 @@ fn empty_event_costs_credit() {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&Event::default()).unwrap();
     let stored_batch = LaneBatch {
+        hole_len: 0,
         base_offset: Offset::ZERO,
         event_count: 1,
         hlc: 0,

@@ -115,6 +115,7 @@ mod tests {
     fn batch(base: u64, published_at: u64) -> LaneBatch {
         let hlc = Hlc::at(Timestamp(published_at)).0;
         LaneBatch {
+            hole_len: 0,
             base_offset: Offset(base),
             event_count: 2,
             hlc,

@@ -11,6 +11,7 @@ pub(crate) mod lane_merge;
 pub mod latest;
 pub(crate) mod linger;
 pub(crate) mod newest_by_key;
+pub mod next_event;
 pub(crate) mod pending_repairs;
 pub(crate) mod read_plan;
 pub mod response_decoder;

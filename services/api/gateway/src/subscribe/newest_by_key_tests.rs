@@ -38,6 +38,7 @@ impl LaneLog {
             let event_count = builder.event_count();
             let batch = with_offset_and_epoch(builder.build().unwrap(), base_offset, LogEpoch(1));
             batches.push(LaneBatch {
+                hole_len: 0,
                 base_offset,
                 event_count,
                 hlc,

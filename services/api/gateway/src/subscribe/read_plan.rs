@@ -17,7 +17,7 @@ use meridian_reads::read_source::{ReadSource, choose_read_source};
 /// The batches of a lane read that the subscriber has not received yet, and any gap before them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct UndeliveredBatches {
-    /// The batches in order, each with the first of its offsets that is new to the reader.
+    /// The batches in order, each with the first offset that is new to the reader, which may be in the batch's hole.
     pub batches: Vec<(LaneBatch, Offset)>,
     /// The range before `batches` whose events are no longer retained.
     pub gap: Option<Gap>,
@@ -315,19 +315,19 @@ impl ReadPlan {
             if batch.next_offset() <= next {
                 continue;
             }
-            if batch.base_offset > next && next > from {
+            if batch.previous_end() > next && next > from {
                 // Stop at a gap that follows other batches of this read. The next read starts at the gap and reports
                 // it.
                 break;
             }
-            if batch.base_offset > next
+            if batch.previous_end() > next
                 && (has_known_start || batch.transaction_status == TransactionStatus::Unknown)
             {
-                new_batches.gap = Some(Gap { first_offset: next, next_offset: batch.base_offset });
+                new_batches.gap = Some(Gap { first_offset: next, next_offset: batch.previous_end() });
             }
-            let first_new_offset = batch.base_offset.max(next);
+            let first_new_offset = batch.previous_end().max(next);
             next = batch.next_offset();
-            if batch.event_count > 0 {
+            if first_new_offset < next {
                 new_batches.batches.push((batch, first_new_offset));
             }
         }

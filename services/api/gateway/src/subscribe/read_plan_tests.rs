@@ -45,6 +45,7 @@ fn replicas_including_local() -> ReadableReplicas {
 
 fn batch(base: u64, event_count: u32) -> LaneBatch {
     LaneBatch {
+        hole_len: 0,
         base_offset: Offset(base),
         event_count,
         hlc: 1,
@@ -496,6 +497,41 @@ proptest! {
             prop_assert_eq!(model.delivered_offsets.get(partition).copied().unwrap_or(0), end);
         }
     }
+}
+
+#[test]
+fn holes_are_skipped_and_gaps_are_reported() {
+    use meridian_sequencer::reader::truncate_batches_at;
+
+    use crate::subscribe::time_filter::BatchSelection::{Deliver, Skipped};
+    use crate::subscribe::time_filter::TimeFilter;
+
+    let skipped = |first, next| Skipped { first_offset: Offset(first), next_offset: Offset(next) };
+    let (mut plan, era) = (plan_with_partitions(1), Offset::ERA_LENGTH);
+    let first = LaneBatch { hole_len: 2, ..batch(5, 1) };
+    let second = LaneBatch { hole_len: 1, ..batch(7, 1) };
+    let third = LaneBatch { hole_len: era, ..batch(era + 8, 1) };
+    let end = third.next_offset();
+
+    let read = plan.apply_read(lane(0), vec![first.clone(), second.clone()], end);
+    assert_eq!(read.gap, Some(Gap { first_offset: Offset(0), next_offset: Offset(3) }));
+    assert_eq!(
+        TimeFilter(None).select(read.batches),
+        [skipped(3, 5), Deliver(first, Offset(5)), skipped(6, 7), Deliver(second, Offset(7))]
+    );
+
+    // A span ends inside the hole.
+    let mut batches = vec![third.clone()];
+    let span_end = truncate_batches_at(Offset(20), Offset(8), &mut batches, end);
+    let read = plan.apply_read(lane(0), batches, span_end);
+    assert_eq!((read.gap, TimeFilter(None).select(read.batches)), (None, vec![skipped(8, 20)]));
+
+    let read = plan.apply_read(lane(0), vec![third.clone()], end);
+    assert_eq!(read.gap, None);
+    assert_eq!(
+        TimeFilter(None).select(read.batches),
+        [skipped(20, era + 8), Deliver(third, Offset(era + 8))]
+    );
 }
 
 #[test]

@@ -42,6 +42,7 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
         let event_count = builder.event_count();
         let batch = with_offset_and_epoch(builder.build().unwrap(), base_offset, LogEpoch(1));
         batches.push(LaneBatch {
+            hole_len: 0,
             base_offset,
             event_count,
             hlc,
@@ -159,6 +160,7 @@ fn packs_lanes_and_permits_together() {
     let budget = ByteBudget::new(1000);
     let other_lane = Lane { partition: Partition(8), ..LANE };
     let batch = |bytes| LaneBatch {
+        hole_len: 0,
         base_offset: Offset(5),
         event_count: 2,
         hlc: 1,

@@ -207,6 +207,7 @@ async fn spawn_subscription(
         has_explicit_stream_id: start.stream_id > 0,
         reads_deleted_stream: start.deleted,
         is_search,
+        awaits_restore: false,
         partition_count_at_assignment: start.assigned_stream_partitions,
         stream_row: stream.clone(),
         format,
@@ -236,9 +237,12 @@ async fn spawn_subscription(
         _slot: subscriber_slot,
         gateway,
     };
+    subscription.awaits_restore = subscription.is_restoring();
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
     subscription.seek_start(&stream, start.from).await?;
-    Box::pin(subscription.check_start_in_order()).await?;
+    if !subscription.awaits_restore {
+        Box::pin(subscription.check_start_in_order()).await?;
+    }
     subscription.update_lanes(&stream);
     charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     subscription.gateway.observe_client(stream.id, ClientRole::Consumer);
@@ -260,6 +264,8 @@ struct Subscription {
     reads_deleted_stream: bool,
     /// Whether [`open_search_subscription`] opened the subscription.
     is_search: bool,
+    /// Whether the subscription has found its stream being restored.
+    awaits_restore: bool,
     /// The partition count that the stream had when a consumer group assigned this subscription's partitions. 0 if the
     /// subscription is not part of a group.
     partition_count_at_assignment: u32,
@@ -624,6 +630,14 @@ impl Subscription {
         let mut order_watch = self.order().and_then(StreamOrder::ordered_stream).cloned();
         let has_order = self.order_state.is_some();
         loop {
+            if self.awaits_restore {
+                return tokio::select! {
+                    biased;
+                    () = &mut drain_started => node_stopping_error(),
+                    error = &mut reconnect_needed => error.into(),
+                    reason = Box::pin(self.wait_for_restore(out)) => reason,
+                };
+            }
             if self.key_index.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
                     biased;
@@ -662,6 +676,7 @@ impl Subscription {
                     Err(error) => return error.into(),
                 },
                 _ = catalog_ticker.tick() => {
+                    self.awaits_restore = self.is_restoring();
                     match self.gateway.readable_stream(self.stream, self.reads_deleted_stream) {
                         Some(row) => match self.gateway.check_stores_stream(&row) {
                             Ok(()) => self.update_lanes(&row),

@@ -1,4 +1,4 @@
-//! Filters batches by event time, and omits transaction markers and aborted batches. Performs no I/O.
+//! Filters batches by event time, and omits holes, transaction markers and aborted batches. Performs no I/O.
 
 use meridian_batch::BatchView;
 use meridian_types::{Offset, Timestamp};
@@ -53,12 +53,17 @@ impl TimeFilter {
         );
         let mut selections = Vec::with_capacity(batches.len());
         for (batch, first_offset) in batches {
-            if !batch.is_marker_or_aborted() && self.may_match_batch(&batch.batch) {
-                selections.push(BatchSelection::Deliver(batch, first_offset));
-            } else if let Some(BatchSelection::Skipped { next_offset, .. }) = selections.last_mut() {
-                *next_offset = batch.next_offset();
-            } else {
-                selections.push(BatchSelection::Skipped { first_offset, next_offset: batch.next_offset() });
+            let is_delivered =
+                batch.event_count > 0 && !batch.is_marker_or_aborted() && self.may_match_batch(&batch.batch);
+            let skipped_end =
+                if is_delivered { batch.base_offset.max(first_offset) } else { batch.next_offset() };
+            if let Some(BatchSelection::Skipped { next_offset, .. }) = selections.last_mut() {
+                *next_offset = skipped_end;
+            } else if first_offset < skipped_end {
+                selections.push(BatchSelection::Skipped { first_offset, next_offset: skipped_end });
+            }
+            if is_delivered {
+                selections.push(BatchSelection::Deliver(batch, skipped_end));
             }
         }
         selections
@@ -80,6 +85,7 @@ mod tests {
             batch.push(&event).unwrap();
         }
         let lane_batch = LaneBatch {
+            hole_len: 0,
             base_offset: Offset(base),
             event_count: times.len() as u32,
             hlc: 1,

@@ -13,6 +13,7 @@ use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::ApiError;
 
 use crate::gateway::Gateway;
+use crate::subscribe::next_event::hlc_at;
 use meridian_reads::extents::StoredLaneExtent;
 
 /// Whether two lanes are expected to hold events of the same key.
@@ -111,8 +112,4 @@ async fn keep_lanes_with_newer_dropped_events(
             .any(|(other_lane, hlc)| *hlc < *dropped_hlc && may_share_keys(stream_row, *lane, *other_lane))
     });
     Ok(newest_dropped)
-}
-
-async fn hlc_at(gateway: &Gateway, lane: Lane, offset: Offset) -> Result<Option<Hlc>, ApiError> {
-    Ok(gateway.find_frame(lane, offset).await?.map(|(_, hlc)| hlc))
 }

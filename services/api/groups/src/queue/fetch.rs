@@ -313,6 +313,7 @@ mod tests {
             }
             let event_count = values.len() as u32;
             LaneBatch {
+                hole_len: 0,
                 base_offset: Offset(base),
                 event_count,
                 hlc: base,

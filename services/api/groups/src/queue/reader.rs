@@ -19,6 +19,7 @@ use v1::subscribe_start::{Format, From};
 
 use super::handle::QueueHandle;
 use crate::runtime::coordinator::QueueState;
+use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_gateway::subscribe::response_decoder::decode_messages;
 use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_auto_credit_subscription};
 
@@ -247,7 +248,7 @@ impl QueueHandle {
             let hlc = match previous.filter(|open| open.rank.hlc > Hlc::ZERO) {
                 Some(open) => open.rank.hlc,
                 // A lagging replica lacks the frame. Assume the earliest time until the next check.
-                None => gateway.find_frame(lane, first_offset).await?.map_or(Hlc::ZERO, |(_, hlc)| hlc),
+                None => hlc_at(gateway, lane, first_offset).await?.unwrap_or(Hlc::ZERO),
             };
             let rank = ranker.rank(lane, first_offset, hlc).await?;
             let blocks_only_own_origin =

@@ -71,6 +71,7 @@ mod tests {
         };
         let undeliverable_reason_for = |batch, transaction_status| {
             undeliverable_reason(&LaneBatch {
+                hole_len: 0,
                 base_offset: Offset(0),
                 event_count: 1,
                 hlc: 1,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::remote_ranges::RemoteOffsetRanges;
@@ -266,12 +267,12 @@ async fn look_up_next_event(
     start: Offset,
 ) -> Option<NextDeliverableEvent> {
     let offset = manager.try_next_visible_offset(extent, start).await.ok()?;
-    let frame = if offset < extent.end_offset {
-        manager.gateway().find_frame(extent.lane, offset).await.ok()?
+    let hlc = if offset < extent.end_offset {
+        hlc_at(manager.gateway(), extent.lane, offset).await.ok()?
     } else {
         None
     };
-    let stored_at = frame.map(|(_, hlc)| hlc.time());
+    let stored_at = hlc.map(meridian_types::Hlc::time);
     Some(NextDeliverableEvent {
         offset,
         stored_at,

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
 use super::key_scan::KeyIndex;
-use super::{CloseReason, Subscription, saturating_i64};
+use super::{CATALOG_POLL_INTERVAL, CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
@@ -86,6 +86,27 @@ impl Subscription {
         assigned_partitions > 0 && read_row().is_some_and(|row| row.settings.partitions > assigned_partitions)
     }
 
+    pub(super) fn is_restoring(&self) -> bool {
+        let catalog = self.gateway.catalog().state();
+        catalog.is_restoring(self.stream) && catalog.stream(self.stream).is_some()
+    }
+
+    /// Sends only keepalive marks until a restore ends, because it fills the lanes independently. The reader must then
+    /// resume, since the restore replaces the stream's order and partition history.
+    pub(super) async fn wait_for_restore(&mut self, out: &ResponseStream<ResponseChunk>) -> CloseReason {
+        self.has_sent_caught_up_mark = false;
+        while self.is_restoring() {
+            if let Err(reason) = self.with_keepalive(out, tokio::time::sleep(CATALOG_POLL_INTERVAL)).await {
+                return reason;
+            }
+        }
+        // The mark counts as progress, so the wait does not use up the client's retry timeout.
+        let mark = self.build_mark();
+        let message =
+            format!("the restore of stream {} has ended; resume from your cursor", self.stream_row.name);
+        self.send(out, mark).await.err().unwrap_or_else(|| ApiError::new(Reason::NotReady, message).into())
+    }
+
     /// Reads the next due lane and packs its new events. Returns whether another lane may be added before flushing.
     async fn deliver_next_lane(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<bool, CloseReason> {
         let Some(due_read) = self.plan.next_read() else { return Ok(false) };
@@ -117,7 +138,9 @@ impl Subscription {
         let Some((mut batches, end, permit)) = read_result else { return Ok(false) };
         // Check the group's assignment after the read, because the read may have returned events stored after a
         // partition increase.
-        if self.is_assignment_stale() {
+        // A restore may also have begun meanwhile.
+        self.awaits_restore |= self.is_restoring();
+        if self.is_assignment_stale() || self.awaits_restore {
             self.plan.mark_lane_lagging(due_read.lane);
             return Ok(false);
         }
@@ -408,7 +431,7 @@ impl Subscription {
         }
         let mut max_bytes = self.cap_read_bytes_for_merge(lane, limit);
         if let Some((order, range)) = self.order().zip(self.current_range) {
-            max_bytes = order.limit_read_bytes(range.end().0.saturating_sub(from_offset.0), max_bytes);
+            max_bytes = order.limit_read_bytes(range.end().count_since(from_offset), max_bytes);
         }
         let reader = LaneReader {
             read_router: gateway.reads(),

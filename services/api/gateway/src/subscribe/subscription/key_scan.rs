@@ -140,7 +140,11 @@ impl KeyScanner {
                 end = end.min(order.ordered_end(lane.origin, lane.partition));
             }
             self.index_range(lane, indexed_from, end).await?;
-            unindexed_ranges.push(UnindexedRange { lane, start_offset, end_offset: indexed_from });
+            unindexed_ranges.push(UnindexedRange {
+                lane,
+                start_offset,
+                end_offset: indexed_from.min(end_offset),
+            });
         }
         Ok(unindexed_ranges)
     }
@@ -178,8 +182,10 @@ impl KeyScanner {
             };
             let ends: BTreeMap<Lane, Offset> =
                 extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
-            let is_within_lane_end =
-                |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
+            let is_within_lane_end = |(lane, next): &(Lane, Offset)| {
+                ends.get(lane).is_some_and(|end| end >= next)
+                    || next.era() < self.gateway.catalog().state().era_of(*lane)
+            };
             let missing_position = cursor
                 .lanes()
                 .filter(|(_, next)| *next > Offset::ZERO)

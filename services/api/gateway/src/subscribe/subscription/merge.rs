@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::subscribe::lane_merge::KeyOrderMerge;
+use crate::subscribe::next_event::hlc_at;
 use crate::subscribe::read_plan::{PlannedRead, ReadPlan};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::lane_read::LaneBatch;
@@ -284,7 +285,7 @@ impl Subscription {
     /// must be read.
     pub(super) fn take_deliverable_batches(&mut self, due: PlannedRead) -> Option<(Vec<LaneBatch>, Offset)> {
         let mut buffer = self.merge_state.as_mut()?.held_back_batches.remove(&due.lane)?;
-        if buffer.batches.first()?.base_offset > due.from_offset {
+        if buffer.batches.first()?.previous_end() > due.from_offset {
             // Events are missing before the buffered batches. Read the lane again instead of reporting a gap now,
             // because other regions must first be asked for the missing events.
             return None;
@@ -501,8 +502,7 @@ async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
     let extents = gateway.reads().lane_extents(lane.stream, [shard], None).await.ok()?;
     let start_offset = extents.iter().find(|extent| extent.lane == lane)?.start_offset;
-    let (_, hlc) = gateway.find_frame(lane, start_offset).await.ok()??;
-    Some(hlc)
+    hlc_at(gateway, lane, start_offset).await.ok()?
 }
 
 impl UndeliveredHlcBounds {

@@ -11,7 +11,7 @@ use meridian_reads::visibility::{quarantine_end, started_domain};
 use meridian_sequencer::StreamOrder;
 use meridian_sequencer::reader::{
     OrderReader, ReadableRange, cuts_passed, follows_planned_cut, is_cursor_from_newer_home,
-    truncate_batches_at,
+    truncate_batches_at, without_lost_offsets,
 };
 use meridian_storage::index::TransactionStatus;
 use meridian_types::home::Span;
@@ -205,14 +205,15 @@ impl Subscription {
         };
         let Some(home) = reader.order.home().filter(|_| reader.delivers_in_order) else { return Ok(()) };
         let (catalog, may_be_stale) = (self.gateway.catalog().state(), *reader_knows_newer_home);
+        let cursor = without_lost_offsets(home, self.plan.cursor(), |lane| catalog.era_of(lane));
         // No reader passes the cut of a failover domain, so such a cursor comes from after a failback.
         let is_after_failback = may_be_stale
             && started_domain(&catalog, self.stream).is_some()
-            && self.plan.cursor().lanes().any(|(lane, next)| {
+            && cursor.lanes().any(|(lane, next)| {
                 lane.origin != home.origin && next > home.ordered_end(lane.partition, lane.origin)
             });
         *reader_knows_newer_home =
-            is_after_failback || is_cursor_from_newer_home(home, self.plan.cursor(), may_be_stale);
+            is_after_failback || is_cursor_from_newer_home(home, &cursor, may_be_stale);
         if *reader_knows_newer_home || NodeMutant::ReaderNotToldOfCut.is_enabled() {
             return Ok(());
         }
@@ -221,7 +222,7 @@ impl Subscription {
             quarantine_end(&catalog, lane, cut).is_none()
                 && !(has_move_fences && follows_planned_cut(home, lane, cut))
         };
-        let Some((lane, cut)) = cuts_passed(home, self.plan.cursor()).find(has_late_events) else {
+        let Some((lane, cut)) = cuts_passed(home, &cursor).find(has_late_events) else {
             return Ok(());
         };
         let (stream, partition) = (&self.stream_row.name, lane.partition);
@@ -361,7 +362,9 @@ impl Subscription {
             stream.update_event_size_estimate(event_count, batches.len(), bytes);
             // Only finished transactions are ordered, so a transaction looks open only because its marker has not been
             // mirrored yet. Stop before it.
-            let open = batches.iter().position(|batch| batch.transaction_status == TransactionStatus::Open);
+            let open = batches.iter().position(|batch| {
+                batch.transaction_status == TransactionStatus::Open && batch.base_offset < range.end()
+            });
             batches.truncate(open.unwrap_or(usize::MAX));
             if batches.is_empty() {
                 *batches = stream.read_missing_events(lane, from, end, max_bytes).await;

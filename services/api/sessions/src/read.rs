@@ -82,6 +82,8 @@ impl LaneFetch {
 pub struct FetchedLane {
     /// Stored batches. The first one may start before the requested offset.
     pub batches: Vec<Bytes>,
+    /// If only a hole separates the result from `stop_before_offset`, the end of that hole. Otherwise 0.
+    pub(crate) hole_end: Offset,
     /// The first retained offset. If it is past the requested offset, no reachable region has the events in between.
     pub start_offset: Offset,
     /// The offset after the last event.
@@ -230,6 +232,7 @@ impl ProtocolSession {
         };
         let make_empty_result = move |start_offset| FetchedLane {
             batches: Vec::new(),
+            hole_end: Offset::ZERO,
             start_offset,
             end_offset,
             stable_offset,
@@ -254,6 +257,9 @@ impl ProtocolSession {
             return Ok(make_empty_result(start_offset));
         }
         let gateway = self.0.read_call.authenticated_gateway()?;
+        if gateway.catalog().state().is_restoring(lane.stream) {
+            return Ok(make_empty_result(start_offset));
+        }
         let quotas = self.caller_quotas();
         if quotas.as_ref().is_some_and(|quotas| {
             quotas.check_rate_limits(FETCH_RATE_LIMIT_KINDS, MAX_THROTTLE_WAIT).is_err()
@@ -283,17 +289,17 @@ impl ProtocolSession {
         let Some((mut batches, end_after_read, permit)) = read_result else {
             return Ok(make_empty_result(start_offset));
         };
-        if let Some(first) = batches.first().filter(|first| first.base_offset > from_offset) {
+        if let Some(first) = batches.first().filter(|first| first.previous_end() > from_offset) {
             // Return only the new start offset, because Kafka clients would mistake a jump in offsets for compaction
             // and not report the missing events.
-            return Ok(make_empty_result(first.base_offset));
+            return Ok(make_empty_result(first.previous_end()));
         }
         // Adjust `stable_offset` and `end_offset` to match the batches, which may have been read later than those
         // offsets, or from another node.
         let first_open_offset = batches
             .iter()
             .find(|batch| batch.transaction_status == TransactionStatus::Open)
-            .map(|batch| batch.base_offset);
+            .map(LaneBatch::previous_end);
         if stable_offset == end_offset {
             stable_offset = batches.last().map_or(end_offset, LaneBatch::next_offset).max(end_offset);
         }
@@ -301,9 +307,12 @@ impl ProtocolSession {
             first_open_offset.map_or(stable_offset, |first| first.min(stable_offset)),
             end_after_read.max(stable_offset),
         );
-        batches.retain(|batch| {
+        let returned_count = batches.partition_point(|batch| {
             batch.base_offset < stop_before_offset && (!read_committed || batch.base_offset < stable_offset)
         });
+        let next_base_offset = batches.get(returned_count).map(|batch| batch.base_offset);
+        let hole_end = next_base_offset.filter(|offset| *offset >= stop_before_offset).unwrap_or_default();
+        batches.truncate(returned_count);
         let is_aborted = |batch: &&LaneBatch| {
             matches!(batch.transaction_status, TransactionStatus::Aborted | TransactionStatus::Unknown)
         };
@@ -320,6 +329,7 @@ impl ProtocolSession {
         count_delivered_events(gateway, lane.stream, events, max_bytes);
         Ok(FetchedLane {
             batches,
+            hole_end,
             start_offset,
             end_offset,
             stable_offset,

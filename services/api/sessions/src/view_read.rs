@@ -53,7 +53,7 @@ impl ViewRead {
             };
             let from_offset = first.lane_offset(self.fetch.from_offset);
             let max_bytes =
-                self.order.limit_read_bytes(last.lane_end.0 - from_offset.0, self.fetch.max_bytes);
+                self.order.limit_read_bytes(last.lane_end.count_since(from_offset), self.fetch.max_bytes);
             let read_committed =
                 (self.fetch.read_committed || !self.has_open_transactions()) && !first.is_late;
             LaneFetch { lane, from_offset, stop_before_offset: last.lane_end, max_bytes, read_committed }
@@ -85,6 +85,7 @@ impl ViewRead {
         let bounds = self.order.bounds(partition, &lanes);
         let mut view = FetchedLane {
             batches: Vec::new(),
+            hole_end: Offset::ZERO,
             start_offset: bounds.start.min(from),
             end_offset: bounds.end,
             stable_offset: bounds.stable,
@@ -136,6 +137,10 @@ impl ViewRead {
             && let Some(home) = self.order.home()
         {
             let stored = std::mem::take(&mut read.batches);
+            if !stored.is_empty() {
+                // The resolved batches may end earlier.
+                read.hole_end = Offset::ZERO;
+            }
             (read.batches, read.aborted_batch_offsets) =
                 resolve_late_kafka_batches(gateway, home, lane, from, stored).await?;
         }
@@ -177,15 +182,20 @@ impl ViewRead {
             let (lane, mut next) =
                 (Lane { origin: span.origin, ..self.fetch.lane }, span.lane_offset(self.fetch.from_offset));
             while next < span.lane_end {
-                let Some(batch) = batches.get_mut(&span.origin).and_then(VecDeque::pop_front) else {
+                let unread = batches.entry(span.origin).or_default();
+                let Some(batch) = unread.pop_front() else {
+                    if reads.get(&span.origin).is_some_and(|read| read.hole_end >= span.lane_end) {
+                        break;
+                    }
                     break 'spans;
                 };
                 let header =
                     BatchView::new(&batch).map_err(|error| damaged_batch_error(lane, next, &error))?;
                 let (base_offset, epoch) = (header.base_offset(), header.partition_leader_epoch());
-                // Hidden late events have no batch.
-                if base_offset > next && !span.is_late {
-                    break 'spans;
+                // A read has no gaps, so any offsets before the batch are a hole or hidden late events.
+                if base_offset >= span.lane_end {
+                    unread.push_front(batch);
+                    break;
                 }
                 next = base_offset.plus(u64::from(header.last_offset_delta().unsigned_abs()) + 1);
                 (event_count, bytes) = (event_count + next.0 - base_offset.0, bytes + batch.len());
@@ -202,6 +212,9 @@ impl ViewRead {
                 } else {
                     with_offset_and_epoch(batch, stream_offset, epoch)
                 });
+            }
+            if view.batches.is_empty() {
+                view.hole_end = span.stream_offset(span.lane_end);
             }
         }
         if let Some((stream, _)) = self.order.cuts() {

@@ -61,6 +61,26 @@ impl ProtocolSession {
         Ok(order)
     }
 
+    /// Whether `offset` is valid even if it is past the end of `lane`, because it may be from before a restore.
+    pub fn may_predate_restore(&self, lane: Lane, offset: Offset) -> bool {
+        let catalog = self.0.read_call.gateway().catalog().state();
+        if catalog.is_restoring(lane.stream) {
+            return true;
+        }
+        let era_of = |origin: Origin| catalog.era_of(Lane { origin, ..lane });
+        if !StreamHome::is_view_origin(lane.origin) {
+            return offset.era() < era_of(lane.origin);
+        }
+        if let Some(home) = catalog.homes().get(lane.stream) {
+            let span = home.span_at(lane.partition, offset);
+            return span.lane_offset(offset).era() < era_of(span.origin);
+        }
+        // An ordered stream's offsets are sums of lane offsets.
+        catalog
+            .stream(lane.stream)
+            .is_some_and(|row| offset.era() < catalog.origins_of(row).map(era_of).sum::<u32>())
+    }
+
     /// Whether no node can have served `offset`, which is past `end` in the home region. `end` must not be provisional.
     /// Unlike [`ProtocolSession::confirm_view`], this needs no majority.
     pub fn is_offset_unused(&self, view: Lane, end: Offset, offset: Offset) -> bool {
@@ -108,6 +128,27 @@ impl ProtocolSession {
         if !fetches.iter().any(|fetch| StreamHome::is_view_origin(fetch.lane.origin)) {
             return self.read_stored_lanes(fetches).await;
         }
+        let mut advanced = fetches.to_vec();
+        loop {
+            let mut results = self.read_views(&advanced).await;
+            let mut must_read_again = false;
+            for ((fetch, original), result) in advanced.iter_mut().zip(fetches).zip(&mut results) {
+                let Ok(read) = result else { continue };
+                if read.start_offset <= fetch.from_offset {
+                    read.start_offset = read.start_offset.min(original.from_offset);
+                }
+                // The spans had only holes, which a Kafka client can cross only with a later batch.
+                if read.batches.is_empty() && read.hole_end > fetch.from_offset {
+                    (fetch.from_offset, must_read_again) = (read.hole_end, true);
+                }
+            }
+            if !must_read_again {
+                return results;
+            }
+        }
+    }
+
+    async fn read_views(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
         let mut stored_fetches = Vec::with_capacity(fetches.len());
         let mut plans = Vec::with_capacity(fetches.len());
         for fetch in fetches {
@@ -156,6 +197,10 @@ impl ProtocolSession {
         stored: &mut Vec<LaneFetch>,
     ) -> Result<Option<ViewRead>, ApiError> {
         if StreamHome::is_view_origin(fetch.lane.origin) {
+            // Check this before taking the order, which the end of a restore replaces.
+            if self.0.read_call.gateway().catalog().state().is_restoring(fetch.lane.stream) {
+                fetch.max_bytes = 0;
+            }
             let order = self.view_order(fetch.lane).await?;
             if order.home().is_none_or(|home| !home.segments.is_empty()) {
                 let read = ViewRead::plan(order, fetch).await?;

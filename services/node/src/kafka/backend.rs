@@ -328,6 +328,9 @@ impl Caller for AuthenticatedNodeBackend {
     }
 
     async fn is_invalid_everywhere(&self, extent: LaneOffsets, offset: Offset) -> bool {
+        if self.session.may_predate_restore(extent.lane, offset) {
+            return false;
+        }
         (!extent.is_end_provisional && self.session.is_offset_unused(extent.lane, extent.end_offset, offset))
             || self.session.confirm_view(extent.lane).await.is_ok()
     }
@@ -367,6 +370,7 @@ impl Caller for AuthenticatedNodeBackend {
                                   aborted_batch_offsets,
                                   stalled_transactions,
                                   memory_permit,
+                                  ..
                               }| {
             ReadResult {
                 batches,

@@ -137,7 +137,7 @@ impl DeadLetterStreamState {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);
             let first_offset =
                 first_retained.get(&lane).copied().unwrap_or_else(|| from(&self.first_retained_cursor));
-            end.0.saturating_sub(from(&self.redrive_cursor).max(first_offset).0)
+            end.count_since(from(&self.redrive_cursor).max(first_offset))
         };
         let mut retained = self.end_cursor.lanes().map(retained_in_lane).peekable();
         // Fall back to `dead_letter_count` if the record was stored in the older format, which has no end position.

@@ -1,5 +1,6 @@
 //! Records a work queue's lost events: the offsets in a lane that were deleted before a worker handled them.
 
+use meridian_types::Offset;
 use meridian_wire::v1;
 
 /// Maximum number of lost offset ranges per lane. Small, because the ranges are repeated in every stored record of the
@@ -30,7 +31,7 @@ impl LostEvents {
     }
 
     pub fn add(&mut self, start_offset: u64, end_offset: u64) {
-        self.count += end_offset - start_offset;
+        self.count += Offset(end_offset).count_since(Offset(start_offset));
         let index = self.offset_ranges.partition_point(|(_, end)| *end < start_offset);
         match self.offset_ranges.get_mut(index) {
             Some(range) if range.0 <= end_offset => {

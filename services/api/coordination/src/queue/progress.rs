@@ -3,7 +3,7 @@
 //!
 //! The shard's log stores the settled events above the floor as bitmaps of [`EVENTS_PER_BITMAP_CHUNK`] events each, in a ring
 //! of [`MAX_BITMAP_CHUNKS_PER_LANE`] rows. The ring's size limits how far workers can get ahead of the lane's oldest unsettled
-//! event.
+//! event. Each era has its own ring.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,6 +83,15 @@ impl LaneProgress {
 
     /// Whether the offset is close enough to the lane's oldest unsettled event to be settled out of order.
     pub fn is_in_bitmap_range(&self, offset: Offset) -> bool {
+        if offset.era() > self.first_unsettled_offset.era() {
+            // The ring of a later era starts at the end of the hole before it, which a restored queue has not read yet.
+            let hole = self.skipped_range_at(Offset::ZERO.advanced_to_era(offset.era()).0 - 1);
+            let start = hole
+                .map_or(self.first_unsettled_offset.advanced_to_era(offset.era()).0, |hole| hole.end_offset);
+            let first_chunk = start / EVENTS_PER_BITMAP_CHUNK;
+            return (first_chunk..first_chunk + MAX_BITMAP_CHUNKS_PER_LANE)
+                .contains(&(offset.0 / EVENTS_PER_BITMAP_CHUNK));
+        }
         offset.0 / EVENTS_PER_BITMAP_CHUNK
             < self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK + MAX_BITMAP_CHUNKS_PER_LANE
     }
@@ -148,7 +157,8 @@ impl LaneProgress {
         let previous_settled_below = self.first_unsettled_offset;
         for (first, end_offset) in self.unsettled_ranges(first, end_offset) {
             self.skipped_ranges.insert(first, SkippedRange { end_offset, is_lost });
-            self.unrecorded_lost_count += if is_lost { end_offset - first } else { 0 };
+            self.unrecorded_lost_count +=
+                if is_lost { Offset(end_offset).count_since(Offset(first)) } else { 0 };
         }
         self.advance_first_unsettled_offset();
         if self.first_unsettled_offset > previous_settled_below {
@@ -257,7 +267,7 @@ impl LaneProgress {
             if let Some(SkippedRange { end_offset, is_lost }) = self.skipped_ranges.remove(&floor) {
                 self.first_unsettled_offset = Offset(end_offset);
                 if is_lost {
-                    self.unrecorded_lost_count -= end_offset - floor;
+                    self.unrecorded_lost_count -= Offset(end_offset).count_since(Offset(floor));
                     self.losses.add(floor, end_offset);
                 }
                 continue;
@@ -277,6 +287,16 @@ impl LaneProgress {
             self.settled_bit_count -= count_ones(&entry.remove()[..]);
         }
     }
+}
+
+/// Returns the end of the key of a chunk's row: its place in the ring, and its era unless that is 0.
+pub fn chunk_row_key(chunk: u64) -> Vec<u8> {
+    let mut key = vec![(chunk % MAX_BITMAP_CHUNKS_PER_LANE) as u8];
+    let era = Offset(chunk * EVENTS_PER_BITMAP_CHUNK).era();
+    if era > 0 {
+        key.extend_from_slice(&era.to_be_bytes());
+    }
+    key
 }
 
 fn count_ones(words: &[u64]) -> u64 {
@@ -358,6 +378,25 @@ mod tests {
             !progress.is_in_bitmap_range(Offset((MAX_BITMAP_CHUNKS_PER_LANE + 1) * EVENTS_PER_BITMAP_CHUNK)),
             "its row is that of the floor"
         );
+    }
+
+    #[test]
+    fn settles_events_of_next_era_while_earlier_ones_are_unfinished() {
+        // Without the era in the key, the chunks of these two offsets would share a row.
+        let (old, new) = (Offset(6), Offset(7).advanced_to_era(128));
+        let mut progress = progress_with_settled(5, [old.0]);
+        progress.mark_skipped(Offset(7), new);
+        assert!(progress.is_in_bitmap_range(new));
+        assert!(!progress.is_in_bitmap_range(new.plus(MAX_BITMAP_CHUNKS_PER_LANE * EVENTS_PER_BITMAP_CHUNK)));
+        progress.settle(new);
+
+        let rows: BTreeMap<_, _> =
+            progress.take_dirty_bitmap_chunks().into_iter().map(|row| (chunk_row_key(row.0), row)).collect();
+        let chunks = rows.values().map(|(chunk, bytes)| (*chunk, &bytes[..]));
+        let mut loaded = LaneProgress::from_stored_chunks(Offset(5), LostEvents::default(), chunks);
+        assert!(loaded.is_settled(old) && loaded.is_settled(new));
+        loaded.mark_lost(Offset(5), new.plus(3));
+        assert_eq!((loaded.first_unsettled_offset(), loaded.lost_count()), (new.plus(3), 3));
     }
 
     proptest! {

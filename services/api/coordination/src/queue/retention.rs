@@ -40,7 +40,7 @@ impl Queue {
         }
         for (lane, retained) in first_retained {
             if lane.stream == self.start_cursor.stream && !self.lanes.contains_key(lane) {
-                dropped += retained.0.saturating_sub(self.start_cursor.next(lane.origin, lane.partition).0);
+                dropped += retained.count_since(self.start_cursor.next(lane.origin, lane.partition));
             }
         }
         let records = self.dead_letter_state.streams.iter().filter(|(stream, _)| !is_deleted(**stream));
@@ -160,7 +160,7 @@ impl Queue {
             .progress
             .unsettled_ranges(floor, retained)
             .iter()
-            .map(|(first, next)| next - first)
+            .map(|(first, next)| Offset(*next).count_since(Offset(*first)))
             .sum();
         let surviving_count = self.deleted_offsets_not_lost(lane, lane_state, retained).count() as u64;
         recorded_count + unsettled_count.saturating_sub(surviving_count)

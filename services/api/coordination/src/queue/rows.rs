@@ -3,7 +3,8 @@
 //!
 //! Each key is the group's key prefix, followed by:
 //!
-//! - for a row of settled events: the partition (u32), the origin (u32) and the chunk number mod 256 (u8);
+//! - for a row of settled events: the partition (u32), the origin (u32), the chunk number mod 256 (u8) and, unless it
+//!   is 0, the era (u32);
 //! - for a row of jobs: the page number (u16);
 //! - for the dead-letter row: nothing.
 //!
@@ -25,7 +26,7 @@ use super::dead_letters::{
 };
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::LostEvents;
-use super::progress::{LaneProgress, MAX_BITMAP_CHUNKS_PER_LANE};
+use super::progress::{LaneProgress, chunk_row_key};
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
 use crate::group::CurrentTime;
@@ -47,7 +48,7 @@ impl Queue {
                 let mut key = id.settled_rows_key_prefix();
                 key.extend_from_slice(&lane.partition.0.to_be_bytes());
                 key.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
-                key.push((chunk % MAX_BITMAP_CHUNKS_PER_LANE) as u8);
+                key.extend(chunk_row_key(chunk));
                 let losses = lane_state.progress.losses().to_stored();
                 let stored_settled = v1::StoredSettled { term, chunk, floor, settled: bitmap.into(), losses };
                 rows.push(encode_row(key, &stored_settled));

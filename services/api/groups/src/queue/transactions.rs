@@ -20,9 +20,9 @@ pub(super) async fn explain_if_withheld_by_transaction(
         return None;
     }
     let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
-    let hidden_reason = undeliverable_reason(
-        batches.iter().find(|batch| (batch.base_offset..batch.next_offset()).contains(&offset))?,
-    );
+    let batch = batches.iter().find(|batch| (batch.previous_end()..batch.next_offset()).contains(&offset))?;
+    let hidden_reason =
+        if offset < batch.base_offset { Some("this offset is unused") } else { undeliverable_reason(batch) };
     drop((batches, permit));
     if let Some(reason) = hidden_reason {
         let (event_state, reason) = (State::NoEvent.into(), reason.to_owned());

@@ -68,7 +68,7 @@ impl From<&Deletion> for DeletedStreamRow {
             deletion.unheard.iter().map(|node| (node.region.clone(), 0)).collect();
         for stray in &deletion.strays {
             *stray_events_by_region.entry(stray.origin_region.clone()).or_default() +=
-                stray.next.saturating_sub(stray.first);
+                Offset(stray.next).count_since(Offset(stray.first));
         }
         Self {
             name: deleted_stream_name(deletion),

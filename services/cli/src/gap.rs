@@ -8,6 +8,7 @@ use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::RegionGap;
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output, suggest, timestamp};
+use meridian_types::Offset;
 use serde::Serialize;
 
 use crate::fan_out::{SLOW_REGION_TIMEOUT, query_regions, selected_region_clients};
@@ -77,7 +78,7 @@ impl GapRow {
             origin: gap.origin_region,
             first_offset: gap.first,
             last_offset: gap.next.saturating_sub(1),
-            missing_events: gap.next.saturating_sub(gap.first),
+            missing_events: Offset(gap.next).count_since(Offset(gap.first)),
             skipped_at_ms: gap.since_ms,
             last_missing_event_at_ms: gap.newest_ms,
             unreachable_regions: gap.unasked,

@@ -193,7 +193,7 @@ async fn query_retention(
 }
 
 fn expiring_event_count(lane: &KeptLane) -> u64 {
-    lane.kept_from.saturating_sub(lane.first)
+    Offset(lane.kept_from).count_since(Offset(lane.first))
 }
 
 /// Describes the events that would be deleted, such as `1,234 events in us, 200 events in eu`. Returns `None` if there

@@ -269,16 +269,11 @@ fn format_retention_notes(report: &Report) -> String {
     let (mut deleted_by_region, mut retained_events) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
         let first_offset = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
-        retained_events += lane
-            .copies
-            .iter()
-            .filter_map(|copy| copy.end)
-            .max()
-            .unwrap_or(first_offset)
-            .saturating_sub(first_offset);
+        let end_offset = lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first_offset);
+        retained_events += Offset(end_offset).count_since(Offset(first_offset));
         for copy in lane.copies.iter().filter(|copy| copy.start > Some(first_offset)) {
             *deleted_by_region.entry(copy.region.as_str()).or_default() +=
-                copy.start.unwrap_or(first_offset) - first_offset;
+                Offset(copy.start.unwrap_or(first_offset)).count_since(Offset(first_offset));
         }
     }
     let describe_deleted = |(region, events): (&str, u64)| {

@@ -204,8 +204,8 @@ fn extend_range_to_remote_start(
 
 /// Returns the number of events from `next_offset` to the end of the extent, and their estimated size in bytes.
 pub(crate) fn remaining_events_and_bytes(extent: &StoredLaneExtent, next_offset: Offset) -> (u64, u64) {
-    let retained_events = extent.end_offset.0.saturating_sub(extent.start_offset.0);
-    let events = extent.end_offset.0.saturating_sub(next_offset.0);
+    let retained_events = extent.end_offset.count_since(extent.start_offset);
+    let events = extent.end_offset.count_since(next_offset);
     let estimated_bytes =
         u128::from(extent.retained_bytes) * u128::from(events) / u128::from(retained_events.max(1));
     (events, u64::try_from(estimated_bytes).unwrap_or(u64::MAX))
@@ -219,7 +219,7 @@ pub(crate) fn unread_events_and_bytes(
 ) -> (u64, u64) {
     let ranges = catalog.homes().quarantined_ranges(extent.lane);
     let lengths =
-        ranges.map(|range| range.end.min(extent.end_offset).0.saturating_sub(range.start.max(next_offset).0));
+        ranges.map(|range| range.end.min(extent.end_offset).count_since(range.start.max(next_offset)));
     remaining_events_and_bytes(extent, Offset(next_offset.0.saturating_add(lengths.sum())))
 }
 
@@ -262,10 +262,9 @@ pub(crate) fn count_replayed_and_skipped(
             cursor
                 .next(extent.lane.origin, extent.lane.partition)
                 .clamp(extent.start_offset, extent.end_offset)
-                .0
         };
         let (before, after) = (clamp_cursor_offset(before), clamp_cursor_offset(after));
-        (replayed + before.saturating_sub(after), skipped + after.saturating_sub(before))
+        (replayed + before.count_since(after), skipped + after.count_since(before))
     })
 }
 

@@ -79,7 +79,7 @@ impl NeverMirroredOffsetsCache {
             else {
                 continue;
             };
-            let events = offsets.end.0 - offsets.start.max(state.start_offset).0;
+            let events = offsets.end.count_since(offsets.start.max(state.start_offset));
             totals.event_count += events;
             totals.payload_bytes += events * (state.total_bytes / state.total_events.max(1));
             retained.push((*lane, offsets.clone()));

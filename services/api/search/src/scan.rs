@@ -47,7 +47,7 @@ pub(crate) struct ScanProgress {
 impl ScanProgress {
     pub fn new(start: Cursor, end: SearchEndPosition, match_limit: usize) -> Self {
         let total_events_to_scan =
-            end.cursor.lanes().map(|(lane, next)| next.0.saturating_sub(cursor_offset(&start, lane).0)).sum();
+            end.cursor.lanes().map(|(lane, next)| next.count_since(cursor_offset(&start, lane))).sum();
         Self {
             cursor: start,
             end,
@@ -90,7 +90,8 @@ impl ScanProgress {
             (cursor_offset(&self.cursor, lane), next.min(cursor_offset(&self.end.cursor, lane)));
         if next > current {
             self.cursor.set(lane.origin, lane.partition, next);
-            self.scanned_events += next.0 - current.0;
+            self.scanned_events =
+                (self.scanned_events + next.count_since(current)).min(self.total_events_to_scan);
             self.stalled_for = Duration::ZERO;
         }
     }
@@ -102,7 +103,7 @@ impl ScanProgress {
 
     /// Returns why the search ends now, or `None` if it continues.
     pub fn end_reason(&self) -> Option<End> {
-        if self.scanned_events == self.total_events_to_scan {
+        if self.cursor.has_reached(&self.end.cursor) {
             return Some(if self.end.may_omit_events { End::Blocked } else { End::Complete });
         }
         if self.match_count >= self.match_limit {

@@ -189,7 +189,7 @@ impl StatsCollector {
             let led_shards: BTreeSet<ShardId> = shards.map(|shard| shard.id).collect();
             let mut sizes = StreamSizes::new();
             for (lane, state) in host.reader().all_lanes()? {
-                let offsets = state.end_offset.0.saturating_sub(state.start_offset.0);
+                let offsets = state.end_offset.count_since(state.start_offset);
                 if offsets > 0 && lane.partition != ORDER_PARTITION && led_shards.contains(&state.shard) {
                     let size = sizes.entry(lane.stream).or_default();
                     size.0 += state.total_bytes.saturating_sub(state.dropped_bytes);

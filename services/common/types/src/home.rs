@@ -356,8 +356,12 @@ impl StreamHome {
     pub fn segment_lengths(&self) -> impl Iterator<Item = u64> {
         let mut totals: BTreeMap<Origin, u64> = BTreeMap::new();
         self.segments.iter().map(move |segment| {
-            let total: u64 = if segment.is_hole() { 0 } else { segment.ends.iter().map(|end| end.0).sum() };
-            total - totals.insert(segment.origin, total).unwrap_or(0)
+            let total: u64 = if segment.is_hole() {
+                0
+            } else {
+                segment.ends.iter().map(|end| end.count_since(Offset::ZERO)).sum()
+            };
+            total.saturating_sub(totals.insert(segment.origin, total).unwrap_or(0))
         })
     }
 

@@ -42,7 +42,7 @@ pub struct LaneDigest {
     /// Hash of the frames in order. It covers each frame's header and payload, or only the HLC and payload if the
     /// request sets `hashes_batches_only`.
     pub blake3_hash: [u8; 32],
-    /// Number of events digested.
+    /// Number of events digested. Includes the offsets of holes, unless the request sets `hashes_batches_only`.
     pub event_count: u64,
     /// Number of frames digested.
     pub frame_count: u64,
@@ -118,6 +118,11 @@ impl RangeDigestState {
         let LaneRange { lane, start_offset, end_offset, .. } = self.range;
         loop {
             while let Some(row) = self.buffered_rows.pop() {
+                if !self.range.hashes_batches_only {
+                    // Clients take a range with fewer events than offsets for damaged, so holes must count.
+                    let hole = row.previous_end.max(start_offset)..row.base_offset.min(end_offset);
+                    self.digest.event_count += hole.end.0.saturating_sub(hole.start.0);
+                }
                 // Skip a frame that starts before the range, which the first lookup may return.
                 if row.base_offset >= start_offset {
                     return Ok((row.base_offset < end_offset).then_some(row));

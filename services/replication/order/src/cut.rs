@@ -50,7 +50,7 @@ impl Cut {
 
     /// Returns the number of events before the cut in all partitions.
     pub fn event_count(&self) -> u64 {
-        self.0.values().flatten().map(|offset| offset.0).sum()
+        self.0.values().flatten().map(|offset| offset.count_since(Offset::ZERO)).sum()
     }
 
     /// Returns the number of offsets that the cut stores.

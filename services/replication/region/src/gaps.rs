@@ -48,7 +48,7 @@ pub struct Gap {
 impl Gap {
     /// How many events are missing.
     pub fn event_count(&self) -> u64 {
-        self.end_offset.0.saturating_sub(self.start_offset.0)
+        self.end_offset.count_since(self.start_offset)
     }
 
     /// Returns a lower bound on when Meridian received the missing events.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::skipped_history::uncovered_ranges;
-use meridian_types::{Hlc, Lane, NodeId, Partition, RegionId, Seq, ShardId, TenantId, writer_name};
+use meridian_types::{Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, TenantId, writer_name};
 use meridian_wire::v1;
 
 use super::drain::{LogEndsByNode, node_log_reports_from_wire};
@@ -83,7 +83,7 @@ pub(super) fn compute_removal_losses(
             origin: writer_name(origin.name.as_str(), lane.origin.incarnation, origin.incarnation),
             first_offset,
             end_offset,
-            events: leaving.end.min(end_offset.unwrap_or(u64::MAX)).saturating_sub(first_offset),
+            events: Offset(leaving.end.min(end_offset.unwrap_or(u64::MAX))).count_since(Offset(first_offset)),
             last_surviving_ms,
         };
         for missing in uncovered_ranges(offsets.surviving_ranges) {

@@ -277,7 +277,9 @@ impl Admin {
                         stray_event_count += strays
                             .iter()
                             .map(|ranges_after_deletion| {
-                                ranges_after_deletion.end_offset.0 - ranges_after_deletion.start_offset.0
+                                ranges_after_deletion
+                                    .end_offset
+                                    .count_since(ranges_after_deletion.start_offset)
                             })
                             .sum::<u64>()
                     }

@@ -81,7 +81,7 @@ impl OffsetByTimeSearch {
 /// Estimates a lane's start offset under a size limit, using its mean event size.
 fn start_offset_for_size_limit(extent: &StoredLaneExtent, max_bytes: Option<u64>) -> Offset {
     let excess_bytes = max_bytes.map_or(0, |max_bytes| extent.retained_bytes.saturating_sub(max_bytes));
-    let events = extent.end_offset.0 - extent.start_offset.0;
+    let events = extent.end_offset.count_since(extent.start_offset);
     let dropped_events =
         u128::from(events) * u128::from(excess_bytes) / u128::from(extent.retained_bytes.max(1));
     Offset(extent.start_offset.0 + u64::try_from(dropped_events).unwrap_or(events))
@@ -306,12 +306,17 @@ impl Admin {
             .trim_before
             .as_ref()
             .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
-        let mut new_start_offset = self
-            .start_offset_after_drop(
-                stored_range,
-                trim_offset.max(start_offset_for_size_limit(&stored_range, bounds.max_lane_bytes)),
-            )
-            .await?;
+        let mut size_offset = start_offset_for_size_limit(&stored_range, bounds.max_lane_bytes);
+        // The estimate counts events, so it must follow the lane's jumps between eras.
+        while size_offset > stored_range.start_offset
+            && size_offset.era() < stored_range.end_offset.era()
+            && let Some(batch) = self.batch_at(lane, size_offset).await?
+            && batch.base_offset.era() > size_offset.era()
+        {
+            size_offset = size_offset.advanced_to_era(batch.base_offset.era());
+        }
+        let mut new_start_offset =
+            self.start_offset_after_drop(stored_range, trim_offset.max(size_offset)).await?;
         if let (Some(expire_before), Some(first_batch)) = (bounds.expire_before, first_batch)
             && first_batch.received_at < expire_before
         {
@@ -481,6 +486,7 @@ mod tests {
         assert_eq!(compute_new_start(extent(100, 200, 1000), Some(1000)), 100);
         assert_eq!(compute_new_start(extent(100, 200, 1000), Some(750)), 125);
         assert_eq!(compute_new_start(extent(100, 100, 0), Some(1)), 100);
-        assert_eq!(compute_new_start(extent(0, u64::MAX, u64::MAX), Some(1)), u64::MAX - 1);
+        let most_events = Offset::ERA_LENGTH - 1;
+        assert_eq!(compute_new_start(extent(0, most_events, u64::MAX), Some(1)), most_events - 1);
     }
 }

@@ -7,6 +7,7 @@ import { formatBytes, pluralise } from '../text/format';
 import { Dialog } from '../ui/dialog';
 import { FormDialog } from '../ui/form-dialog';
 import { PROPAGATION_TIMEOUT_MS } from './create-dialog';
+import { countBetween } from './offsets';
 import { useTenantArgs } from './tenants';
 import { UnconfirmedNodes } from './unconfirmed-nodes';
 
@@ -39,7 +40,7 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
       </Dialog>
     );
   }
-  const sizes = data?.lanes.map(({ start, end, bytes }) => ({ events: end - start, bytes }));
+  const sizes = data?.lanes.map(({ start, end, bytes }) => ({ events: countBetween(start, end), bytes }));
   const sum = (part: 'events' | 'bytes') => (sizes ?? []).reduce((all, size) => all + size[part], 0n);
   return (
     <FormDialog

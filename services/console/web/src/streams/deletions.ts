@@ -1,6 +1,7 @@
 // Summarises unconfirmed stream deletions and the events that regions accepted after them.
 
 import type { Deletion } from '../gen/meridian/v1/streams_pb';
+import { countBetween } from './offsets';
 
 export interface DeletionRow {
   id: bigint;
@@ -14,7 +15,7 @@ export interface DeletionRow {
 export function deletionRow(deletion: Deletion): DeletionRow {
   const regions = new Map(deletion.unheard.map(({ region }) => [region, 0n]));
   for (const { originRegion, first, next } of deletion.strays) {
-    const since = next > first ? next - first : 0n;
+    const since = countBetween(first, next);
     regions.set(originRegion, (regions.get(originRegion) ?? 0n) + since);
   }
   return {

@@ -16,6 +16,7 @@ import { GapsPanel } from './gaps/gaps-panel';
 import { KIND_NAMES, kindOf } from './home';
 import { HomePanel } from './home-panel';
 import { describeMinRegions } from './min-regions';
+import { countBetween } from './offsets';
 import { type Origins, useOrigins } from './origins';
 import { describeRegions, priorityName } from './placement';
 import { formatRetention } from './retention';
@@ -135,7 +136,8 @@ function Regions({ lanes }: { lanes: readonly LaneEnds[] }) {
   const sizes = new Map<string, RegionSize>();
   for (const { originRegion: region, start, end, bytes } of lanes) {
     const before = sizes.get(region) ?? { events: 0n, bytes: 0n };
-    sizes.set(region, { region, events: before.events + end - start, bytes: before.bytes + bytes });
+    const events = before.events + countBetween(start, end);
+    sizes.set(region, { region, events, bytes: before.bytes + bytes });
   }
   const rows = [...sizes.values()].sort((a, b) => a.region.localeCompare(b.region));
   return (

@@ -254,7 +254,7 @@ async fn read_common_ranges<C: Copies>(
     let ranges: Vec<Vec<LaneRange>> = (0..mirrors.len())
         .map(|region| lanes_in_region(region).map(LaneRangesByRegion::common_range).collect())
         .collect();
-    let total_events: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
+    let total_events: u64 = ranges.iter().flatten().map(|range| range.end.count_since(range.start)).sum();
     let progress_by_region = Mutex::new(vec![Digested::default(); mirrors.len()]);
     let report_progress = |region: usize, digested: Digested| {
         let mut progress_by_region = progress_by_region.lock();
@@ -307,7 +307,9 @@ async fn check_lane<C: Copies>(
     let mut reports = Vec::with_capacity(mirrors.len());
     for (index, result) in results.iter().enumerate() {
         let extent = extents.region_ranges[index];
-        let missing_events = extent.map_or(0, |extent| max_end_offset.0 - extent.end.0);
+        let missing_events = extent.map_or(0, |extent| {
+            max_end_offset.count_since(extent.end).max(u64::from(extent.end < max_end_offset))
+        });
         let (digest, status) = match result {
             RangeReadResult::Digest(digest) => {
                 let status = match reference {
@@ -353,7 +355,7 @@ async fn check_lane<C: Copies>(
         agree,
         copies: reports,
     };
-    (report, end.0 - start.0)
+    (report, end.count_since(start))
 }
 
 /// Marks a region as unreachable if it listed its lanes but was unreachable when they were read.

@@ -3,6 +3,7 @@
 import type { Transport } from '@connectrpc/connect';
 import { call } from '../../api/calls';
 import { ClusterService, type LaneEnds } from '../../gen/meridian/v1/cluster_pb';
+import { countBetween } from '../offsets';
 import { encodeCursor, laneKey, type Offsets } from '../trim/cursor';
 import type { ComputedStart, StreamRef } from './subscription';
 
@@ -18,12 +19,12 @@ export function recentOffsets(lanes: readonly Pick<LaneEnds, 'lane' | 'start' | 
   const laneCount = lanes.filter(({ start, end }) => end > start).length;
   return new Map(
     lanes.map(({ lane, start, end, bytes }) => {
-      const stored = Number(end - start);
+      const stored = Number(countBetween(start, end));
       if (stored <= 0) return [laneKey(lane), end];
       const meanBytes = Math.max(1, Number(bytes) / stored);
       const share = Math.floor(Math.min(MAX_EVENTS, MAX_STORED_BYTES / meanBytes) / laneCount);
       const count = Math.min(stored, MAX_EVENTS_PER_LANE, Math.max(MIN_EVENTS_PER_LANE, share));
-      return [laneKey(lane), end - BigInt(count)];
+      return [laneKey(lane), count === stored ? start : end - BigInt(count)];
     }),
   );
 }

@@ -2,6 +2,7 @@
 
 import type { Lane } from '../../gen/meridian/v1/common_pb';
 import { SearchProgress_End } from '../../gen/meridian/v1/search_pb';
+import { countBetween } from '../offsets';
 import { laneKey } from '../trim/cursor';
 import { eventItem, gapItem, type Item, MAX_BYTES, MAX_ITEMS, memoryOf, type RegionNames } from './item';
 import type { SearchUpdate } from './search-call';
@@ -86,7 +87,7 @@ export function reduceSearch(state: SearchState, action: SearchAction, nameOf: R
       if (gap.first >= gap.next) return state;
       return {
         ...append(state, [gapItem(gap, state.received, nameOf)], key, gap.next),
-        unsearched: state.unsearched + gap.next - gap.first,
+        unsearched: state.unsearched + countBetween(gap.first, gap.next),
       };
     }
     default:

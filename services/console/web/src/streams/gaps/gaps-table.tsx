@@ -3,6 +3,7 @@ import { useMemo } from 'react';
 import { type Column, DataTable } from '../../ui/data-table';
 import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
+import { countBetween } from '../offsets';
 import { describeOutcome, type GapRow, offsetsText } from './gaps';
 
 interface GapsTableProps {
@@ -75,7 +76,7 @@ function buildColumns(linkTenant: string | undefined): Column<GapRow>[] {
       header: 'Offsets',
       numeric: true,
       width: '14rem',
-      sortBy: ({ next, first }) => next - first,
+      sortBy: ({ next, first }) => countBetween(first, next),
       cell: offsetsText,
     },
     {

@@ -3,6 +3,7 @@
 import { formatList } from '../../cluster/node-names';
 import type { GetRetentionResponse, KeptLane } from '../../gen/meridian/v1/cluster_pb';
 import { pluralise } from '../../text/format';
+import { countBetween } from '../offsets';
 
 export interface DeletionPreview {
   answers: readonly GetRetentionResponse[];
@@ -12,7 +13,7 @@ export interface DeletionPreview {
 
 /** Returns the number of a lane's events that are due for deletion. */
 export function dueEvents({ first, keptFrom }: KeptLane): bigint {
-  return keptFrom > first ? keptFrom - first : 0n;
+  return countBetween(first, keptFrom);
 }
 
 export function totalDueEvents({ lanes }: { lanes: readonly KeptLane[] }): bigint {

@@ -4,6 +4,7 @@ import { formatList } from '../../cluster/node-names';
 import type { GetRetentionResponse, KeptLane } from '../../gen/meridian/v1/cluster_pb';
 import { formatBytes, formatDuration, pluralise } from '../../text/format';
 import type { Tone } from '../../ui/status-badge';
+import { countBetween } from '../offsets';
 import { formatRetention } from '../retention';
 import { dueEvents, totalDueEvents } from './deletion-preview';
 
@@ -36,7 +37,7 @@ export function retentionRow(response: GetRetentionResponse): RetentionRow {
       ...(retentionMs !== undefined && { retentionMs }),
       ...(retentionBytes !== undefined && { retentionBytes }),
     }),
-    events: lanes.reduce((sum, { first, next }) => sum + next - first, 0n),
+    events: lanes.reduce((sum, { first, next }) => sum + countBetween(first, next), 0n),
     bytes: lanes.reduce((sum, lane) => sum + lane.bytes, 0n),
     oldestMs: oldest(lanes),
     deletions: deletions(response),

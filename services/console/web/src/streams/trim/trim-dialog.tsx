@@ -11,6 +11,7 @@ import { ResultFooter } from '../../ui/result-footer';
 import { StatusBadge } from '../../ui/status-badge';
 import { TextField } from '../../ui/text-field';
 import type { StreamRef } from '../events/subscription';
+import { countBetween } from '../offsets';
 import { type DeletionPreview, formatDeletions, totalDueEvents } from '../retention-status/deletion-preview';
 import { useDeletionPreview } from '../retention-status/use-deletion-preview';
 import { useTenantArgs } from '../tenants';
@@ -152,7 +153,7 @@ interface Row {
 function rows({ answers: responses, unreachable }: DeletionPreview): Row[] {
   const regionRows = responses.map((response) => {
     const deleted = totalDueEvents(response);
-    const all = response.lanes.reduce((sum, { first, next }) => sum + next - first, 0n);
+    const all = response.lanes.reduce((sum, { first, next }) => sum + countBetween(first, next), 0n);
     return { region: response.region, events: { deleted, retained: all - deleted } };
   });
   return [...regionRows, ...unreachable.map((region) => ({ region }))];

@@ -3,6 +3,7 @@
 import { pluralise } from '../../text/format';
 import { formatUtc } from '../../text/timestamps';
 import { writerName } from '../events/item';
+import { countBetween } from '../offsets';
 import { canConverge, type LaneReport, type MirrorReport, type Report, unavailableRegions } from './report';
 
 /** Summarises the report, distinguishing mirrors that differ from mirrors that are only behind. */
@@ -35,9 +36,9 @@ function dropped({ lanes, events }: Report): string {
   for (const { copies } of lanes) {
     const end = copies[0]?.end ?? 0n;
     const first = copies.reduce((lowest, { start = end }) => (start < lowest ? start : lowest), end);
-    kept += end - first;
+    kept += countBetween(first, end);
     for (const { region, start = first } of copies) {
-      if (start > first) byRegion.set(region, (byRegion.get(region) ?? 0n) + start - first);
+      if (start > first) byRegion.set(region, (byRegion.get(region) ?? 0n) + countBetween(first, start));
     }
   }
   const clauses = [...byRegion].map(

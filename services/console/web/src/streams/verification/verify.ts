@@ -3,6 +3,7 @@
 // `Mirror`.
 
 import type { Lane } from '../../gen/meridian/v1/common_pb';
+import { countBetween } from '../offsets';
 import type { LaneReport, MirrorReport, MirrorStatus, RegionReport, RegionStatus, Report } from './report';
 
 /** Frames of a lane whose first offset is in [start, end). */
@@ -103,7 +104,7 @@ export async function verify(
   const lanes = parts.slice(0, whole.length).map((lane) => earlier.reduce(withFaults, lane));
   return {
     agree: regions.every(({ status }) => status === 'answered') && lanes.every(({ agree }) => agree),
-    events: laneExtents.map(commonRange).reduce((sum, { start, end }) => sum + end - start, 0n),
+    events: laneExtents.map(commonRange).reduce((sum, { start, end }) => sum + countBetween(start, end), 0n),
     stream,
     regions,
     lanes,
@@ -269,7 +270,7 @@ async function readAll(
   const of = lanesToRead
     .flat()
     .map(commonRange)
-    .reduce((sum, { start, end }) => sum + end - start, 0n);
+    .reduce((sum, { start, end }) => sum + countBetween(start, end), 0n);
   const read: ReadTotals[] = copies.map(() => ({ events: 0n, bytes: 0n }));
   const progressReporter = (region: number) => (amount: ReadTotals) => {
     read[region] = amount;
@@ -336,7 +337,7 @@ async function checkLane(
           from: other.region,
         };
       }
-      const behindBy = extent === undefined ? 0n : end - extent.end;
+      const behindBy = extent === undefined || extent.end === end ? 0n : countBetween(extent.end, end) || 1n;
       return behindBy > 0n ? { status: 'behind', behindBy } : { status: 'ok' };
     };
     return { ...held, digest, ...(await compare()) };

@@ -43,7 +43,7 @@ impl ContiguityChecker {
         }
         let lane = header.lane();
         let next_offset = self.next_offsets.entry(lane).or_default();
-        if header.base_offset != *next_offset {
+        if header.previous_end() != *next_offset {
             return Err(format!("lane {lane} continues at {} after {next_offset}", header.base_offset));
         }
         *next_offset = header.next_offset();

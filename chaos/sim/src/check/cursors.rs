@@ -36,7 +36,8 @@ impl CursorChecker {
             let header = &frame.header;
             // Accept a cursor in the middle of a batch: the consumer may have skipped a gap, reported by another node,
             // that ends at that offset.
-            if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next_offset) {
+            if header.lane() != lane || !(header.previous_end()..header.next_offset()).contains(&*next_offset)
+            {
                 return Err(format!(
                     "consumer {consumer} requested {lane} from {next_offset}, but received {} of {}",
                     header.base_offset,

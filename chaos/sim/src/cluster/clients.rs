@@ -163,6 +163,7 @@ impl SimCluster {
             event_count,
             producer,
             partitioning: None,
+            position: None,
         };
         client.pending_batches.push_back(PendingBatch {
             batch_id,
@@ -506,11 +507,11 @@ impl SimCluster {
         }
         // Like a production read, stop at a gap left by deleted events. The next read reports the gap.
         let gap_index =
-            frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
+            frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.previous_end());
         frames.truncate(gap_index.map_or(frames.len(), |pid| pid + 1));
         let lane_start =
             process.frame_reader.lane_state(lane).ok().flatten().map_or(cursor, |state| state.start_offset);
-        let first_offset = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
+        let first_offset = frames.first().map_or(lane_start, |frame| frame.header.previous_end());
         if first_offset > cursor && !mutant::is(Mutant::GapNotTold) {
             self.coverage.record_hit("operation: a consumer is notified of a gap");
             self.checkers.cursors.skip_gap(consumer, lane, first_offset);

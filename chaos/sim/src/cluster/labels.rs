@@ -35,7 +35,7 @@ pub fn replica_input_label(input: &ReplicaInput) -> &'static str {
         ReplicaInput::ReconnectedToLeader => "Connected",
         ReplicaInput::PeerMessage { message, .. } => self::message_label(message),
         ReplicaInput::Publish(_)
-        | ReplicaInput::PublishAtHomeRevision(..)
+        | ReplicaInput::PublishInContext(..)
         | ReplicaInput::AcknowledgeIfDuplicate(_) => "Publish",
         ReplicaInput::StoreStateRows(_) => "Keep",
         ReplicaInput::ReadCommittedSeq { .. } => "Read",

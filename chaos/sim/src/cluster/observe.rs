@@ -239,6 +239,10 @@ pub(super) fn on_publish_rejected(
         PublishRejection::PartitionsChanged { .. } => "reject: PartitionsChanged",
         PublishRejection::LogDamaged => "reject: Damaged",
         PublishRejection::RegionLeaving => "reject: Closed",
+        PublishRejection::StreamRestoring
+        | PublishRejection::LaneEndMismatch { .. }
+        | PublishRejection::InvalidPosition
+        | PublishRejection::HlcInFuture => "reject: Restore",
     });
     let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
         return;

@@ -51,7 +51,14 @@ fn truncate_log_and_release_files(
     let mut extra_frames = Vec::new();
     for _ in 0..TRUNCATED_FRAME_COUNT {
         let (seq, hlc) = (last_header.seq.next(), Hlc(last_header.hlc.0 + 1));
-        let tick_header = FrameHeader { kind: FrameKind::Tick, seq, hlc, event_count: 0, ..last_header };
+        let tick_header = FrameHeader {
+            kind: FrameKind::Tick,
+            seq,
+            hlc,
+            event_count: 0,
+            extension: Default::default(),
+            ..last_header
+        };
         let frame = Frame::build(tick_header, last_header.chain_hash, Bytes::new());
         last_header = frame.header;
         extra_frames.push(VolumeEntry::Frame(frame));

@@ -50,6 +50,7 @@ pub(crate) fn record_to_publish_request(
         event_count: 1,
         producer: None,
         partitioning: None,
+        position: None,
     })
 }
 

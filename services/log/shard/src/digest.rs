@@ -144,7 +144,7 @@ impl RangeDigestState {
 
     fn add_frame(&mut self, frame: &Frame) {
         if self.range.hashes_batches_only {
-            self.hasher.update(&frame.header.hlc.0.to_le_bytes());
+            self.hasher.update(&frame.header.event_hlc().0.to_le_bytes());
             // Hash the batch as consumers receive it, because they compare this digest with their own.
             self.hasher.update(&meridian_batch::clear_transactional_flag(frame.payload.clone()));
         } else {

@@ -55,7 +55,7 @@ pub struct EarlyDeletion {
 impl EarlyDeletion {
     /// Returns the number of deleted events.
     pub fn event_count(&self) -> u64 {
-        self.end_offset.0.saturating_sub(self.start_offset.0)
+        self.end_offset.count_since(self.start_offset)
     }
 }
 
@@ -181,8 +181,12 @@ impl DiskPressureHandler {
                 continue;
             };
             // An unreadable frame header must not prevent the deletion, so fall back to the current time.
-            let last_event_received_at =
-                self.reader.frame_header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
+            let last_event_received_at = self
+                .reader
+                .frame_header(shard, last)
+                .ok()
+                .flatten()
+                .map_or(now, |header| header.event_hlc().time());
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
             (bytes, events) = (bytes + trim_result.removed_bytes, events + trim_result.removed_events);
             early_drops.push(EarlyDeletion {

@@ -8,7 +8,7 @@ use meridian_types::Timestamp;
 
 /// Returns the batch in an `Events` frame, whose payload may be only a [prefix](meridian_storage::FramePrefixes).
 pub(crate) fn batch_in_frame(frame: &Frame) -> Option<BatchView<'_>> {
-    BatchView::from_prefix(&frame.payload, frame.header.payload_len as usize).ok()
+    BatchView::from_prefix(&frame.payload, frame.header.frame_len() - frame.header.encoded_len()).ok()
 }
 
 /// Returns the index updates for `frame`, which is stored at the given location. Uses only the frame's

@@ -31,6 +31,38 @@ pub struct ShardPublishRequest {
     pub producer: Option<IdempotentProducer>,
     /// How the partition was derived from the event keys. `None` if it was not chosen by key.
     pub partitioning: Option<KeyPartitioning>,
+    /// Set for a *placed* batch, whose producer sequence is recorded but not checked. Requires feature level 14.
+    pub position: Option<BatchPosition>,
+}
+
+/// Where a restored or imported batch must be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchPosition {
+    /// The batch is stored only if the lane ends here.
+    pub previous_end: Offset,
+    /// The offset of the first event.
+    pub offset: Offset,
+    /// The batch's HLC in its source. Allowed only while the stream is being restored.
+    pub original_hlc: Option<Hlc>,
+}
+
+/// The effect of restores on a lane, according to the catalog.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LaneEra {
+    /// The era of new events.
+    pub number: u32,
+    /// Whether the lane is still receiving the batches of earlier eras from a backup.
+    pub is_restoring: bool,
+}
+
+/// What a leader needs from the catalog and the index to append a batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AppendContext {
+    /// The revision of the stream's home, which is recorded in the batch.
+    pub home_revision: Option<u64>,
+    pub era: LaneEra,
+    /// The HLC of the lane's last applied batch. Needed only for a placed batch.
+    pub last_applied_hlc: Hlc,
 }
 
 /// A request to write state rows ([`StateRow`](meridian_storage::StateRow)), such as consumer group state, to the shard
@@ -135,8 +167,8 @@ pub enum ReplicaInput {
     Publish(ShardPublishRequest),
     /// A client's batch for a shard that accepts no new batches. It is acknowledged only if it is already stored.
     AcknowledgeIfDuplicate(ShardPublishRequest),
-    /// Like `Publish`, and records the revision of the stream's home in the batch.
-    PublishAtHomeRevision(ShardPublishRequest, u64),
+    /// Like `Publish`, for a stream that may have a home or have been restored.
+    PublishInContext(ShardPublishRequest, AppendContext),
     /// A request to write state rows, such as consumer group state, to the shard log.
     StoreStateRows(StoreStateRowsRequest),
     /// A linearizable read of the last committed seq.
@@ -226,6 +258,24 @@ pub enum PublishRejection {
          publish to another region"
     )]
     RegionLeaving,
+    #[error("the stream is being restored from a backup; publish again when the restore has finished")]
+    StreamRestoring,
+    /// The lane does not end at a placed batch's previous end.
+    #[error("the batch does not continue its lane, which ends at offset {lane_end}; continue from there")]
+    LaneEndMismatch {
+        /// The end of the leader's lane, which may not be committed yet.
+        lane_end: Offset,
+    },
+    #[error(
+        "the batch's position is invalid: its offset and time must follow those of the lane's previous batch, and its \
+         offset must be in the lane's era"
+    )]
+    InvalidPosition,
+    /// New events could rank below the batch.
+    #[error(
+        "the batch's original time is ahead of this cluster's clock; check the clocks, or try again later"
+    )]
+    HlcInFuture,
 }
 
 /// The reason why a replica stopped accepting replicated frames. The offending frame was not appended.

@@ -61,8 +61,9 @@ pub use effects::frame_index_update;
 pub use handle::{QueuePermit, ShardHandle};
 pub use host::{ErasedShardLookup, ShardHost, ShardHostConfig, ShardOpenError, VolumeUsage};
 pub use io::{
-    FenceResponse, KeyPartitioning, PublishAck, PublishRejection, ReplicaEffect, ReplicaInput,
-    ReplicationError, RequestId, ShardElectionResult, ShardPublishRequest, StoreStateRowsRequest,
+    AppendContext, BatchPosition, FenceResponse, KeyPartitioning, LaneEra, PublishAck, PublishRejection,
+    ReplicaEffect, ReplicaInput, ReplicationError, RequestId, ShardElectionResult, ShardPublishRequest,
+    StoreStateRowsRequest,
 };
 pub use marks::LogPositions;
 pub use message::{LogPoint, ReplicaMessage};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use meridian_types::home::StreamHome;
 use meridian_types::{Boot, Lane, LeaderEpoch, LogEnd, NodeId, Offset, SetVersion, ShardId, StreamId};
 
-use crate::{ReplicaSet, ShardElectionResult};
+use crate::{LaneEra, ReplicaSet, ShardElectionResult};
 
 /// Decides whether a starting shard elects itself or waits for the region's placement group, and what it may append.
 pub trait ShardPlacementView: Send + Sync + 'static {
@@ -29,6 +29,10 @@ pub trait ShardPlacementView: Send + Sync + 'static {
     /// Whether the shard may still append transaction markers, state rows and events of system streams.
     fn accepts_internal_writes(&self, _shard: ShardId) -> bool {
         true
+    }
+
+    fn era(&self, _lane: Lane) -> LaneEra {
+        LaneEra::default()
     }
 
     /// Returns a stream's home, if it has one. Only the home may append the stream's events.

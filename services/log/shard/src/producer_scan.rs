@@ -79,9 +79,14 @@ pub fn read_producer_state(
     let mut scanned_bytes = 0;
     while !is_finished && end > Offset::ZERO && scanned_bytes < MAX_SCAN_BYTES {
         let frame = reader.lane_frames(lane, Offset(end.0 - 1), 1)?.frames.pop();
-        let Some(frame) = frame.filter(|frame| frame.header.base_offset < end) else { break };
-        end = frame.header.base_offset;
-        if !filter.excludes(end) {
+        let Some(frame) = frame.filter(|frame| frame.header.previous_end() < end) else { break };
+        // If `end` follows a hole, the read returns the frame at `end`.
+        let is_already_scanned = frame.header.base_offset >= end;
+        end = frame.header.previous_end();
+        if is_already_scanned {
+            continue;
+        }
+        if !filter.excludes(frame.header.base_offset) {
             scanned_bytes += frame.payload.len().max(MIN_SCAN_BYTES_PER_FRAME);
         }
         is_finished = batch_of_producer(&frame, id).is_some_and(|(epoch, batch)| scan.add(epoch, batch));

@@ -409,7 +409,7 @@ impl LogReader {
         self.tail(shard)?.lane_end_at(lane, seq)
     }
 
-    /// Returns the offset of a lane's first retained frame after `seq`, or else `end`. Searches only before `end`.
+    /// Returns a lane's end before its first retained frame after `seq`, or else `end`. Searches only before `end`.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
@@ -421,7 +421,7 @@ impl LogReader {
             step = step.saturating_mul(8);
             match self.index.read_lane(lane, Offset(probe), 1)?.pop() {
                 Some(frame) if frame.seq <= seq => low = frame.next_offset().0,
-                Some(frame) => (end, high) = (end.min(frame.base_offset), probe.min(frame.base_offset.0)),
+                Some(frame) => (end, high) = (end.min(frame.previous_end), probe.min(frame.previous_end.0)),
                 None => high = probe,
             }
         }
@@ -434,7 +434,11 @@ impl LogReader {
     /// Fails if the index cannot be read.
     pub fn seq_before_offset(&self, lane: Lane, end: Offset) -> Result<Option<Seq>, ReadError> {
         let frame = self.index.read_lane(lane, Offset(end.0.saturating_sub(1)), 1)?.pop();
-        Ok(frame.filter(|frame| frame.base_offset < end).map(|frame| frame.seq))
+        match frame {
+            Some(frame) if frame.base_offset < end => Ok(Some(frame.seq)),
+            Some(frame) if frame.previous_end < end => self.seq_before_offset(lane, frame.previous_end),
+            _ => Ok(None),
+        }
     }
 
     /// Returns the lanes of a shard that have applied frames after `seq`, up to `through`, from memory only. `None` if

@@ -40,7 +40,7 @@ pub struct LogTail {
 #[derive(Debug, Default)]
 struct TailState {
     applied_frames: VecDeque<Frame>,
-    /// For each lane, the base offset and seq of each of its frames in `applied_frames`.
+    /// For each lane, the previous end and seq of each of its frames in `applied_frames`.
     frame_positions_by_lane: HashMap<Lane, VecDeque<(Offset, Seq)>>,
     unapplied_frames: VecDeque<UnappliedFrame>,
 }
@@ -165,7 +165,7 @@ impl LogTail {
     pub(crate) fn trim(&self, lane: Lane, start: Offset) {
         let mut state = self.state.write();
         if let Some(frames) = state.frame_positions_by_lane.get_mut(&lane) {
-            while frames.pop_front_if(|(base_offset, _)| *base_offset < start).is_some() {}
+            while frames.pop_front_if(|(previous_end, _)| *previous_end < start).is_some() {}
             if frames.is_empty() {
                 state.frame_positions_by_lane.remove(&lane);
             }
@@ -186,8 +186,9 @@ impl LogTail {
         let first_seq = state.applied_frames.front()?.header.seq;
         let positions =
             state.frame_positions_by_lane.get(&lane).filter(|_| first_seq.0 <= seq.0.saturating_add(1))?;
-        if let Some((base_offset, _)) = positions.get(positions.partition_point(|(_, other)| *other <= seq)) {
-            return Some(*base_offset);
+        if let Some((previous_end, _)) = positions.get(positions.partition_point(|(_, other)| *other <= seq))
+        {
+            return Some(*previous_end);
         }
         let last_index = usize::try_from(positions.back()?.1.0.checked_sub(first_seq.0)?).ok()?;
         Some(state.applied_frames.get(last_index)?.header.next_offset())
@@ -237,8 +238,8 @@ impl LogTail {
         if from >= end_offset {
             return Some((Vec::new(), end_offset));
         }
-        // The frame that contains `from` is the last one that starts at or before it.
-        let position = lane.partition_point(|(base_offset, _)| *base_offset <= from).checked_sub(1)?;
+        // Find the frame that contains `from`, or that follows the hole which contains it.
+        let position = lane.partition_point(|(previous_end, _)| *previous_end <= from).checked_sub(1)?;
         let mut budget = ReadByteLimit { remaining_bytes: max_bytes, has_admitted_frame: false };
         let frames = lane.range(position..).map_while(|(_, seq)| frame_at(*seq));
         let frames =
@@ -292,7 +293,7 @@ impl TailState {
             self.frame_positions_by_lane
                 .entry(header.lane())
                 .or_default()
-                .push_back((header.base_offset, header.seq));
+                .push_back((header.previous_end(), header.seq));
         }
         self.applied_frames.push_back(frame);
     }

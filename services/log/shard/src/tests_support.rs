@@ -29,6 +29,7 @@ pub fn tick_frame(seq: u64) -> Frame {
             event_count: 0,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         },
         ChainHash::GENESIS,
@@ -60,5 +61,6 @@ pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)
         event_count,
         producer,
         partitioning: None,
+        position: None,
     }
 }

@@ -259,6 +259,7 @@ impl DroppedFrameRun {
             partition: Partition(0),
             base_offset: Offset(self.last_seq().0),
             event_count: 0,
+            extension: Default::default(),
             ..self.last_header
         };
         let mut frame = Frame::build(header_fields, ChainHash::GENESIS, Bytes::from(payload));
@@ -379,6 +380,7 @@ mod tests {
             event_count: count,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         Frame::build(header_fields, prev_chain_hash, Bytes::from_static(b"ten bytes."))

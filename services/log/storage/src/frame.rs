@@ -8,7 +8,7 @@
 //! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 1 | kind ([`FrameKind`]); 0x80 and above are volume records ([`crate::record`]), never frames |
-//! | 1 | 1 | version: 1 |
+//! | 1 | 1 | version: 1, or 2 if the header has an extension |
 //! | 2 | 2 | shard number |
 //! | 4 | 4 | origin: region in the high 16 bits, incarnation in the low |
 //! | 8 | 8 | seq |
@@ -22,21 +22,30 @@
 //! | 56 | 4 | payload length |
 //! | 60 | 4 | crc32c of the payload |
 //! | 64 | 16 | chain: xxh3-128 over (previous frame's chain ‖ bytes 0..64 of this header) |
-//! | 80 | 4 | reserved: zero |
+//! | 80 | 4 | crc32c of the extension, or zero |
 //! | 84 | 4 | crc32c of bytes 0..84 |
+//!
+//! In version 2, the payload starts with a [`HeaderExtension`]: hole length u64 ‖ original HLC u64. The payload's length
+//! and CRC include these 16 bytes, so the chain hash covers them. [`Frame::payload`] does not include them.
+
+use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
-use meridian_types::checksum::crc32c;
+use meridian_types::checksum::{crc32c, crc32c_append};
 use meridian_types::{
     Hlc, Lane, LogEpoch, Offset, Origin, Partition, Seq, ShardId, ShardNo, StreamId, TenantId,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
 pub const FRAME_HEADER_BYTES: usize = 88;
+/// The length of a header with its extension.
+pub const MAX_FRAME_HEADER_BYTES: usize = FRAME_HEADER_BYTES + EXTENSION_BYTES;
 /// Maximum payload size: the batch size limit plus headroom for other frame kinds.
 pub const MAX_FRAME_PAYLOAD_BYTES: usize = 16 * 1024 * 1024;
-/// The only frame version that this build reads and writes.
+/// The version of a frame without a [`HeaderExtension`].
 pub const FRAME_VERSION: u8 = 1;
+const EXTENDED_FRAME_VERSION: u8 = 2;
+const EXTENSION_BYTES: usize = 16;
 
 /// Length of the header prefix that the chain hash covers.
 const CHAIN_HASH_INPUT_BYTES: usize = 64;
@@ -129,6 +138,52 @@ pub enum FrameError {
     ReservedFieldSet,
 }
 
+/// The header fields of an `Events` frame that follows a hole or was restored. They are stored only if one is not zero,
+/// which requires feature level 14.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HeaderExtension {
+    /// The number of unused offsets between the lane's previous frame and this one.
+    pub hole_len: u64,
+    /// The HLC that a restored batch had in its source, or zero. Always below the frame's own HLC.
+    pub original_hlc: Hlc,
+}
+
+impl HeaderExtension {
+    fn encode(self) -> Option<[u8; EXTENSION_BYTES]> {
+        (self != Self::default())
+            .then(|| ((u128::from(self.original_hlc.0) << 64) | u128::from(self.hole_len)).to_le_bytes())
+    }
+
+    /// Decodes the extension of the frame that starts at `frame_bytes`.
+    fn decode(frame_bytes: &[u8], crc: u32, payload_len: u32) -> Result<Self, FrameError> {
+        let Some(bytes) = frame_bytes[FRAME_HEADER_BYTES..].first_chunk::<EXTENSION_BYTES>() else {
+            return Err(FrameError::Truncated {
+                available_bytes: frame_bytes.len(),
+                needed_bytes: MAX_FRAME_HEADER_BYTES,
+            });
+        };
+        let bits = u128::from_le_bytes(*bytes);
+        if crc32c(bytes) != crc || bits == 0 || (payload_len as usize) < EXTENSION_BYTES {
+            return Err(FrameError::HeaderCrcMismatch);
+        }
+        Ok(Self { hole_len: bits as u64, original_hlc: Hlc((bits >> 64) as u64) })
+    }
+}
+
+/// The bytes of a header, with its extension if it has one.
+pub struct EncodedFrameHeader {
+    bytes: [u8; MAX_FRAME_HEADER_BYTES],
+    len: usize,
+}
+
+impl Deref for EncodedFrameHeader {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+}
+
 /// A decoded frame header. The module documentation gives the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
@@ -141,7 +196,7 @@ pub struct FrameHeader {
     pub seq: Seq,
     /// Epoch of the leader that appended the frame.
     pub log_epoch: LogEpoch,
-    /// Hybrid logical clock time of the append. Increases within the shard.
+    /// Hybrid logical clock time of the append. Increases within the shard. Readers see [`Self::event_hlc`].
     pub hlc: Hlc,
     /// Tenant that owns the stream; 0 if the frame belongs to no stream.
     pub tenant: TenantId,
@@ -152,6 +207,8 @@ pub struct FrameHeader {
     pub base_offset: Offset,
     /// Number of events; 0 unless the kind is `Events`.
     pub event_count: u32,
+    pub extension: HeaderExtension,
+    /// The stored length of the payload, including the extension.
     pub payload_len: u32,
     /// The payload's crc32c.
     pub payload_crc: u32,
@@ -169,6 +226,25 @@ impl FrameHeader {
         Lane { stream: self.stream, partition: self.partition, origin: self.origin }
     }
 
+    /// The end of the lane before this frame. The offsets from there to the base offset are a hole.
+    pub fn previous_end(&self) -> Offset {
+        Offset(self.base_offset.0.saturating_sub(self.extension.hole_len))
+    }
+
+    /// When the batch was first received, which may have been in another cluster. Increases within the lane.
+    pub fn event_hlc(&self) -> Hlc {
+        if self.extension.original_hlc == Hlc::ZERO { self.hlc } else { self.extension.original_hlc }
+    }
+
+    /// The length of the header with its extension.
+    pub fn encoded_len(&self) -> usize {
+        if self.has_extension() { MAX_FRAME_HEADER_BYTES } else { FRAME_HEADER_BYTES }
+    }
+
+    fn has_extension(&self) -> bool {
+        self.extension != HeaderExtension::default()
+    }
+
     /// The offset after this frame's last event.
     pub fn next_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(u64::from(self.event_count)))
@@ -184,13 +260,17 @@ impl FrameHeader {
         FRAME_HEADER_BYTES + self.payload_len as usize
     }
 
-    pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
-        let mut out = [0u8; FRAME_HEADER_BYTES];
+    pub fn encode(&self) -> EncodedFrameHeader {
+        let mut out = [0u8; MAX_FRAME_HEADER_BYTES];
         out[..CHAIN_HASH_INPUT_BYTES].copy_from_slice(&self.chain_hash_input());
         out[64..80].copy_from_slice(&self.chain_hash.0);
+        if let Some(extension) = self.extension.encode() {
+            out[80..HEADER_CRC_POSITION].copy_from_slice(&crc32c(&extension).to_le_bytes());
+            out[FRAME_HEADER_BYTES..].copy_from_slice(&extension);
+        }
         let crc = crc32c(&out[..HEADER_CRC_POSITION]);
-        out[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
-        out
+        out[HEADER_CRC_POSITION..FRAME_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+        EncodedFrameHeader { bytes: out, len: self.encoded_len() }
     }
 
     /// Decodes a header from the start of `bytes`, ignoring the rest.
@@ -207,14 +287,14 @@ impl FrameHeader {
         if crc32c(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION) {
             return Err(FrameError::HeaderCrcMismatch);
         }
-        if header_bytes[1] != FRAME_VERSION {
-            return Err(FrameError::UnsupportedVersion(header_bytes[1]));
-        }
-        let kind = FrameKind::try_from(header_bytes[0])?;
-        if u32_at(header_bytes, 80) != 0 {
-            return Err(FrameError::ReservedFieldSet);
-        }
         let payload_len = u32_at(header_bytes, 56);
+        let extension = match (header_bytes[1], u32_at(header_bytes, 80)) {
+            (FRAME_VERSION, 0) => HeaderExtension::default(),
+            (FRAME_VERSION, _) => return Err(FrameError::ReservedFieldSet),
+            (EXTENDED_FRAME_VERSION, crc) => HeaderExtension::decode(bytes, crc, payload_len)?,
+            (version, _) => return Err(FrameError::UnsupportedVersion(version)),
+        };
+        let kind = FrameKind::try_from(header_bytes[0])?;
         if payload_len as usize > MAX_FRAME_PAYLOAD_BYTES {
             return Err(FrameError::PayloadTooLarge(payload_len));
         }
@@ -232,6 +312,7 @@ impl FrameHeader {
             partition: Partition(u32_at(header_bytes, 52)),
             base_offset: Offset(u64_at(header_bytes, 40)),
             event_count: u32_at(header_bytes, 20),
+            extension,
             payload_len,
             payload_crc: u32_at(header_bytes, 60),
             chain_hash: ChainHash(chain_hash_bytes),
@@ -255,7 +336,7 @@ impl FrameHeader {
     fn chain_hash_input(&self) -> [u8; CHAIN_HASH_INPUT_BYTES] {
         let mut out = [0u8; CHAIN_HASH_INPUT_BYTES];
         out[0] = self.kind as u8;
-        out[1] = FRAME_VERSION;
+        out[1] = if self.has_extension() { EXTENDED_FRAME_VERSION } else { FRAME_VERSION };
         out[2..4].copy_from_slice(&self.shard.0.to_le_bytes());
         out[4..8].copy_from_slice(&self.origin.to_u32().to_le_bytes());
         out[8..16].copy_from_slice(&self.seq.0.to_le_bytes());
@@ -286,10 +367,13 @@ impl Frame {
     /// # Panics
     /// If the payload exceeds [`MAX_FRAME_PAYLOAD_BYTES`]. The gateway rejects such batches earlier.
     pub fn build(header_fields: FrameHeader, prev_chain_hash: ChainHash, payload: Bytes) -> Self {
-        assert!(payload.len() <= MAX_FRAME_PAYLOAD_BYTES, "a payload of {} bytes", payload.len());
         let mut header = header_fields;
-        header.payload_len = payload.len() as u32;
-        header.payload_crc = crc32c(&payload);
+        let (payload_len, payload_crc) = match header.extension.encode() {
+            None => (payload.len(), crc32c(&payload)),
+            Some(extension) => (EXTENSION_BYTES + payload.len(), crc32c_append(crc32c(&extension), &payload)),
+        };
+        assert!(payload_len <= MAX_FRAME_PAYLOAD_BYTES, "a payload of {payload_len} bytes");
+        (header.payload_len, header.payload_crc) = (payload_len as u32, payload_crc);
         header.chain_hash = header.chain_hash_after(prev_chain_hash);
         Self { header, payload }
     }
@@ -307,11 +391,10 @@ impl Frame {
         if available_bytes > needed_bytes {
             return Err(FrameError::TrailingBytes(available_bytes - needed_bytes));
         }
-        let payload = bytes.slice(FRAME_HEADER_BYTES..);
-        if crc32c(&payload) != header.payload_crc {
+        if crc32c(&bytes[FRAME_HEADER_BYTES..]) != header.payload_crc {
             return Err(FrameError::PayloadCrcMismatch);
         }
-        Ok(Self { header, payload })
+        Ok(Self { header, payload: bytes.slice(header.encoded_len()..) })
     }
 
     /// Returns whether this frame directly follows the frame whose chain hash is `prev_chain_hash`.
@@ -321,7 +404,7 @@ impl Frame {
 
     /// The length of header and payload.
     pub fn encoded_len(&self) -> usize {
-        FRAME_HEADER_BYTES + self.payload.len()
+        self.header.encoded_len() + self.payload.len()
     }
 
     /// Appends header and payload to `out`.

@@ -28,7 +28,8 @@ pub use aligned::BLOCK_BYTES;
 pub use checkpoint::{DroppedFrameRun, DroppedLaneSummary};
 pub use disk::{Disk, DiskFile, PowerLossMode, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
-    ChainHash, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, MAX_FRAME_PAYLOAD_BYTES,
+    ChainHash, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, HeaderExtension,
+    MAX_FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES,
 };
 pub use identity::{DISK_FORMAT_VERSION, DiskIdentity, IdentityError, VolumeCrcSecret};
 pub use index::{

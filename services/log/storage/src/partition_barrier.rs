@@ -13,6 +13,9 @@ use crate::state_row::StateRow;
 /// The first byte of a row's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BarrierRowKind {
+    /// Precedes a restored stream's batches, and stops a leader whose catalog lacks the restore. Its key has the era in
+    /// place of a partition count.
+    EraFence = 249,
     /// Identifies a batch that may be a retry across a forced move. Its key has the batch's partition in place of a
     /// partition count, and further fields (`meridian_shard::retry_rows`).
     Retry = 250,
@@ -49,7 +52,7 @@ pub fn move_fence_rows(stream: StreamId, revision: u64, stored: &[StateRow]) -> 
 
 /// Returns the stream and the number in the key of a [`BarrierRowKind`], or `None` for any other key.
 pub fn parse_barrier_key(mut key: &[u8]) -> Option<(StreamId, u32)> {
-    let kinds = (BarrierRowKind::Retry as u8)..=(BarrierRowKind::Barrier as u8);
+    let kinds = (BarrierRowKind::EraFence as u8)..=(BarrierRowKind::Barrier as u8);
     key.try_get_u8().ok().filter(|kind| kinds.contains(kind))?;
     Some((StreamId(key.try_get_u64().ok()?), key.try_get_u32().ok()?))
 }

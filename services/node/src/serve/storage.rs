@@ -16,8 +16,8 @@ use meridian_metadata::catalog::{
 };
 use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
-    CleanerConfig, CleanupReport, EarlyDeletion, LaneRetention, RetentionLookup, ShardElectionResult,
-    ShardHost, ShardHostConfig, ShardPlacementView,
+    CleanerConfig, CleanupReport, EarlyDeletion, LaneEra, LaneRetention, RetentionLookup,
+    ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
 use meridian_storage::{
@@ -49,6 +49,11 @@ impl ShardPlacementView for CatalogBackedPlacement {
 
     fn accepts_internal_writes(&self, shard: ShardId) -> bool {
         shard_accepts_write(&self.0.state(), shard, ShardWriteKind::Internal)
+    }
+
+    fn era(&self, lane: Lane) -> LaneEra {
+        let catalog = self.0.state();
+        LaneEra { number: catalog.era_of(lane), is_restoring: catalog.is_restoring(lane.stream) }
     }
 
     fn home(&self, stream: StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {

@@ -31,6 +31,7 @@ pub fn build_log(shard: ShardId, history_id: u32, count: u64, payload_bytes: usi
             event_count: 0,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         let previous_chain_hash = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);

@@ -8,10 +8,10 @@ use meridian_driver::{
 };
 use meridian_metadata::placement::ElectedLeader;
 use meridian_mirror::{BandwidthDemand, split_frames};
+use meridian_shard::{BatchPosition, RequestId, ShardPublishRequest};
 use meridian_shard::{
     KeyPartitioning, LogPoint, PublishAck, PublishRejection, ReplicaMessage, ReplicaSet, ShardElectionResult,
 };
-use meridian_shard::{RequestId, ShardPublishRequest};
 use meridian_storage::ChainHash;
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, ProducerEpoch, RegionName, Seq,
@@ -328,6 +328,11 @@ pub fn publish_to_wire(id: u64, publish: ShardPublishRequest) -> v1::ForwardPubl
         batch: publish.batch,
         choice: publish.partitioning.map(partitioning_to_wire),
         set_shard: None,
+        position: publish.position.map(|position| v1::ForwardPosition {
+            previous_end: position.previous_end.0,
+            offset: position.offset.0,
+            original_hlc: position.original_hlc.map(|hlc| hlc.0),
+        }),
     }
 }
 
@@ -350,6 +355,11 @@ pub fn publish_from_wire(publish: v1::ForwardPublish) -> Option<ShardPublishRequ
         event_count,
         producer,
         partitioning: publish.choice.map(partitioning_from_wire),
+        position: publish.position.map(|position| BatchPosition {
+            previous_end: Offset(position.previous_end),
+            offset: Offset(position.offset),
+            original_hlc: position.original_hlc.map(Hlc),
+        }),
         batch: publish.batch,
     })
 }
@@ -381,7 +391,7 @@ pub fn forward_result_to_wire(
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let build_rejection = |code: Code, actual, expected| {
-        Answer::Reject(v1::ForwardReject { code: code.into(), got: actual, expected })
+        Answer::Reject(v1::ForwardReject { code: code.into(), got: actual, expected, lane_end: 0 })
     };
     let response = match response {
         Some(Ok(ack)) => Answer::Ack(v1::ForwardAck {
@@ -404,6 +414,14 @@ pub fn forward_result_to_wire(
         }
         Some(Err(PublishRejection::LogDamaged)) => build_rejection(Code::Damaged, 0, 0),
         Some(Err(PublishRejection::RegionLeaving)) => build_rejection(Code::Closed, 0, 0),
+        Some(Err(PublishRejection::StreamRestoring)) => build_rejection(Code::StreamRestoring, 0, 0),
+        Some(Err(PublishRejection::InvalidPosition)) => build_rejection(Code::InvalidPosition, 0, 0),
+        Some(Err(PublishRejection::HlcInFuture)) => build_rejection(Code::HlcInFuture, 0, 0),
+        Some(Err(PublishRejection::LaneEndMismatch { lane_end })) => Answer::Reject(v1::ForwardReject {
+            code: Code::LaneEndMismatch.into(),
+            lane_end: lane_end.0,
+            ..Default::default()
+        }),
         None => build_rejection(Code::Stopped, 0, 0),
     };
     v1::ForwardAnswer { id, answer: Some(response) }
@@ -440,6 +458,10 @@ pub fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Pu
             },
             Code::Damaged => PublishRejection::LogDamaged,
             Code::Closed => PublishRejection::RegionLeaving,
+            Code::StreamRestoring => PublishRejection::StreamRestoring,
+            Code::InvalidPosition => PublishRejection::InvalidPosition,
+            Code::HlcInFuture => PublishRejection::HlcInFuture,
+            Code::LaneEndMismatch => PublishRejection::LaneEndMismatch { lane_end: Offset(reject.lane_end) },
             Code::Stopped | Code::Unspecified => return None,
         })),
     }

@@ -417,6 +417,7 @@ impl Gateway {
             event_count: batch_info.event_count,
             producer: batch_info.producer,
             partitioning,
+            position: None,
         };
         let shard = self.shard_host().local_shard_id(stream.id, partition, stream.shard_set_shards);
         let AckPolicy { min_regions, deadline } = ack_policy;
@@ -779,6 +780,12 @@ pub(crate) fn publish_error_to_api(error: PublishError) -> ApiError {
             }
             PublishRejection::PartitionsChanged { partition_count, .. } => {
                 ApiError::new(Reason::PartitionsChanged, message).with("partitions", partition_count)
+            }
+            PublishRejection::StreamRestoring | PublishRejection::HlcInFuture => {
+                ApiError::new(Reason::NotReady, message).retry_after(Duration::from_secs(1))
+            }
+            PublishRejection::LaneEndMismatch { .. } | PublishRejection::InvalidPosition => {
+                ApiError::new(Reason::InvalidArgument, message)
             }
             PublishRejection::LogDamaged => ApiError::new(Reason::Damaged, message),
             PublishRejection::RegionLeaving => ApiError::new(Reason::NotReady, message)

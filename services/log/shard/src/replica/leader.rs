@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use meridian_batch::{BatchView, IdempotentProducer, epoch_for_home_revision, with_offset_and_epoch};
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
-use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, HeaderExtension};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{
     Hlc, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, SetVersion, StreamId, TenantId, Timestamp,
@@ -15,8 +15,8 @@ use crate::message::{LogPoint, ReplicaMessage};
 use crate::producers::ProducerKey;
 use crate::replica_set::QuorumTracker;
 use crate::{
-    KeyPartitioning, ProducerCache, PublishAck, PublishRejection, ReplicaEffect, RequestId, SequenceCheck,
-    ShardElectionResult, ShardPublishRequest, StoreStateRowsRequest, invariants,
+    AppendContext, KeyPartitioning, ProducerCache, PublishAck, PublishRejection, ReplicaEffect, RequestId,
+    SequenceCheck, ShardElectionResult, ShardPublishRequest, StoreStateRowsRequest, invariants,
 };
 
 /// A publish whose frame is appended but not yet committed.
@@ -203,7 +203,7 @@ impl Replica {
         &mut self,
         publish: ShardPublishRequest,
         may_append: bool,
-        home_revision: Option<u64>,
+        context: AppendContext,
         now: Timestamp,
         out: &mut Vec<ReplicaEffect>,
     ) {
@@ -216,6 +216,7 @@ impl Replica {
             event_count,
             producer,
             partitioning,
+            position,
         } = publish;
         let mut send_rejection =
             |rejection| out.push(ReplicaEffect::Reject { request_id, reason: rejection });
@@ -231,8 +232,23 @@ impl Replica {
         };
         let epoch = leader.epoch;
         let lane = Lane { stream, partition, origin: self.shard.origin };
+        let lane_end = self.log.next_offset((stream, partition));
+        if let Some(position) = position
+            && position.offset.0.saturating_add(u64::from(event_count)) <= lane_end.0
+        {
+            let tip = self.log.tip();
+            let ack = PublishAck {
+                lane,
+                base_offset: position.offset,
+                seq: tip.point.seq,
+                hlc: tip.hlc,
+                is_duplicate: true,
+            };
+            leader.pending_duplicate_acks.push(PendingAck { request_id, ack });
+            return leader.acknowledge_committed(committed_seq, out);
+        }
         let mut is_next_in_sequence = false;
-        if let Some(producer) = producer {
+        if let Some(producer) = producer.filter(|_| position.is_none()) {
             match leader.producers.check_sequence(stream, partition, producer, event_count) {
                 SequenceCheck::NextInSequence => is_next_in_sequence = true,
                 SequenceCheck::ProducerExpired
@@ -313,10 +329,18 @@ impl Replica {
         if !may_append {
             return self.reject_after_confirming_leadership(request_id, PublishRejection::RegionLeaving, out);
         }
-        let base_offset = self.log.next_offset((stream, partition));
+        let template = self.frame_header_template(now);
+        if let Some(position) = position
+            && let Err(reason) = self.log.check_position((stream, partition), position, context, template.hlc)
+        {
+            return out.push(ReplicaEffect::Reject { request_id, reason });
+        }
+        let base_offset =
+            position.map_or(lane_end.advanced_to_era(context.era.number), |position| position.offset);
         // An order record depends on the previous record, so its batch states the offset that it must get. Reject the
         // record if the offset differs, because its writer is then out of date.
         if partition == ORDER_PARTITION
+            && position.is_none()
             && !BatchView::new(&batch).is_ok_and(|view| view.base_offset() == base_offset)
         {
             return out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
@@ -330,7 +354,11 @@ impl Replica {
             partition,
             base_offset,
             event_count,
-            ..self.frame_header_template(now)
+            extension: HeaderExtension {
+                hole_len: base_offset.0 - lane_end.0,
+                original_hlc: position.and_then(|position| position.original_hlc).unwrap_or(Hlc::ZERO),
+            },
+            ..template
         };
         let frame = Frame::build(
             header,
@@ -338,7 +366,7 @@ impl Replica {
             with_offset_and_epoch(
                 batch,
                 base_offset,
-                home_revision.map_or(log_epoch, epoch_for_home_revision),
+                context.home_revision.map_or(log_epoch, epoch_for_home_revision),
             ),
         );
         let FrameHeader { seq, hlc, .. } = frame.header;
@@ -447,6 +475,7 @@ impl Replica {
             event_count: 0,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         }
     }

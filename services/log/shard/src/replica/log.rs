@@ -8,7 +8,7 @@ use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind
 use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 
 use crate::message::LogPoint;
-use crate::{ReplicationError, invariants};
+use crate::{AppendContext, BatchPosition, PublishRejection, ReplicationError, invariants};
 
 /// The position ([`LogPoint`]) and HLC timestamp of a log's last frame.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +23,8 @@ pub(super) struct UnappliedFrameMetadata {
     pub timestamped_point: TimestampedLogPoint,
     /// The lane of an Events frame. `None` for other frame kinds.
     pub lane: Option<(StreamId, Partition)>,
+    pub previous_end: Offset,
+    pub event_hlc: Hlc,
     pub base_offset: Offset,
     pub event_count: u32,
     pub producer: Option<IdempotentProducer>,
@@ -80,6 +82,33 @@ impl LogMetadata {
         self.unapplied_frames.iter()
     }
 
+    /// Checks that a placed batch can be the next frame, whose own HLC would be `frame_hlc`.
+    pub fn check_position(
+        &self,
+        lane: (StreamId, Partition),
+        position: BatchPosition,
+        context: AppendContext,
+        frame_hlc: Hlc,
+    ) -> Result<(), PublishRejection> {
+        let lane_end = self.next_offset(lane);
+        if position.previous_end != lane_end {
+            return Err(PublishRejection::LaneEndMismatch { lane_end });
+        }
+        let era = position.offset.era();
+        let is_era_valid =
+            if context.era.is_restoring { era <= Offset::MAX_ERA } else { era == context.era.number };
+        if position.offset < lane_end || !is_era_valid {
+            return Err(PublishRejection::InvalidPosition);
+        }
+        let Some(original_hlc) = position.original_hlc else { return Ok(()) };
+        let last_unapplied = self.unapplied_frames.iter().rfind(|frame| frame.lane == Some(lane));
+        if original_hlc <= last_unapplied.map_or(context.last_applied_hlc, |frame| frame.event_hlc) {
+            return Err(PublishRejection::InvalidPosition);
+        }
+        // Advancing the shard's clock instead would let one tenant change the times of the others.
+        if original_hlc >= frame_hlc { Err(PublishRejection::HlcInFuture) } else { Ok(()) }
+    }
+
     /// Checks that `frame` is a valid successor of the last frame.
     pub fn check_next_frame(&self, frame: &Frame) -> Result<(), ReplicationError> {
         let header = &frame.header;
@@ -107,7 +136,8 @@ impl LogMetadata {
             return out_of_order_error("its timestamp (HLC) is not later than the previous frame's");
         }
         if header.kind == FrameKind::Events {
-            if header.base_offset != self.next_offset((header.stream, header.partition)) {
+            let lane_end = self.next_offset((header.stream, header.partition));
+            if header.base_offset.0.checked_sub(header.extension.hole_len) != Some(lane_end.0) {
                 return out_of_order_error("its base offset is not the lane's next offset");
             }
             // Reject an empty or overflowing event count here, because the index would reject it and crash the process
@@ -156,6 +186,8 @@ impl LogMetadata {
         self.unapplied_frames.push_back(UnappliedFrameMetadata {
             timestamped_point: TimestampedLogPoint { point, hlc: header.hlc },
             lane,
+            previous_end: header.previous_end(),
+            event_hlc: header.event_hlc(),
             base_offset: header.base_offset,
             event_count: header.event_count,
             producer,
@@ -172,8 +204,8 @@ impl LogMetadata {
             self.unapplied_frames.pop_back_if(|frame| frame.timestamped_point.point.seq > seq)
         {
             match frame.lane {
-                Some(lane) if frame.base_offset == Offset::ZERO => drop(self.next_offsets.remove(&lane)),
-                Some(lane) => drop(self.next_offsets.insert(lane, frame.base_offset)),
+                Some(lane) if frame.previous_end == Offset::ZERO => drop(self.next_offsets.remove(&lane)),
+                Some(lane) => drop(self.next_offsets.insert(lane, frame.previous_end)),
                 None => {}
             }
         }

@@ -327,11 +327,13 @@ impl Replica {
             ReplicaInput::PeerMessage { node, message, applied_point } => {
                 self.on_message(node, message, applied_point, out)
             }
-            ReplicaInput::Publish(publish) => self.publish(publish, true, None, now, out),
-            ReplicaInput::PublishAtHomeRevision(publish, revision) => {
-                self.publish(publish, true, Some(revision), now, out)
+            ReplicaInput::Publish(publish) => self.publish(publish, true, Default::default(), now, out),
+            ReplicaInput::PublishInContext(publish, context) => {
+                self.publish(publish, true, context, now, out)
             }
-            ReplicaInput::AcknowledgeIfDuplicate(publish) => self.publish(publish, false, None, now, out),
+            ReplicaInput::AcknowledgeIfDuplicate(publish) => {
+                self.publish(publish, false, Default::default(), now, out)
+            }
             ReplicaInput::StoreStateRows(rows) => self.store_state_rows(rows, now, out),
             ReplicaInput::ReadCommittedSeq { request_id } => self.read_committed_seq(request_id, out),
             ReplicaInput::AppendMirrored { epoch, frame } => self.append_mirrored_frame(epoch, frame, out),

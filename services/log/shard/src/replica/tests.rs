@@ -5,7 +5,9 @@ use meridian_types::{Incarnation, LogEpoch, Origin, RegionId, SetVersion, ShardN
 
 use super::*;
 use crate::tests_support::{TEST_SHARD, build_publish};
-use crate::{KeyPartitioning, PublishAck, ReplicaSet, ShardPublishRequest};
+use crate::{
+    AppendContext, BatchPosition, KeyPartitioning, LaneEra, PublishAck, ReplicaSet, ShardPublishRequest,
+};
 
 const LOCAL_NODE: NodeId = NodeId(1);
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -698,4 +700,41 @@ fn order_record_is_appended_only_at_the_offset_that_it_states() {
         assert_eq!(rejections.is_empty(), is_accepted, "request {request}");
     }
     assert_eq!(fixture.frames.len(), 3, "one epoch start, two records");
+}
+
+#[test]
+fn placed_batches_continue_their_lane_and_leave_the_clock_alone() {
+    let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
+    origin.flush_all();
+    let context = AppendContext { era: LaneEra { number: 1, is_restoring: true }, ..Default::default() };
+    for (previous_end, offset, hlc, rejection) in [
+        (0, 10, 5, None),
+        (0, 10, 5, None),
+        (13, 20, 6, Some(PublishRejection::LaneEndMismatch { lane_end: Offset(12) })),
+        (12, 11, 6, Some(PublishRejection::InvalidPosition)),
+        (12, u64::MAX, 6, Some(PublishRejection::InvalidPosition)),
+        (12, 20, 5, Some(PublishRejection::InvalidPosition)),
+        (12, 20, u64::MAX, Some(PublishRejection::HlcInFuture)),
+        (12, 20, 6, None),
+    ] {
+        let position = Some(BatchPosition {
+            previous_end: Offset(previous_end),
+            offset: Offset(offset),
+            original_hlc: Some(Hlc(hlc)),
+        });
+        let publish = ShardPublishRequest { position, ..build_publish(1, 2, None) };
+        let effects = origin.step(ReplicaInput::PublishInContext(publish, context));
+        assert_eq!(rejections_in(&effects).pop(), rejection);
+        assert!(acks_in(&effects).is_empty(), "nothing is committed");
+    }
+    assert_eq!((acks_in(&origin.flush_all()).len(), origin.frames.len()), (3, 3));
+    assert_eq!(origin.replica.last_hlc().time(), NOW);
+
+    let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
+    for frame in &origin.frames {
+        mirror.deliver_mirrored(frame.clone());
+    }
+    assert_eq!(mirror.frames, origin.frames);
+    mirror.replica.log.truncate(Seq(2));
+    assert_eq!(mirror.replica.next_offset(StreamId(1), Partition(0)), Offset(12));
 }

@@ -1,5 +1,5 @@
 //! Writes a leader's seals and partition barriers, and decides which batches must wait for a barrier
-//! (docs/internals/stream-order.md). Also writes [retry rows](crate::retry_rows).
+//! (docs/internals/stream-order.md). Also writes era fences and [retry rows](crate::retry_rows).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use meridian_batch::{BatchLimits, decode_batch};
 use meridian_storage::StateRow;
 use meridian_storage::index::{Index, IndexError};
 use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier, parse_barrier_key};
-use meridian_types::home::StreamHome;
+use meridian_types::home::{ORDER_PARTITION, StreamHome};
 use meridian_types::{
     Hlc, Incarnation, Lane, LeaderEpoch, Offset, Origin, Partition, ShardId, StreamId, TenantId, Timestamp,
 };
@@ -21,7 +21,8 @@ use crate::retry_rows::{
     MAX_RETRY_ROWS_PER_SPAN, expects_late_events, fingerprint, retry_row, retry_rows_prefix,
 };
 use crate::{
-    PublishAck, PublishRejection, ReplicaInput, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
+    LaneEra, PublishAck, PublishRejection, ReplicaInput, ShardKind, ShardPublishRequest,
+    StoreStateRowsRequest,
 };
 
 /// The seals and barriers in a leader's log, including uncommitted ones. Rebuilt in each epoch.
@@ -36,6 +37,8 @@ pub(super) struct LeaderBarriers {
     barrier_counts: BTreeMap<StreamId, u32>,
     /// The revision of each stream's last move fence from an earlier epoch. This node's catalog has those of this epoch.
     fenced_revisions: BTreeMap<StreamId, u32>,
+    /// The era of each stream's last era fence.
+    fenced_eras: BTreeMap<StreamId, u32>,
     /// The number of retry rows, by lane and start of the span. Loaded on demand.
     retry_row_counts: BTreeMap<(Lane, Offset), usize>,
 }
@@ -81,6 +84,8 @@ impl ShardTaskState {
             let mut fenced_revisions = BTreeMap::new();
             fenced_revisions.extend(self.stored_barrier_keys(&[BarrierRowKind::MoveFence as u8]));
             self.barriers = LeaderBarriers { epoch, seals, fenced_revisions, ..LeaderBarriers::default() };
+            let era_fences = self.stored_barrier_keys(&[BarrierRowKind::EraFence as u8]);
+            self.barriers.fenced_eras.extend(era_fences);
             match last_recovered_hlc(&self.task.index, self.task.shard) {
                 Ok(hlc) => self.barriers.recovered_hlc = hlc,
                 Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
@@ -93,6 +98,31 @@ impl ShardTaskState {
     pub(super) fn fenced_home_revision(&mut self, stream: StreamId) -> u64 {
         self.load_seals();
         self.barriers.fenced_revisions.get(&stream).copied().map_or(0, u64::from)
+    }
+
+    /// Returns the era of a batch's lane, unless a restore forbids the batch. Appends the era's fence if it is missing.
+    pub(super) fn enter_era(&mut self, publish: &ShardPublishRequest) -> Result<LaneEra, PublishRejection> {
+        let (stream, partition, shard) = (publish.stream, publish.partition, self.task.shard);
+        let era = self.task.placement.era(Lane { stream, partition, origin: shard.origin });
+        if !era.is_restoring && publish.position.is_some_and(|position| position.original_hlc.is_some()) {
+            return Err(PublishRejection::NotLeader);
+        }
+        if partition == ORDER_PARTITION || !self.load_seals() {
+            return Ok(era);
+        }
+        if era.is_restoring && publish.position.is_none() {
+            return Err(PublishRejection::StreamRestoring);
+        }
+        let fenced_era = self.barriers.fenced_eras.get(&stream).copied().unwrap_or(0);
+        if era.number < fenced_era {
+            return Err(PublishRejection::NotLeader);
+        }
+        if era.number > fenced_era && self.task.placement.accepts_internal_writes(shard) {
+            self.barriers.fenced_eras.insert(stream, era.number);
+            let key = BarrierRowKind::EraFence.key(stream, era.number).into();
+            self.append_row(StateRow { key, value: Bytes::from_static(&[1]) }, Timestamp(0));
+        }
+        Ok(era)
     }
 
     fn stored_barrier_keys(&self, prefix: &[u8]) -> BTreeSet<(StreamId, u32)> {
@@ -152,9 +182,11 @@ impl ShardTaskState {
         });
     }
 
-    /// Appends a seal, unless the log already has it.
+    /// Appends a seal, unless the log already has it or restored batches may still follow.
     pub(super) fn append_seal(&mut self, stream: StreamId, partition_count: u32) {
+        let first_lane = Lane { stream, partition: Partition(0), origin: self.task.shard.origin };
         if self.load_seals()
+            && !self.task.placement.era(first_lane).is_restoring
             && self.task.placement.accepts_internal_writes(self.task.shard)
             && self.barriers.seals.insert((stream, partition_count))
         {
@@ -184,9 +216,10 @@ impl ShardTaskState {
         &mut self,
         publish: &ShardPublishRequest,
         home: &StreamHome,
+        era: LaneEra,
     ) -> Option<PossibleRetry> {
         let (stream, partition, origin) = (publish.stream, publish.partition, self.task.shard.origin);
-        let producer = publish.producer.filter(|_| home.term > 1)?;
+        let producer = publish.producer.filter(|_| home.term > 1 && publish.position.is_none())?;
         let span_start = home.ordered_end(partition, origin);
         let key = (stream, partition, producer.id);
         let needs_row = self.task.replica.producers_mut()?.is_new_since(key, producer.epoch, span_start)
@@ -196,7 +229,7 @@ impl ShardTaskState {
         needs_row.then(|| PossibleRetry {
             lane: Lane { stream, partition, origin },
             span_start,
-            offset: self.task.replica.next_offset(stream, partition),
+            offset: self.task.replica.next_offset(stream, partition).advanced_to_era(era.number),
             batch: publish.batch.clone(),
         })
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_batch::BatchView;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Lane, NodeId, TenantId};
+use meridian_types::{Hlc, Lane, NodeId, TenantId};
 
 use super::ShardTaskState;
 use crate::checkpoint_queue::FrameSource;
@@ -17,7 +17,8 @@ use crate::pending_requests::{PublishReply, ReplyChannel};
 use crate::producer_lookups::{LaneProducerState, LaneQuery, LookupContext};
 use crate::producers::ProducerKey;
 use crate::{
-    PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
+    AppendContext, PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, ShardPublishRequest,
+    StoreStateRowsRequest,
 };
 
 /// Delay before a follower's log-matching probe is handled again, if the leader could not read the frame to compare.
@@ -140,10 +141,16 @@ impl ShardTaskState {
         if !reply.is_awaited() {
             return;
         }
+        let era = match self.enter_era(&publish) {
+            Ok(era) => era,
+            Err(rejection) => return reply.complete(Err(rejection)),
+        };
         let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
         let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
         let known_revision = home.as_ref().map_or(0, |home| home.revision);
         let home_revision = known_revision.max(self.fenced_home_revision(publish.stream));
+        // A restore fills the lanes of all origins, whichever is the home.
+        let home = home.filter(|_| !era.is_restoring || publish.position.is_none());
         if (known_revision < home_revision
             || home.as_ref().is_some_and(|home| !home.accepts_events_from(origin)))
             && !is_marker(&publish.batch)
@@ -160,7 +167,7 @@ impl ShardTaskState {
             waiting.push((publish, reply));
             return;
         }
-        if publish.partition != ORDER_PARTITION {
+        if publish.partition != ORDER_PARTITION && !era.is_restoring {
             if let Some(waiting) = self.publishes_awaiting_barrier.get_mut(&publish.stream) {
                 waiting.push((publish, reply));
                 return;
@@ -174,6 +181,14 @@ impl ShardTaskState {
                     return;
                 }
                 Err(rejection) => return reply.complete(Err(rejection)),
+            }
+        }
+        let lane = Lane { stream: publish.stream, partition: publish.partition, origin };
+        let mut last_applied_hlc = Hlc::ZERO;
+        if publish.position.is_some() {
+            match self.task.index.lane_state(lane) {
+                Ok(state) => last_applied_hlc = state.map_or(Hlc::ZERO, |state| state.last_hlc),
+                Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
             }
         }
         let mut possible_retry = None;
@@ -194,7 +209,7 @@ impl ShardTaskState {
             let load = ProducerLoad {
                 index: &self.task.index,
                 placement: &*self.task.placement,
-                lane: Lane { stream: publish.stream, partition: publish.partition, origin },
+                lane,
                 producer,
                 is_transactional,
                 domain_term,
@@ -210,7 +225,7 @@ impl ShardTaskState {
                 Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
             }
             if let Some(home) = home.as_deref().filter(|_| domain_term.is_none() && !is_transactional) {
-                possible_retry = self.possible_retry(&publish, home);
+                possible_retry = self.possible_retry(&publish, home, era);
             }
         }
         publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
@@ -227,10 +242,11 @@ impl ShardTaskState {
                 || is_marker(&publish.batch)
         };
         if placement.accepts_events(shard) || (is_internal() && placement.accepts_internal_writes(shard)) {
-            let input = match home_revision {
-                0 => ReplicaInput::Publish(publish),
-                revision => ReplicaInput::PublishAtHomeRevision(publish, revision),
-            };
+            let home_revision = (home_revision > 0).then_some(home_revision);
+            let input = ReplicaInput::PublishInContext(
+                publish,
+                AppendContext { home_revision, era, last_applied_hlc },
+            );
             self.step_at(input, self.barriers.publish_time(self.task.clock.now()));
             if let Some(retry) = possible_retry {
                 self.append_retry_row(retry);

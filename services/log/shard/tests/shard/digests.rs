@@ -136,6 +136,7 @@ impl Fixture {
             event_count,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         let frame = Frame::build(header, chain, Bytes::from(payload));

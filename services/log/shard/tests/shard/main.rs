@@ -5,6 +5,7 @@ mod checkpoints;
 mod cleaner;
 mod digests;
 mod disk_pressure;
+mod eras;
 mod erase;
 mod host;
 mod moved_home;

@@ -67,8 +67,8 @@ pub(super) struct FrameApplier<'a> {
 /// The changes that the frames being applied make to one lane.
 struct LaneUpdate {
     state: LaneState,
-    first_offset: Offset,
-    frames: Vec<LaneFrameEntry>,
+    /// The new rows, each with the offset of its first frame.
+    rows: Vec<(Offset, LaneFramesRow)>,
 }
 
 impl<'a> FrameApplier<'a> {
@@ -158,9 +158,9 @@ impl<'a> FrameApplier<'a> {
                 total_events: 0,
                 dropped_bytes: 0,
             });
-            self.lanes.insert(lane, LaneUpdate { state, first_offset: state.end_offset, frames: Vec::new() });
+            self.lanes.insert(lane, LaneUpdate { state, rows: Vec::new() });
         }
-        let Some(LaneUpdate { state, frames, .. }) = self.lanes.get_mut(&lane) else { return Ok(()) };
+        let Some(LaneUpdate { state, rows }) = self.lanes.get_mut(&lane) else { return Ok(()) };
         if state.shard != self.shard {
             return Err(IndexError::LaneShardMismatch {
                 lane,
@@ -169,7 +169,8 @@ impl<'a> FrameApplier<'a> {
                 seq,
             });
         }
-        if base != state.end_offset {
+        let hole_len = header.extension.hole_len;
+        if base.0.checked_sub(hole_len) != Some(state.end_offset.0) {
             return Err(IndexError::LaneGap {
                 lane,
                 lane_end_offset: state.end_offset,
@@ -181,7 +182,13 @@ impl<'a> FrameApplier<'a> {
             Some(end_offset) if event_count > 0 => Offset(end_offset),
             _ => return Err(IndexError::InvalidEventCount { lane, seq, event_count }),
         };
-        frames.push(LaneFrameEntry { event_count, seq, location: frame.location });
+        let entry = LaneFrameEntry { event_count, seq, location: frame.location };
+        match rows.last_mut() {
+            Some((_, row)) if hole_len == 0 && row.frames.len() < MAX_FRAMES_PER_ROW => {
+                row.frames.push(entry)
+            }
+            _ => rows.push((base, LaneFramesRow { shard_no: self.shard.no, hole_len, frames: vec![entry] })),
+        }
         // Index a batch by time only if it raises the lane's maximum timestamp. A time lookup returns the first batch
         // at or after a given time, so it never returns any other batch.
         if state.total_events == 0 || frame.max_timestamp > state.max_timestamp {
@@ -193,7 +200,7 @@ impl<'a> FrameApplier<'a> {
             state.max_timestamp = frame.max_timestamp;
         }
         state.end_offset = end_offset;
-        state.last_hlc = header.hlc;
+        state.last_hlc = header.event_hlc();
         state.last_batch_max_timestamp = frame.max_timestamp;
         state.total_bytes = state.total_bytes.saturating_add(u64::from(header.payload_len));
         state.total_events = state.total_events.saturating_add(u64::from(event_count));
@@ -260,16 +267,13 @@ impl<'a> FrameApplier<'a> {
             );
             seq = Seq(seq.0 + locations.len() as u64);
         }
-        for (lane, LaneUpdate { state, first_offset: first_seq, frames }) in &lanes {
-            let mut base_offset = *first_seq;
-            for frames in frames.chunks(MAX_FRAMES_PER_ROW) {
-                let row = LaneFramesRow { shard_no: shard.no, frames: frames.to_vec() };
+        for (lane, LaneUpdate { state, rows }) in &lanes {
+            for (base_offset, row) in rows {
                 batch.put(
                     LaneFramesRow::COLUMN_FAMILY,
-                    keys::lane_offset_key(*lane, base_offset),
+                    keys::lane_offset_key(*lane, *base_offset),
                     row.encode(),
                 );
-                base_offset = base_offset.plus(frames.iter().map(|frame| u64::from(frame.event_count)).sum());
             }
             batch.put(
                 LaneRow::COLUMN_FAMILY,

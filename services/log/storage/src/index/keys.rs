@@ -15,6 +15,7 @@
 //!                                     v 3 ‖ last seq u64 ‖ checkpoint location
 //! offsets    lane ‖ base offset u64   v ‖ shard number u16 ‖ count u16
 //!                                     ‖ count × (events u32 ‖ seq u64 ‖ location)
+//!                                     ‖ length of the hole before the first frame u64, if not 0
 //! times      lane ‖ timestamp u64     v ‖ base offset u64
 //! lanes      lane                     v ‖ shard number u16 ‖ tenant u32 ‖ start u64 ‖ end u64
 //!                                     ‖ last hlc u64 ‖ last timestamp u64 ‖ max timestamp u64

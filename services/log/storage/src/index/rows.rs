@@ -27,7 +27,7 @@ pub struct LaneState {
     pub tenant: TenantId,
     /// The first retained offset.
     pub start_offset: Offset,
-    /// The offset that the next event gets.
+    /// The offset after the last event.
     pub end_offset: Offset,
     /// The HLC timestamp of the lane's last batch.
     pub last_hlc: Hlc,
@@ -74,10 +74,12 @@ impl FrameLocationsRow {
     }
 }
 
-/// An `offsets` row: consecutive frames of a lane.
+/// An `offsets` row: consecutive frames of a lane, with no hole between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LaneFramesRow {
     pub shard_no: ShardNo,
+    /// The number of unused offsets before the first frame.
+    pub hole_len: u64,
     pub frames: Vec<LaneFrameEntry>,
 }
 
@@ -361,6 +363,9 @@ impl IndexRow for LaneFramesRow {
             out.extend_from_slice(&frame.seq.0.to_le_bytes());
             encode_location(&frame.location, out);
         }
+        if self.hole_len > 0 {
+            out.extend_from_slice(&self.hole_len.to_le_bytes());
+        }
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
@@ -374,7 +379,9 @@ impl IndexRow for LaneFramesRow {
                 location: decode_location(fields)?,
             })
         };
-        Ok(Self { shard_no, frames: (0..batch_count).map(frame).collect::<Result<_, RowError>>()? })
+        let frames = (0..batch_count).map(frame).collect::<Result<_, RowError>>()?;
+        let hole_len = if fields.0.len() == 8 { fields.read_u64()? } else { 0 };
+        Ok(Self { shard_no, hole_len, frames })
     }
 
     fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
@@ -384,6 +391,7 @@ impl IndexRow for LaneFramesRow {
         let (event_count, shard_no) = (decode_event_count(fields)?, ShardNo(fields.read_u16()?));
         Ok(Self {
             shard_no,
+            hole_len: 0,
             frames: vec![LaneFrameEntry {
                 event_count,
                 seq: Seq(fields.read_u64()?),
@@ -598,7 +606,7 @@ mod tests {
             &format!("02 4000 {}", location_hex.repeat(MAX_FRAMES_PER_ROW)),
         );
         assert_golden(
-            LaneFramesRow { shard_no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
+            LaneFramesRow { shard_no: ShardNo(0x5566), hole_len: 0, frames: vec![FRAME, FRAME] },
             &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location_hex}").repeat(2)),
         );
         assert_golden(TimeIndexRow(Offset(0x88)), "01 8800000000000000");
@@ -638,7 +646,10 @@ mod tests {
         assert_eq!(FrameLocationsRow::decode(&location), Ok(FrameLocationsRow::new(&[LOCATION])));
         let offset = from_hex("01 44000000 6655 7700000000000000 1100000000000000 2200000000000000 33000000");
         let frames = vec![FRAME];
-        assert_eq!(LaneFramesRow::decode(&offset), Ok(LaneFramesRow { shard_no: ShardNo(0x5566), frames }));
+        assert_eq!(
+            LaneFramesRow::decode(&offset),
+            Ok(LaneFramesRow { shard_no: ShardNo(0x5566), hole_len: 0, frames })
+        );
         for (value, is_offsets_row) in [(&location, false), (&offset, true)] {
             for len in 0..value.len() {
                 assert_eq!(
@@ -653,7 +664,8 @@ mod tests {
     #[test]
     fn rejects_invalid_values() {
         let empty_frame = LaneFrameEntry { event_count: 0, ..FRAME };
-        let row_with_empty_frame = LaneFramesRow { shard_no: ShardNo(0), frames: vec![FRAME, empty_frame] };
+        let row_with_empty_frame =
+            LaneFramesRow { shard_no: ShardNo(0), hole_len: 0, frames: vec![FRAME, empty_frame] };
         assert!(matches!(
             LaneFramesRow::decode(&row_with_empty_frame.encode()),
             Err(RowError::InvalidValue(_))

@@ -97,6 +97,7 @@ mod tests {
             event_count: 0,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         Frame::build(header_fields, prev_chain, payload)

@@ -19,15 +19,21 @@ const MAX_RECENTLY_ENDED_TRANSACTIONS: usize = 64;
 const BOUND_MASK: u64 = (1 << 31) - 1;
 
 /// Returns the number of a *bounded marker*, which ends a transaction only if it starts before `end`. The marker must
-/// be stored less than 2³¹ offsets after `end`. Requires feature level 14.
+/// be stored less than 2³¹ events after `end`. Requires feature level 14.
 pub fn bounded_transaction_number(end: Offset) -> i32 {
-    !((end.0 & BOUND_MASK) as i32)
+    !((position_in_era(end) & BOUND_MASK) as i32)
 }
 
-/// The inverse of [`bounded_transaction_number`].
-fn marker_bound(transaction_number: i32, marker_offset: Offset) -> Offset {
-    let distance = marker_offset.0.wrapping_sub((!transaction_number).cast_unsigned().into()) & BOUND_MASK;
-    Offset(marker_offset.0.saturating_sub(distance))
+/// Removes the jumps between eras from an offset. The result still increases within a lane.
+fn position_in_era(offset: Offset) -> u64 {
+    offset.0 % Offset::ERA_LENGTH
+}
+
+/// The inverse of [`bounded_transaction_number`], as a [`position_in_era`]. The marker may be in a later era.
+fn marker_bound(transaction_number: i32, marker_offset: Offset) -> u64 {
+    let position = position_in_era(marker_offset);
+    let distance = position.wrapping_sub((!transaction_number).cast_unsigned().into()) & BOUND_MASK;
+    position.saturating_sub(distance)
 }
 
 /// The role of a batch in a transaction.
@@ -147,7 +153,9 @@ impl TransactionUpdates {
             {
                 let end = marker_bound(transaction_number, offset);
                 let position = find_open_transaction(row, producer);
-                match position.filter(|position| row.open_transactions[*position].first_offset < end) {
+                match position
+                    .filter(|position| position_in_era(row.open_transactions[*position].first_offset) < end)
+                {
                     Some(position) if is_committed => drop(row.open_transactions.remove(position)),
                     Some(position) => row.abort(position, (lane, offset), false, batch),
                     None => {}

@@ -102,8 +102,10 @@ impl Index {
                 .collect();
             let Some(last_removed) = removed_frames.last() else {
                 // If offsets are missing before this index row, move the lane's start over them, but not beyond
-                // `before_offset`. Those events were deleted before this replica could receive them.
-                state.start_offset = state.start_offset.max(before_offset.min(first_offset));
+                // `before_offset`. Those events were deleted before this replica could receive them. The start stays
+                // before a hole, so that a position in the hole does not count as deleted.
+                let hole_start = Offset(first_offset.0.saturating_sub(row.hole_len));
+                state.start_offset = state.start_offset.max(before_offset.min(hole_start));
                 (trim_result.has_more_to_trim, reached_lane_end) = (false, false);
                 break;
             };
@@ -118,6 +120,7 @@ impl Index {
             if removed_frames.len() < row.frames.len() {
                 let remaining_row = LaneFramesRow {
                     shard_no: row.shard_no,
+                    hole_len: 0,
                     frames: row.frames[removed_frames.len()..].to_vec(),
                 };
                 batch.put(
@@ -329,11 +332,10 @@ impl Index {
                 continue;
             }
             self.mark_open_transaction_outcomes_unknown(lane, state.end_offset, &mut batch)?;
-            let events = dropped.end_offset.0 - state.end_offset.0;
+            let events = dropped.end_offset.count_since(state.end_offset).min(dropped.event_count);
             // Estimate the bytes of the missed events as their share of the checkpoint's byte count, which also covers
             // events that this replica already has.
-            let bytes_times_events =
-                u128::from(dropped.payload_bytes) * u128::from(events.min(dropped.event_count));
+            let bytes_times_events = u128::from(dropped.payload_bytes) * u128::from(events);
             let bytes = u64::try_from(bytes_times_events / u128::from(dropped.event_count.max(1)))
                 .unwrap_or(u64::MAX);
             if dropped.last_timestamp > state.max_timestamp {

@@ -57,6 +57,8 @@ pub struct Index {
 /// A frame of a lane, with its offsets and location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexedFrame {
+    /// The end of the lane before this frame. The offsets from there to `base_offset` are a hole.
+    pub previous_end: Offset,
     /// Offset of the frame's first event.
     pub base_offset: Offset,
     /// Number of events in the frame.
@@ -157,7 +159,7 @@ impl Index {
     ///
     /// # Errors
     /// Rejects all frames if they do not directly follow the last applied frame, break the hash chain, or include a
-    /// batch that does not start at its lane's end.
+    /// batch whose previous end is not its lane's end.
     pub fn apply(&self, shard: ShardId, frames: &[FrameIndexUpdate]) -> Result<(), IndexError> {
         if frames.is_empty() {
             return Ok(());
@@ -348,7 +350,7 @@ impl Index {
         Ok(frames_in_row(lane, first_offset, &row).find(contains_offset))
     }
 
-    /// Returns up to `limit` frames in order, starting with the one that holds `from`.
+    /// Returns up to `limit` frames in order, starting with the first one that ends after `from`.
     pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<IndexedFrame>, IndexError> {
         let mut next_offset =
             self.find_lane_frames_row(lane, from)?.map_or(from, |(first_offset, _)| first_offset);
@@ -538,9 +540,10 @@ pub(super) fn frames_in_row(
     row: &LaneFramesRow,
 ) -> impl Iterator<Item = IndexedFrame> {
     let shard = ShardId { origin: lane.origin, no: row.shard_no };
-    row.frames.iter().scan(first_offset, move |next_offset, frame| {
+    row.frames.iter().scan(Offset(first_offset.0.saturating_sub(row.hole_len)), move |next_offset, frame| {
         let indexed_frame = IndexedFrame {
-            base_offset: *next_offset,
+            previous_end: *next_offset,
+            base_offset: first_offset.max(*next_offset),
             event_count: frame.event_count,
             shard,
             seq: frame.seq,

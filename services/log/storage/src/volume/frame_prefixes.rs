@@ -13,11 +13,12 @@ use meridian_types::{Seq, ShardId};
 
 use super::error::ReadError;
 use super::reader::VolumeReader;
-use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind};
+use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, MAX_FRAME_HEADER_BYTES};
 use crate::location::FrameLocation;
 
-/// Prefix length of an `Events` frame. It covers the batch header and, in a control batch, the transaction marker.
-const EVENTS_FRAME_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + 80;
+/// Prefix length of a batch. It covers the batch header and, in a control batch, the transaction marker.
+const BATCH_PREFIX_BYTES: usize = 80;
+const MAX_EVENTS_PREFIX_BYTES: usize = MAX_FRAME_HEADER_BYTES + BATCH_PREFIX_BYTES;
 /// Memory limit, enough for over a million `Events` frames. Prefixes beyond the limit are read from the disk again.
 const MAX_TOTAL_PREFIX_BYTES: usize = 256 * 1024 * 1024;
 
@@ -96,8 +97,8 @@ impl FramePrefixes {
         if location < self.first_omitted_frame? || self.corrupt_frames.contains(&location) {
             return None;
         }
-        let mut buf = [0; EVENTS_FRAME_PREFIX_BYTES];
-        let buf = &mut buf[..len.min(EVENTS_FRAME_PREFIX_BYTES)];
+        let mut buf = [0; MAX_EVENTS_PREFIX_BYTES];
+        let buf = &mut buf[..len.min(MAX_EVENTS_PREFIX_BYTES)];
         volume.file(location.file_number)?.read_at(buf, location.byte_offset).ok()?;
         decode_frame_prefix(buf)
     }
@@ -105,7 +106,7 @@ impl FramePrefixes {
 
 fn frame_prefix_len(header: &FrameHeader) -> usize {
     match header.kind {
-        FrameKind::Events => header.frame_len().min(EVENTS_FRAME_PREFIX_BYTES),
+        FrameKind::Events => header.frame_len().min(header.encoded_len() + BATCH_PREFIX_BYTES),
         _ => header.frame_len(),
     }
 }
@@ -113,7 +114,7 @@ fn frame_prefix_len(header: &FrameHeader) -> usize {
 /// Decodes the prefix at the start of `bytes`. Returns `None` if it is incomplete.
 fn decode_frame_prefix(bytes: &[u8]) -> Option<Frame> {
     let header = FrameHeader::decode(bytes).ok()?;
-    let payload = Bytes::copy_from_slice(bytes.get(FRAME_HEADER_BYTES..frame_prefix_len(&header))?);
+    let payload = Bytes::copy_from_slice(bytes.get(header.encoded_len()..frame_prefix_len(&header))?);
     Some(Frame { header, payload })
 }
 
@@ -144,6 +145,7 @@ mod tests {
             event_count: 1,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         Frame::build(header, ChainHash::GENESIS, (0..payload_len).map(|i| i as u8 ^ seq as u8).collect())

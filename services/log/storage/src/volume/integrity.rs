@@ -84,6 +84,7 @@ mod tests {
             event_count: 1,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         let frame = |payload| {

@@ -15,7 +15,7 @@ use super::frame_cache::{FrameCache, MIN_LARGE_FRAME_BYTES, ReadPurpose};
 use super::scan::ScannedFile;
 use super::span_cache::{FileSpanCache, MAX_FILE_SPAN_BYTES};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
-use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, MAX_FRAME_PAYLOAD_BYTES};
+use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, MAX_FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES};
 use crate::identity::VolumeCrcSecret;
 use crate::location::FrameLocation;
 
@@ -223,7 +223,8 @@ impl VolumeReader {
         shard: ShardId,
         seq: Seq,
     ) -> Result<FrameHeader, ReadError> {
-        let header_location = FrameLocation { len: FRAME_HEADER_BYTES as u32, ..location };
+        let header_location =
+            FrameLocation { len: location.len.min(MAX_FRAME_HEADER_BYTES as u32), ..location };
         let bytes =
             self.read_bytes(header_location, |file, buf, byte_offset| file.read_at(buf, byte_offset))?;
         let header = FrameHeader::decode(&bytes).map_err(|source| ReadError::Damaged { location, source })?;

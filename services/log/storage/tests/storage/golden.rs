@@ -79,9 +79,26 @@ fn sample_frame(kind: FrameKind) -> Frame {
         event_count: 0x3334_3536,
         payload_len: 0,
         payload_crc: 0,
+        extension: Default::default(),
         chain_hash: ChainHash::GENESIS,
     };
     Frame::build(header_fields, ChainHash([0xee; 16]), Bytes::from(format!("the payload of {kind:?}")))
+}
+
+#[test]
+fn extended_frame_encoding_is_stable() {
+    let Frame { mut header, payload } = sample_frame(FrameKind::Events);
+    (header.extension.hole_len, header.extension.original_hlc) =
+        (0x0102_0304_0506_0708, Hlc(0x090a_0b0c_0d0e_0f10));
+    let frame = Frame::build(header, ChainHash([0xee; 16]), payload);
+    let bytes = frame.to_bytes();
+    assert_golden("frame_extended", &bytes);
+    assert_eq!(Frame::parse(bytes.clone()).unwrap(), frame);
+    for position in 0..frame.header.encoded_len() {
+        let mut damaged = bytes.to_vec();
+        damaged[position] ^= 1;
+        assert!(FrameHeader::decode(&damaged).is_err() && FrameHeader::decode(&bytes[..position]).is_err());
+    }
 }
 
 #[test]

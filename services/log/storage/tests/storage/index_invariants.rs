@@ -46,7 +46,7 @@ fn push_chained_frame(frames: &mut Vec<FrameIndexUpdate>, frame: FrameIndexUpdat
 #[test]
 fn matches_model_across_crashes() {
     for seed in 0..150 {
-        let mut workload = Workload::new(seed);
+        let mut workload = if seed < 75 { Workload::new(seed) } else { Workload::with_holes(seed) };
         let mut rng = StdRng::seed_from_u64(seed);
         let (kv, mut index) = open_index();
         let shards = shards();
@@ -89,6 +89,33 @@ fn matches_model_across_crashes() {
             }
         }
         workload.check_index(&index);
+    }
+}
+
+#[test]
+fn trims_and_checkpoints_do_not_count_holes_as_deleted() {
+    for seed in 0..10 {
+        let frames = single_lane_frames(&mut Workload::with_holes(seed), 20);
+        let (shard, lane) = (frames[0].header.shard_id(), frames[0].header.lane());
+        let (_, index) = open_index();
+        index.apply(shard, &frames).unwrap();
+        for FrameIndexUpdate { header, .. } in &frames {
+            index.trim(lane, header.base_offset, Timestamp(1)).unwrap();
+            assert_eq!(index.lane_state(lane).unwrap().unwrap().start_offset, header.previous_end());
+            let first = index.read_lane(lane, Offset::ZERO, 1).unwrap()[0];
+            assert_eq!((first.previous_end, first.base_offset), (header.previous_end(), header.base_offset));
+        }
+
+        let mut run = meridian_storage::DroppedFrameRun::new(&frames[0].header, Timestamp(1));
+        frames[1..19].iter().for_each(|frame| run.add(&frame.header, Timestamp(1)));
+        let (_, mirror) = open_index();
+        mirror.skip_dropped_frames(shard, &run, frames[0].location).unwrap();
+        mirror.apply(shard, &frames[19..]).unwrap();
+        let [expected, actual] = [&index, &mirror].map(|index| index.lane_state(lane).unwrap().unwrap());
+        assert_eq!(
+            (actual.start_offset, actual.total_events, actual.dropped_bytes),
+            (expected.start_offset, expected.total_events, expected.dropped_bytes)
+        );
     }
 }
 

@@ -401,6 +401,7 @@ fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRn
         event_count: rng.random_range(1..9),
         payload_len: 0,
         payload_crc: 0,
+        extension: Default::default(),
         chain_hash: ChainHash::GENESIS,
     };
     let payload = vec![rng.random(); rng.random_range(0..3_000)];

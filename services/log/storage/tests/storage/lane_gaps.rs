@@ -38,6 +38,7 @@ fn build_headers(count: u64) -> Vec<FrameHeader> {
             event_count: EVENTS_PER_FRAME as u32,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         let header = Frame::build(header_fields, chain_hash, Bytes::from_static(b"ten events")).header;

@@ -629,6 +629,7 @@ impl Simulation {
                 event_count,
                 producer: None,
                 partitioning: None,
+                position: None,
             };
             let now = self.skewed_time(LinkSide::Source).0;
             let mut observations = Vec::new();

@@ -252,6 +252,7 @@ pub fn build_publish(
         event_count,
         producer: Some(producer),
         partitioning: None,
+        position: None,
     }
 }
 
@@ -273,6 +274,7 @@ pub fn origin_frames(count: u64) -> Vec<Frame> {
             event_count: 0,
             payload_len: 0,
             payload_crc: 0,
+            extension: Default::default(),
             chain_hash: ChainHash::GENESIS,
         };
         let previous_chain_hash = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);

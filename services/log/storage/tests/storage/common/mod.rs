@@ -64,6 +64,7 @@ pub fn header_fields(shard: ShardId, seq: Seq, epoch: LogEpoch) -> FrameHeader {
         event_count: 10,
         payload_len: 0,
         payload_crc: 0,
+        extension: Default::default(),
         chain_hash: ChainHash::GENESIS,
     }
 }

@@ -70,6 +70,7 @@ pub(super) fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Fra
         event_count: rng.random_range(1..9),
         payload_len: 0,
         payload_crc: 0,
+        extension: Default::default(),
         chain_hash: ChainHash::GENESIS,
     };
     let chain_hash = last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash);

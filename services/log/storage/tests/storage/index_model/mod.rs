@@ -7,7 +7,7 @@ use meridian_storage::index::{
     BatchProducerInfo, FrameIndexUpdate, Index, IndexedFrame, LaneState, LastAppliedFrame,
     MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch, UsageRow,
 };
-use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation, HeaderExtension};
 use meridian_types::{
     Hlc, Lane, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId,
     ShardNo, StreamId, TenantId, Timestamp, shard_of,
@@ -51,6 +51,7 @@ pub struct LogGenerator {
     lane_ends: BTreeMap<Lane, Offset>,
     next_sequences: BTreeMap<(Lane, ProducerId, ProducerEpoch), i32>,
     location: FrameLocation,
+    has_holes: bool,
 }
 
 impl LogGenerator {
@@ -70,6 +71,7 @@ impl LogGenerator {
             lane_ends: BTreeMap::new(),
             next_sequences: BTreeMap::new(),
             location: FrameLocation { file_number: 1, byte_offset: 4096, len: 0 },
+            has_holes: false,
         }
     }
 
@@ -87,8 +89,13 @@ impl LogGenerator {
         };
         let event_count = if kind == FrameKind::Events { self.rng.random_range(1..20) } else { 0 };
         let lane_end = self.lane_ends.entry(lane).or_insert(Offset::ZERO);
-        let base_offset = *lane_end;
-        *lane_end = lane_end.plus(u64::from(event_count));
+        let mut extension = HeaderExtension::default();
+        if self.has_holes && kind == FrameKind::Events {
+            extension.hole_len = [0, 0, 0, 0, 1, 30, Offset::ERA_LENGTH][self.rng.random_range(0..7_usize)];
+            extension.original_hlc = Hlc(if self.last_mark.seq.0 < 30 { self.last_mark.seq.0 } else { 0 });
+        }
+        let base_offset = lane_end.plus(extension.hole_len);
+        *lane_end = base_offset.plus(u64::from(event_count));
         let log_epoch = LogEpoch(self.last_mark.log_epoch.0 + u32::from(kind == FrameKind::EpochStart));
         let hlc = Hlc(self.last_mark.hlc.0 + self.rng.random_range(1..1 << 20));
         let header_fields = FrameHeader {
@@ -105,6 +112,7 @@ impl LogGenerator {
             event_count,
             payload_len: 0,
             payload_crc: 0,
+            extension,
             chain_hash: ChainHash::GENESIS,
         };
         let payload = vec![self.rng.random(); self.rng.random_range(0..300)];
@@ -159,6 +167,13 @@ impl Workload {
         let logs =
             shards().into_iter().map(|shard| (shard, (LogGenerator::new(seed, shard), Vec::new()))).collect();
         Self { seed, logs }
+    }
+
+    /// Creates a workload whose lanes have holes, and start with restored batches.
+    pub fn with_holes(seed: u64) -> Self {
+        let mut workload = Self::new(seed);
+        workload.logs.values_mut().for_each(|(log, _)| log.has_holes = true);
+        workload
     }
 
     /// Returns `count` frames of a shard, starting at `from`.
@@ -230,6 +245,7 @@ pub fn applied_mark_of(frame: &FrameIndexUpdate) -> LastAppliedFrame {
 
 fn indexed_frame(frame: &FrameIndexUpdate) -> IndexedFrame {
     IndexedFrame {
+        previous_end: frame.header.previous_end(),
         base_offset: frame.header.base_offset,
         event_count: frame.header.event_count,
         shard: frame.header.shard_id(),
@@ -244,7 +260,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameIndexUpdate], context: &
         tenant: TENANT,
         start_offset: Offset::ZERO,
         end_offset: last_frame.header.next_offset(),
-        last_hlc: last_frame.header.hlc,
+        last_hlc: last_frame.header.event_hlc(),
         last_batch_max_timestamp: last_frame.max_timestamp,
         max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("at least one frame"),
         total_bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),
@@ -256,7 +272,11 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameIndexUpdate], context: &
     assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == indexed_frames, "{context}");
 
     let end_offset = state.map_or(0, |state| state.end_offset.0);
-    for offset in (0..end_offset + 2).step_by(1 + end_offset as usize / 40).map(Offset) {
+    let hole_edges = indexed_frames
+        .iter()
+        .filter(|frame| frame.previous_end < frame.base_offset)
+        .flat_map(|frame| [frame.previous_end.0, frame.base_offset.0 - 1, frame.base_offset.0]);
+    for offset in (0..end_offset + 2).step_by(1 + end_offset as usize / 40).chain(hole_edges).map(Offset) {
         let contains_offset =
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
         let expected_frame = indexed_frames.iter().find(contains_offset).copied();

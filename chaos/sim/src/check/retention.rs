@@ -35,7 +35,7 @@ impl RetentionChecker {
                 base_offset: header.base_offset,
                 next_offset: header.next_offset(),
                 payload_bytes: u64::from(header.payload_len),
-                appended_at: header.event_hlc().time(),
+                appended_at: header.hlc.time(),
             });
         }
     }

@@ -181,12 +181,8 @@ impl DiskPressureHandler {
                 continue;
             };
             // An unreadable frame header must not prevent the deletion, so fall back to the current time.
-            let last_event_received_at = self
-                .reader
-                .frame_header(shard, last)
-                .ok()
-                .flatten()
-                .map_or(now, |header| header.event_hlc().time());
+            let last_event_received_at =
+                self.reader.frame_header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
             (bytes, events) = (bytes + trim_result.removed_bytes, events + trim_result.removed_events);
             early_drops.push(EarlyDeletion {

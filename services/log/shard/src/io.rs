@@ -61,7 +61,7 @@ pub struct AppendContext {
     /// The revision of the stream's home, which is recorded in the batch.
     pub home_revision: Option<u64>,
     pub era: LaneEra,
-    /// The HLC of the lane's last applied batch. Needed only for a placed batch.
+    /// For a restored batch, the event HLC of the batch before it, if that one is applied.
     pub last_applied_hlc: Hlc,
 }
 

@@ -35,7 +35,7 @@ impl OldestEventTimeCache {
         }
         let first_frame = reader.index().read_lane(lane, start, 1)?.pop();
         let header = first_frame.and_then(|frame| reader.frame_header(frame.shard, frame.seq).ok().flatten());
-        let received_at = header.map(|header| header.event_hlc().time());
+        let received_at = header.map(|header| header.hlc.time());
         if let Some(received_at) = received_at {
             self.0.insert(lane, (start, received_at));
         }

@@ -145,8 +145,7 @@ pub fn first_offset_after_time(
             high = middle_offset;
             continue;
         };
-        let received_at =
-            reader.frame_header(frame.shard, frame.seq)?.map(|header| header.event_hlc().time());
+        let received_at = reader.frame_header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
         match received_at {
             Some(received_at) if received_at <= cutoff => low = frame.next_offset().max(Offset(low.0 + 1)),
             _ if middle_offset == current_start_offset => return Ok(current_start_offset),

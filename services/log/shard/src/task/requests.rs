@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_batch::BatchView;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Hlc, Lane, NodeId, TenantId};
+use meridian_types::{Hlc, Lane, NodeId, Offset, TenantId};
 
 use super::ShardTaskState;
 use crate::checkpoint_queue::FrameSource;
@@ -185,10 +185,11 @@ impl ShardTaskState {
         }
         let lane = Lane { stream: publish.stream, partition: publish.partition, origin };
         let mut last_applied_hlc = Hlc::ZERO;
-        if publish.position.is_some() {
-            match self.task.index.lane_state(lane) {
-                Ok(state) => last_applied_hlc = state.map_or(Hlc::ZERO, |state| state.last_hlc),
-                Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
+        if let Some(position) = publish.position.filter(|position| position.original_hlc.is_some()) {
+            match self.task.reader.header_at_offset(lane, Offset(position.previous_end.0.saturating_sub(1))) {
+                Ok(header) => last_applied_hlc = header.map_or(Hlc::ZERO, |header| header.event_hlc()),
+                // The frame may be repaired before the retry.
+                Err(_) => return reply.complete(Err(PublishRejection::NotLeader)),
             }
         }
         let mut possible_retry = None;

@@ -200,7 +200,7 @@ impl<'a> FrameApplier<'a> {
             state.max_timestamp = frame.max_timestamp;
         }
         state.end_offset = end_offset;
-        state.last_hlc = header.event_hlc();
+        state.last_hlc = header.hlc;
         state.last_batch_max_timestamp = frame.max_timestamp;
         state.total_bytes = state.total_bytes.saturating_add(u64::from(header.payload_len));
         state.total_events = state.total_events.saturating_add(u64::from(event_count));

@@ -260,7 +260,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameIndexUpdate], context: &
         tenant: TENANT,
         start_offset: Offset::ZERO,
         end_offset: last_frame.header.next_offset(),
-        last_hlc: last_frame.header.event_hlc(),
+        last_hlc: last_frame.header.hlc,
         last_batch_max_timestamp: last_frame.max_timestamp,
         max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("at least one frame"),
         total_bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),

@@ -52,6 +52,7 @@ impl Log {
             4 | 5 => (FrameKind::Events, publish.event_count, set_transactional_flag(publish.batch)),
             _ => (FrameKind::Events, publish.event_count, publish.batch),
         };
+        let hole_len = if kind == FrameKind::Events { seq % 3 } else { 0 };
         let header = FrameHeader {
             kind,
             origin: self.shard.origin,
@@ -60,7 +61,12 @@ impl Log {
             hlc: Hlc(seq),
             stream: STREAM,
             partition,
-            base_offset: Offset(self.frames.iter().map(|frame| u64::from(frame.header.event_count)).sum()),
+            base_offset: self
+                .frames
+                .last()
+                .map_or(Offset::ZERO, |frame| frame.header.next_offset())
+                .plus(hole_len),
+            extension: meridian_storage::HeaderExtension { hole_len, original_hlc: Hlc::ZERO },
             event_count,
             ..origin_frames(1)[0].header
         };

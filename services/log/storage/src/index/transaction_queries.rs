@@ -247,6 +247,18 @@ mod tests {
     }
 
     #[test]
+    fn bounded_marker_keeps_its_bound_in_a_later_era() {
+        let index = new_index();
+        apply_transaction_steps(&index, 0, &[events_step(1), events_step(2)]);
+        let commits = [1, 2].map(|producer| end_step(producer, bounded_transaction_number(Offset(1)), true));
+        apply_transaction_steps(&index, Offset::ERA_LENGTH + 2, &commits);
+        assert_eq!(
+            [status(&index, 1, 0), status(&index, 2, 1)],
+            [TransactionStatus::Committed, TransactionStatus::Open]
+        );
+    }
+
+    #[test]
     fn transaction_open_at_gap_has_unknown_outcome() {
         let (index, mut batch) = (new_index(), KvBatch::default());
         apply_transaction_steps(&index, 0, &[events_step(1), events_step(2)]);

@@ -59,6 +59,7 @@ impl KeyOrderMergeState {
             delivery_order,
             end_offsets_by_origin: BTreeMap::new(),
             barriers: KnownBarriers::default(),
+            restored_before: Offset::ZERO,
         };
         Self {
             key_order_merge: KeyOrderMerge::default(),
@@ -78,6 +79,8 @@ struct UndeliveredHlcBounds {
     /// The other regions that write to the stream. Empty if no partitions were ever added.
     end_offsets_by_origin: BTreeMap<Origin, RemoteOriginEndOffsets>,
     barriers: KnownBarriers,
+    /// Events below this offset come from a backup, so their shard's HLC is no lower bound for theirs.
+    restored_before: Offset,
 }
 
 struct RemoteOriginEndOffsets {
@@ -105,6 +108,8 @@ impl Subscription {
         let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
         let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(needs_origin_ends).collect();
+        merge.undelivered_hlc_bounds.restored_before =
+            gateway.catalog().state().restores().restored_before(row.id);
         merge.undelivered_hlc_bounds.barriers.drop_obsolete(gateway.reads(), row);
         let merged_origins = if merge.undelivered_hlc_bounds.delivery_order == DeliveryOrder::ByKey
             || uses_barriers(gateway.reads(), row)
@@ -240,10 +245,12 @@ impl Subscription {
             return None;
         }
         let (plan, watch) = (&self.plan, &self.local_lane_watch);
+        let restored_before = merge.undelivered_hlc_bounds.restored_before;
         let unmirrored_hlc = |other: Lane| {
             let shard =
                 plan.shard(other).filter(|_| other.origin == lane.origin && !plan.is_paused(other))?;
-            Some(watch.next_hlc_lower_bound(shard))
+            let may_be_restored = plan.cursor().next(other.origin, other.partition) < restored_before;
+            Some(if may_be_restored { Hlc::ZERO } else { watch.next_hlc_lower_bound(shard) })
         };
         let hlc = Hlc(batches.iter().rfind(|batch| batch.event_count > 0)?.hlc);
         if !merge.key_order_merge.may_overtake(lane, hlc, unmirrored_hlc)
@@ -532,6 +539,7 @@ impl UndeliveredHlcBounds {
                 let blocked_event_count = u64::from(plan.blocking_transaction_hlc(lane).is_some());
                 let next_unread_offset =
                     plan.cursor().next(lane.origin, lane.partition).plus(blocked_event_count);
+                let shard_hlc = if next_unread_offset < self.restored_before { Hlc::ZERO } else { shard_hlc };
                 Some(mirror.origin_ends_snapshot.hlc_lower_bound(lane, next_unread_offset).max(shard_hlc))
             });
             let barrier_hlc = plan

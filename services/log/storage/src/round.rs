@@ -129,6 +129,14 @@ impl RoundHeader {
         }
     }
 
+    /// Returns whether `bytes` start with the possibly damaged header of the given round. A stale header in a recycled
+    /// file has the same magic and offset, but neither the generation nor the number.
+    pub(crate) fn resembles(bytes: &[u8], generation: u64, round_number: u64, byte_offset: u64) -> bool {
+        let Some(header) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else { return false };
+        (header[..4] == *ROUND_MAGIC || u64_at(header, 24) == byte_offset)
+            && (u64_at(header, 8) == generation || u64_at(header, 16) == round_number)
+    }
+
     /// Like [`RoundHeader::decode`], but accepts any generation.
     ///
     /// # Errors

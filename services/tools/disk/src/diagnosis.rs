@@ -281,14 +281,15 @@ impl Findings {
                 DAMAGE_MANUAL_LINK,
             );
         }
-        if let Some(torn_write) = &volume.startup_recovery_result.torn_tail {
-            self.add(
-                Verdict::Ok,
-                format!(
-                    "the process exited during its last write (file {}, byte {}); that write was never \
-                     acknowledged and will be discarded",
-                    torn_write.file_number, torn_write.byte_offset
-                ),
+        if volume.startup_recovery_result.has_discarded_tail {
+            let place = (volume.startup_recovery_result.torn_tail)
+                .map(|tail| format!(" (file {}, byte {})", tail.file_number, tail.byte_offset));
+            self.add_with_advice(
+                Verdict::Warning,
+                format!("the last write{} is incomplete or damaged", place.unwrap_or_default()),
+                "This is normal after a power loss. The node discards the write, and recovers any acknowledged \
+                 events from the other replicas, so start all nodes of the region",
+                DAMAGE_MANUAL_LINK,
             );
         }
     }

@@ -15,6 +15,7 @@ mod fill_rate;
 mod frame_cache;
 mod frame_prefixes;
 mod integrity;
+mod mark;
 mod reader;
 mod recovery;
 mod released;
@@ -43,8 +44,9 @@ pub use file_header::{FileHeader, FileHeaderError, parse_volume_file_number, vol
 pub(crate) use file_pool::SpareFilePool;
 pub use frame_cache::ReadPurpose;
 pub use frame_prefixes::FramePrefixes;
+pub use mark::VolumeMarkFile;
 pub use reader::VolumeReader;
-pub use recovery::{DamageKind, RecoveredVolume, TornTail, VolumeDamage};
+pub use recovery::{DamageKind, RecoveredVolume, TornTail, UnsureShards, VolumeDamage};
 pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
 pub use replay_point::{PendingReplayPoints, ReplayPoint};
@@ -154,6 +156,7 @@ pub struct Volume {
     /// Whether the volume has no damage and no possibly lost frames.
     is_undamaged: bool,
     replay_points: PendingReplayPoints,
+    mark_file: Arc<VolumeMarkFile>,
     read_caches: Arc<ReadCaches>,
     /// The rounds that have begun and are not yet reported as synced, oldest first. At most two.
     rounds_in_flight: VecDeque<RoundInFlight>,
@@ -221,6 +224,8 @@ impl Volume {
             applied_seq_of,
             &|_, _| {},
         )?;
+        let mark_file = Arc::new(VolumeMarkFile::new(Arc::clone(&disk), recovery_outcome.mark));
+        let has_discarded_tail = recovery_outcome.recovered_volume.has_discarded_tail;
         // Remove files that an earlier process released but did not get to delete.
         for number in files_awaiting_removal {
             let file_name = volume_file_name(number);
@@ -231,6 +236,15 @@ impl Volume {
             })?;
         }
 
+        if has_discarded_tail {
+            // Store this fact before any write destroys the evidence.
+            mark_file.store().map_err(|source| {
+                if is_disk_full_error(&source) {
+                    return VolumeError::NoSpace;
+                }
+                VolumeError::Io { action: "write", file_name: mark::MARK_FILE.into(), source }
+            })?;
+        }
         let pool = SpareFilePool::open(
             Arc::clone(&disk),
             config.file_bytes,
@@ -268,7 +282,12 @@ impl Volume {
             files: recovery_outcome.files,
             file_pool: Arc::new(pool),
             write_position: recovery_outcome.next_write_position,
-            next_file_number: file_numbers.last().map_or(1, |last_number| last_number + 1),
+            next_file_number: file_numbers
+                .last()
+                .copied()
+                .unwrap_or(0)
+                .max(recovery_outcome.mark.file_number)
+                + 1,
             next_round_number: recovery_outcome.next_round_number,
             last_round_empty: recovery_outcome.last_round_empty,
             reserve_borrow_state,
@@ -281,18 +300,23 @@ impl Volume {
             released_files: recovery_outcome.released_files,
             is_undamaged,
             replay_points: PendingReplayPoints::default(),
+            mark_file,
             read_caches: Arc::new(ReadCaches::new(config.file_bytes)),
             rounds_in_flight: VecDeque::new(),
             spare_round_builders: Vec::new(),
             round_observer: None,
             fatal_error: None,
         };
-        volume.perform_startup_writes(has_volume_marker)?;
+        volume.perform_startup_writes(has_volume_marker, has_discarded_tail)?;
         Ok((volume, recovery_outcome.recovered_volume))
     }
 
     /// Performs the startup writes: creates a file if needed and appends an empty round.
-    fn perform_startup_writes(&mut self, has_marker: bool) -> Result<(), VolumeError> {
+    fn perform_startup_writes(
+        &mut self,
+        has_marker: bool,
+        has_discarded_tail: bool,
+    ) -> Result<(), VolumeError> {
         let to_volume_error = |error| match error {
             WriteError::NoSpace => VolumeError::NoSpace,
             WriteError::Fatal(source) => {
@@ -304,6 +328,10 @@ impl Volume {
                 source: io::Error::other(other),
             },
         };
+        if has_discarded_tail {
+            // The next recovery would take any remains for another discarded tail.
+            self.erase_discarded_rounds().and_then(|()| self.zero_unused_space()).map_err(to_volume_error)?;
+        }
         if self.write_position.is_none() {
             self.file_pool.ensure_one_spare_file().map_err(to_volume_error)?;
             self.roll_file().map_err(to_volume_error)?;
@@ -337,6 +365,11 @@ impl Volume {
     /// which recovery can start reading the volume.
     pub fn replay_points(&self) -> PendingReplayPoints {
         self.replay_points.clone()
+    }
+
+    /// Returns the file with the high-water mark, which the caller should store regularly.
+    pub fn mark_file(&self) -> Arc<VolumeMarkFile> {
+        Arc::clone(&self.mark_file)
     }
 
     /// Sets a callback that receives the timing of each round. Writing is blocked while it runs.

@@ -5,15 +5,16 @@
 //! were once intact. A bad round among those is corrupt: its readable entries are kept and the rest are reported as
 //! damage.
 //!
-//! A bad round without such proof is a torn write. It was never acknowledged, and is discarded whole, together with an
-//! overlapping round that follows it.
+//! The high-water mark in `volume.mark` is the same kind of proof. A bad round without proof is discarded whole,
+//! together with an overlapping round that follows it. It is probably a torn write, but may have been acknowledged and
+//! damaged later, so the volume's replicas become *unsure* (docs/internals/replication.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use meridian_types::checksum::crc32c;
-use meridian_types::{Seq, ShardId, counted};
+use meridian_types::{Boot, Seq, ShardId, counted};
 
 use super::error::VolumeError;
 use super::file_cache::VolumeFiles;
@@ -21,6 +22,7 @@ use super::file_header::{FileHeader, FileHeaderError, volume_file_name};
 use super::file_loader::{LoadedFile, MIN_REMAINING_BYTES_FOR_READ_AHEAD, load_files};
 use super::frame_prefixes::FramePrefixes;
 use super::integrity::RoundIntegrity;
+use super::mark::VolumeMark;
 use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, VolumeReplay};
 use super::replay_point::{LAST_FRAME_PLACEHOLDER, ReplayPoint};
@@ -49,8 +51,38 @@ pub struct RecoveredVolume {
     pub intact_round_count: u64,
     /// Number of files not read because the index fully covers them.
     pub skipped_file_count: usize,
-    /// The incomplete, unacknowledged write that the previous process left when it stopped, if any.
+    /// The invalid last write, if a round header shows where it is.
     pub torn_tail: Option<TornTail>,
+    /// Whether this recovery found any sign that the last writes are lost.
+    pub has_discarded_tail: bool,
+    /// A replica is unsure until it has written a promise with at least this boot number. Zero if the volume has never
+    /// lost its last writes.
+    pub min_sure_boot: Boot,
+}
+
+impl RecoveredVolume {
+    /// Returns a test for whether a shard's replica is unsure: a tail that this or an earlier recovery discarded may
+    /// have held frames or a promise that the replica had reported as synced.
+    pub fn unsure_shards(&self) -> UnsureShards {
+        let sure_promises =
+            self.epoch_promises.values().filter(|promise| promise.boot_count >= self.min_sure_boot);
+        UnsureShards {
+            all_except: (self.min_sure_boot > Boot(0))
+                .then(|| sure_promises.map(|promise| promise.shard).collect()),
+        }
+    }
+}
+
+/// The shards whose replicas are unsure when they are opened. This can include shards of which the volume has no trace.
+#[derive(Clone, Debug)]
+pub struct UnsureShards {
+    all_except: Option<BTreeSet<ShardId>>,
+}
+
+impl UnsureShards {
+    pub fn contains(&self, shard: ShardId) -> bool {
+        self.all_except.as_ref().is_some_and(|sure_shards| !sure_shards.contains(&shard))
+    }
 }
 
 /// The volume's final write, if it reached the disk only partly.
@@ -143,6 +175,8 @@ pub(super) struct RecoveryOutcome {
     /// The number of each file's first write round, if known, keyed by file number.
     pub first_round_by_file: BTreeMap<u64, u64>,
     pub released_files: ReleasedFiles,
+    /// The mark, updated for a discarded tail but not yet stored.
+    pub mark: VolumeMark,
 }
 
 /// Bytes that are not an intact write round. They are damage if a later round follows, and otherwise a torn write or
@@ -167,6 +201,7 @@ pub(super) struct VolumeRecovery<'a> {
     current_file_has_new_frames: bool,
     first_round_by_file: BTreeMap<u64, u64>,
     released_files: ReleasedFiles,
+    mark: VolumeMark,
     /// Called with the number and contents of each file read.
     on_file_read: &'a dyn Fn(u64, &[u8]),
 }
@@ -182,6 +217,7 @@ impl<'a> VolumeRecovery<'a> {
         applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
         on_file_read: &'a dyn Fn(u64, &[u8]),
     ) -> Result<RecoveryOutcome, VolumeError> {
+        let mark = VolumeMark::read(&**disk);
         let create_recovery = || Self {
             crc_secret,
             files: VolumeFiles::new(Arc::clone(disk)),
@@ -193,6 +229,7 @@ impl<'a> VolumeRecovery<'a> {
             current_file_has_new_frames: false,
             first_round_by_file: BTreeMap::new(),
             released_files: released.clone(),
+            mark: mark.unwrap_or_default(),
             on_file_read,
         };
         let mut recovery = create_recovery();
@@ -207,6 +244,13 @@ impl<'a> VolumeRecovery<'a> {
             position = recovery.recover_file(loaded, file_numbers.last() == Some(&loaded.file_number))?;
             Ok(())
         })?;
+        // Leave a file that lacks synced rounds as it is. The next file's header then proves the damage permanently.
+        let mut position = position.filter(|position| {
+            position.file_number >= recovery.mark.file_number && recovery.is_past_high_water_mark()
+        });
+        // An unreadable mark may have recorded a discarded tail.
+        recovery.recovered_volume.has_discarded_tail |=
+            mark.is_none() || (position.is_none() && !file_numbers.is_empty());
         if let Some(position) = &mut position {
             let file_name = volume_file_name(position.file_number);
             let open_result =
@@ -215,6 +259,10 @@ impl<'a> VolumeRecovery<'a> {
                 open_result.map_err(|source| VolumeError::Io { action: "open", file_name, source })?;
         }
         Ok(recovery.finish(position))
+    }
+
+    fn is_past_high_water_mark(&self) -> bool {
+        self.expected_round_number > self.mark.synced_round_number
     }
 
     /// Skips the files before a replay point. Returns `None` if the point does not match this volume's files.
@@ -304,8 +352,13 @@ impl<'a> VolumeRecovery<'a> {
         };
         let (file_generation, file_len) = (header.generation, header.file_len_bytes);
         let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
-        let has_leftover_data =
-            !self.released_files.is_empty() && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
+        let has_leftover_data = is_last && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
+        if has_leftover_data {
+            let was_zeroed = self.released_files.is_empty() || self.mark.zeroed_file_number == file_number;
+            let tail = &buf.bytes()[byte_offset as usize..];
+            self.recovered_volume.has_discarded_tail = was_zeroed
+                || RoundHeader::resembles(tail, file_generation, self.expected_round_number, byte_offset);
+        }
         Ok(has_full_length.then_some(WritePosition {
             file_number,
             file_generation,
@@ -421,6 +474,7 @@ impl<'a> VolumeRecovery<'a> {
         let end_byte = (header.byte_offset + header.padded_len()) as usize;
         header.overlaps_previous_round
             && self.possibly_damaged_range.is_some()
+            && self.is_past_high_water_mark()
             && self.expected_round_number + 1 == header.round_number
             && !(end_byte..bytes.len()).step_by(BLOCK_BYTES).any(is_later_round)
     }
@@ -621,10 +675,16 @@ impl<'a> VolumeRecovery<'a> {
         } else {
             // Report the last file's unreadable tail as damage now. The tail is never overwritten, so a later recovery
             // would report it anyway.
-            let next_round = self.min_next_round_number();
-            self.report_damage_before_round(next_round, 0, 0);
+            let next_round = self.min_next_round_number().max(self.mark.synced_round_number + 1);
+            self.report_damage_before_round(next_round, self.mark.file_number, 0);
         }
         let (shards, promises) = self.replay.finish();
+        self.recovered_volume.has_discarded_tail |= self.recovered_volume.torn_tail.is_some();
+        if self.recovered_volume.has_discarded_tail {
+            let last_boot = promises.values().map(|promise| promise.boot_count.0).max().unwrap_or(0);
+            self.mark.min_sure_boot = self.mark.min_sure_boot.max(last_boot.saturating_add(1));
+        }
+        self.recovered_volume.min_sure_boot = Boot(self.mark.min_sure_boot);
         self.recovered_volume.shards = shards;
         self.recovered_volume.epoch_promises = promises;
         RecoveryOutcome {
@@ -636,6 +696,7 @@ impl<'a> VolumeRecovery<'a> {
             has_new_frames: self.current_file_has_new_frames,
             first_round_by_file: self.first_round_by_file,
             released_files: self.released_files,
+            mark: self.mark,
         }
     }
 }

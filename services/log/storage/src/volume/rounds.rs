@@ -326,6 +326,8 @@ impl Volume {
         }
         let (file_number, round_start_byte) = (position.file_number, position.byte_offset);
         position.byte_offset += oldest.padded_len;
+        let round_number = (!oldest.locations.is_empty()).then_some(self.next_round_number);
+        self.mark_file.note_round(round_number, file_number, position.may_have_stale_data);
         if let Some(open) = self.files.get(file_number) {
             open.set_synced_len(position.byte_offset);
         }

@@ -2,6 +2,7 @@
 
 mod common;
 mod compaction;
+mod discarded_tail;
 mod disk_conformance;
 mod failed_release;
 mod fuzz_decoding;

@@ -1,0 +1,99 @@
+//! Tests how recovery treats an invalid end of the volume, with and without a high-water mark.
+
+use std::sync::Arc;
+
+use meridian_storage::volume::volume_file_name;
+use meridian_storage::{
+    EpochPromise, PowerLossMode, RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeEntry,
+};
+use meridian_types::{Boot, LeaderEpoch, Seq};
+
+use crate::common::{formatted_disk, shard};
+
+const CONFIG: VolumeConfig =
+    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_file_count: 1, disk_reserve_bytes: 0 };
+/// The second promise follows the file header, the startup round and the first promise.
+const SECOND_PROMISE_BYTE: u64 = 3 * 4096;
+
+fn restart(disk: &Arc<SimDisk>) -> (Volume, RecoveredVolume) {
+    disk.lose_power(PowerLossMode::KeepRandom);
+    Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap()
+}
+
+fn write_promise(volume: &mut Volume, boot: u64) {
+    let promise = EpochPromise { shard: shard(0), epoch: LeaderEpoch(1), boot_count: Boot(boot) };
+    volume.fill_spare_file_pool().unwrap();
+    volume.write_round(&[VolumeEntry::EpochPromise(promise)]).unwrap();
+}
+
+fn volume_with_promises(count: usize) -> (Arc<SimDisk>, Volume) {
+    let disk = formatted_disk(1);
+    let (mut volume, _) = restart(&disk);
+    for _ in 0..count {
+        write_promise(&mut volume, 1);
+    }
+    (disk, volume)
+}
+
+#[test]
+fn intact_tail_leaves_replicas_sure() {
+    let (disk, volume) = volume_with_promises(2);
+    volume.mark_file().store().unwrap();
+    assert!(!restart(&disk).1.unsure_shards().contains(shard(0)));
+}
+
+#[test]
+fn damaged_last_round_makes_replicas_unsure_until_resolved() {
+    for byte in 0..96 {
+        let (disk, _) = volume_with_promises(2);
+        assert!(disk.flip_bits(&volume_file_name(1), SECOND_PROMISE_BYTE + byte, 1));
+        let (mut volume, recovered) = restart(&disk);
+        assert!(recovered.has_discarded_tail && recovered.damage.is_empty(), "byte {byte}");
+        write_promise(&mut volume, 0);
+        let (mut volume, recovered) = restart(&disk);
+        assert!(!recovered.has_discarded_tail && recovered.unsure_shards().contains(shard(0)));
+        write_promise(&mut volume, 3);
+        let unsure_shards = restart(&disk).1.unsure_shards();
+        assert!(!unsure_shards.contains(shard(0)) && unsure_shards.contains(shard(1)));
+    }
+}
+
+#[test]
+fn discarded_tail_is_remembered_after_a_crash_during_startup() {
+    for operation in 1..30 {
+        let (disk, _) = volume_with_promises(2);
+        assert!(disk.flip_bits(&volume_file_name(1), SECOND_PROMISE_BYTE + 70, 1));
+        disk.crash_at_operation(disk.op_count() + operation);
+        drop(Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO));
+        assert!(restart(&disk).1.unsure_shards().contains(shard(0)), "operation {operation}");
+    }
+}
+
+#[test]
+fn lost_rounds_below_the_mark_are_damage() {
+    for is_file_missing in [false, true] {
+        let (disk, volume) = volume_with_promises(20);
+        volume.mark_file().store().unwrap();
+        if is_file_missing {
+            assert!(disk.lose_file(&volume_file_name(2)));
+        } else {
+            disk.zero_range(&volume_file_name(2), 2 * 4096, 14 * 4096);
+        }
+        for _ in 0..2 {
+            let (reopened, recovered) = restart(&disk);
+            assert!(recovered.has_unidentified_damage);
+            assert!(reopened.next_round_number() > volume.next_round_number());
+        }
+        assert!(disk.contents(&volume_file_name(3)).is_some());
+    }
+}
+
+#[test]
+fn rollback_makes_replicas_unsure() {
+    let (disk, volume) = volume_with_promises(1);
+    volume.mark_file().note_rollback(Boot(4));
+    volume.mark_file().store().unwrap();
+    let (volume, recovered) = restart(&disk);
+    assert!(recovered.unsure_shards().contains(shard(0)));
+    assert_eq!(volume.mark_file().reported_boot(), Boot(4));
+}

@@ -30,6 +30,16 @@ pub(crate) fn no_quorum_error_for(node: &NodeContext, stream: StreamId) -> ApiEr
     ApiError::new(Reason::NotReady, message)
 }
 
+/// If `shard` is in an election, adds its unreachable replicas to the error's message.
+pub(crate) fn name_awaited_nodes(node: &NodeContext, shard: ShardId, mut error: ApiError) -> ApiError {
+    let placement = node.region().placement();
+    let Some(row) = placement.shard(shard).filter(|row| row.leader().is_none()) else { return error };
+    for voter in row.voters().into_iter().filter(|voter| !node.region().is_live(*voter)) {
+        error.message += &format!("; the election is waiting for node {voter}, which is unreachable");
+    }
+    error
+}
+
 /// Checks that a request for `stream`, which needs `shard`, has a chance to succeed on this node.
 ///
 /// # Errors

@@ -9,6 +9,7 @@ use std::time::Duration;
 use meridian_batch::OptionalBatchStageTracer;
 use meridian_storage::compaction::CompactionError;
 use meridian_storage::index::{FrameIndexUpdate, Index, IndexError, KvError, LaneState};
+use meridian_storage::volume::UnsureShards;
 use meridian_storage::{
     DroppedFrameRun, FrameKind, FramePrefixes, RecoveredShard, RecoveredVolume, VolumeEntry, VolumeReader,
     WriteSubmission, WriterHandle,
@@ -137,6 +138,7 @@ pub struct ShardHost {
     /// Whether the volume has a damaged area with unknown contents. Any shard may have lost frames in such an area,
     /// even a shard for which recovery found no data.
     has_unidentified_damage: bool,
+    unsure_shards: UnsureShards,
     /// Whether the host is closed. The flag prevents a later request from reopening a shard as an empty one. Changed
     /// only while `shards` is locked.
     is_closed: AtomicBool,
@@ -198,6 +200,7 @@ impl ShardHost {
             cleaner_lock: tokio::sync::Mutex::default(),
             promised_epochs,
             has_unidentified_damage,
+            unsure_shards: recovered.unsure_shards(),
             is_closed: AtomicBool::new(false),
             cleanup_trigger: tokio::sync::Notify::new(),
         };
@@ -320,6 +323,9 @@ impl ShardHost {
         }
         if let Some(from) = plan.first_seq_to_discard {
             self.discard_frames_from(shard, from);
+        }
+        if self.unsure_shards.contains(shard) {
+            replica.mark_unsure();
         }
         if plan.epoch_promise_maybe_lost {
             replica.set_epoch_promise_maybe_lost();

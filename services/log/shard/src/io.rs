@@ -320,6 +320,8 @@ pub enum FenceResponse {
         epoch: LeaderEpoch,
         /// The end of the log. For a damaged log, the end of the part that is known to be intact.
         log_end: LogEnd,
+        /// See [`crate::Replica::is_unsure`].
+        is_unsure: bool,
         /// The first seq that damage may have destroyed, if the replica is in doubt. A replica in doubt cannot lead,
         /// and the election must assume that the replica may once have had the frames from this seq onwards.
         doubt_start_seq: Option<Seq>,

@@ -50,6 +50,8 @@ pub struct ReplicaProgress {
     /// Whether this replica may have lost the end of its log. Such a replica cannot lead until it has caught up with a
     /// leader.
     pub is_in_doubt: bool,
+    /// See [`Replica::is_unsure`].
+    pub is_unsure: bool,
     /// Whether the replica may have lost an election promise, and so must learn the latest epoch from placement before
     /// it can follow a leader.
     pub awaits_latest_epoch: bool,
@@ -84,6 +86,7 @@ impl ReplicaProgress {
             accepts_writes: replica.accepts_writes(),
             is_caught_up: replica.is_caught_up(),
             is_in_doubt: replica.doubt_start_seq().is_some(),
+            is_unsure: replica.is_unsure(),
             awaits_latest_epoch: replica.awaits_latest_epoch(),
             fault,
         }

@@ -61,7 +61,7 @@ pub struct EpochPromise {
     pub shard: ShardId,
     /// The promised epoch. The replica rejects all lower epochs.
     pub epoch: LeaderEpoch,
-    /// The node's boot count when it made the promise.
+    /// The node's boot count when it made the promise, or zero if the replica was unsure.
     pub boot_count: Boot,
 }
 

@@ -89,6 +89,19 @@ impl PlacementDriver {
         plan.append_effects_to(effects);
     }
 
+    /// Returns the nodes without which an election cannot end because another replica may have lost writes, each with
+    /// the shards that wait for it.
+    pub fn awaited_nodes(&self, placement: &Placement) -> BTreeMap<NodeId, Vec<ShardId>> {
+        let mut shards_by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+        for (shard, row) in placement.shards() {
+            let election = self.trackers.get(&shard).and_then(|tracker| tracker.election_round.as_ref());
+            for node in election.into_iter().flat_map(|election| election.awaited_nodes(row)) {
+                shards_by_node.entry(node).or_default().push(shard);
+            }
+        }
+        shards_by_node
+    }
+
     fn handle_input(&mut self, state: &Placement, input: DriverInput, now: Timestamp) {
         match input {
             DriverInput::Tick | DriverInput::PlacementChanged => {}
@@ -141,8 +154,9 @@ impl PlacementDriver {
             self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
         let Some(election) = election.filter(|election| election.epoch == response.epoch) else { return };
         match response.outcome {
-            FenceOutcome::Promised { log_end, damaged_from_seq } => {
-                election.record_promise(node, EpochPromise { boot_number, log_end, damaged_from_seq });
+            FenceOutcome::Promised { log_end, damaged_from_seq, is_unsure } => {
+                election
+                    .record_promise(node, EpochPromise { boot_number, log_end, damaged_from_seq, is_unsure });
             }
             FenceOutcome::Rejected { promised_epoch } if promised_epoch >= election.epoch => {
                 election.higher_promised_epoch = election.higher_promised_epoch.max(Some(promised_epoch));

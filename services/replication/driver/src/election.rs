@@ -7,6 +7,10 @@
 //! Raft, half of an even-sized set is enough support. Otherwise a set of two that shrinks to the replica with the
 //! shorter log would wait forever.
 //!
+//! An *unsure* replica discarded its last writes, and cannot tell whether they were torn or corrupt. The rule assumes
+//! the worst case in which fewer than a majority of the replicas are corrupt (protocol-aware recovery; Alagappan and
+//! others, FAST 2018). If all replicas are unsure, as after a power loss, the longest log wins once all have responded.
+//!
 //! A mirrored shard can fetch missing frames from its origin, so electing a leader with a short log loses nothing. Once
 //! all of a mirror's replicas have responded, the longest log therefore wins even if it is damaged. After a restore,
 //! most replicas in a mirror's new set may be empty, so its first election waits for all live replicas and picks the
@@ -44,6 +48,7 @@ pub(super) struct EpochPromise {
     pub boot_number: Boot,
     pub log_end: LogEnd,
     pub damaged_from_seq: Option<Seq>,
+    pub is_unsure: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -201,6 +206,13 @@ impl ElectionRound {
         all_responded && !has_electable_member(row) && has_electable_member(&reverted_row)
     }
 
+    /// Returns the voters that have not responded, if the election has no candidate and a replica may have lost writes.
+    pub fn awaited_nodes(&self, row: &ShardRow) -> Vec<NodeId> {
+        let is_blocked = self.first_candidate_found_at.is_none()
+            && self.promises.values().any(|promise| promise.is_unsure || !has_intact_log(promise));
+        row.voters().into_iter().filter(|node| is_blocked && !self.promises.contains_key(node)).collect()
+    }
+
     /// Whether all voters have responded and none has a longer log than `candidate`.
     fn has_longest_log(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
         let is_not_longer = |node: &NodeId| {
@@ -213,15 +225,22 @@ impl ElectionRound {
     /// frame.
     fn can_win(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
         let has_majority_support = |set: &[NodeId]| {
-            let supporters = set.iter().filter(|node| {
-                self.promises.get(node).is_some_and(|promise| {
-                    has_intact_log(promise) && is_log_not_ahead_of_candidate(promise, candidate)
-                })
+            let promises = set.iter().filter_map(|node| self.promises.get(node));
+            let damaged_count = promises.clone().filter(|promise| !has_intact_log(promise)).count();
+            let supporters = promises.filter(|promise| {
+                has_intact_log(promise) && is_log_not_ahead_of_candidate(promise, candidate)
             });
+            // Nothing was committed before the first election.
+            let unsure_count = supporters
+                .clone()
+                .filter(|promise| promise.is_unsure && row.last_elected_leader.is_some())
+                .count();
+            let possibly_corrupt_count =
+                unsure_count.min(majority_size(set).saturating_sub(1 + damaged_count));
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
             // fewer than a majority. In a set of even size, support from half of the replicas is therefore enough. The
             // supporters reject lower epochs, so the remaining replicas cannot commit a frame in a lower epoch either.
-            supporters.count() + majority_size(set) > set.len()
+            supporters.count() - possibly_corrupt_count + majority_size(set) > set.len()
         };
         has_intact_log(candidate) && rules::replica_sets_for_election(row).all(has_majority_support)
     }

@@ -76,6 +76,8 @@ pub enum FenceOutcome {
         /// If the replica's log is damaged, the first seq from which frames may be missing. Such a replica cannot be
         /// elected, and elections assume that it may have stored the missing frames.
         damaged_from_seq: Option<Seq>,
+        /// Whether recovery discarded the replica's last writes. They were acknowledged only if its disk is corrupt.
+        is_unsure: bool,
     },
     /// The replica has already promised the requested epoch, or a higher one, in another election.
     Rejected { promised_epoch: LeaderEpoch },

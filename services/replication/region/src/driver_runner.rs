@@ -7,6 +7,7 @@ use meridian_driver::{DriverConfig, DriverInput, Effect, Heartbeat, PlacementDri
 use meridian_metadata::placement::{Command, Placement, PlacementChange, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
+use tokio::time::Instant;
 use v1::word::Word;
 
 use crate::convert::{elections_to_wire, to_replica_election};
@@ -17,11 +18,13 @@ use crate::region::Region;
 /// Maximum number of placement changes in one Raft command, which bounds the command's size.
 const MAX_CHANGES_PER_COMMAND: usize = 128;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const BLOCKED_ELECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the placement driver for as long as this node leads the placement group.
 pub(crate) struct PlacementDriverRunner {
     region: Region,
     driver: PlacementDriver,
+    blocked_elections_logged_at: Instant,
 }
 
 impl PlacementDriverRunner {
@@ -41,7 +44,11 @@ impl PlacementDriverRunner {
             past_shard_seqs_by_node: region.0.shard_catalog.past_incarnation_replicas(),
             ..DriverConfig::default()
         };
-        let mut runner = Self { region, driver: PlacementDriver::new(config, now) };
+        let mut runner = Self {
+            region,
+            driver: PlacementDriver::new(config, now),
+            blocked_elections_logged_at: Instant::now(),
+        };
         for (heartbeat, received_at) in heartbeats {
             runner.driver.record_heartbeat_before_start(heartbeat, received_at);
         }
@@ -53,6 +60,14 @@ impl PlacementDriverRunner {
         let placement = self.region.placement();
         let mut effects = Vec::new();
         self.driver.step(&placement, input, now, &mut effects);
+        if self.blocked_elections_logged_at.elapsed() >= BLOCKED_ELECTION_LOG_INTERVAL {
+            self.blocked_elections_logged_at = Instant::now();
+            for (node, shards) in self.driver.awaited_nodes(&placement) {
+                let shards = meridian_types::listed(shards.iter().map(ToString::to_string));
+                tracing::warn!(%shards, "shard elections are waiting for node {node}, because another replica may have lost \
+                 acknowledged writes; start node {node}");
+            }
+        }
         for effect in effects {
             if let Effect::Propose(changes) = &effect {
                 self.log_new_elections(&placement, changes, now);

@@ -25,6 +25,9 @@ pub(crate) async fn fence_local_replicas(
     epochs: Vec<(ShardId, LeaderEpoch)>,
 ) -> Vec<FenceResponse> {
     let Some(host) = region.0.shard_host.get() else { return Vec::new() };
+    if tokio::time::timeout(FENCE_TIMEOUT, region.0.rollback_check_passed.cancelled()).await.is_err() {
+        return Vec::new();
+    }
     let responses = epochs.into_iter().map(|(shard, epoch)| async move {
         let handle = host.get_or_open(shard).inspect_err(|error| log_open_error(shard, error)).ok()?;
         if handle.progress().awaits_latest_epoch {
@@ -33,8 +36,8 @@ pub(crate) async fn fence_local_replicas(
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
         let fence_outcome = match response {
-            ShardFenceResponse::Promised { log_end, doubt_start_seq, .. } => {
-                FenceOutcome::Promised { log_end, damaged_from_seq: doubt_start_seq }
+            ShardFenceResponse::Promised { log_end, doubt_start_seq, is_unsure, .. } => {
+                FenceOutcome::Promised { log_end, damaged_from_seq: doubt_start_seq, is_unsure }
             }
             ShardFenceResponse::Rejected { promised_epoch, .. } => FenceOutcome::Rejected { promised_epoch },
         };
@@ -48,6 +51,8 @@ pub(crate) async fn notify_leader_elected(region: &Region, shard: ShardId, elect
     let Some(host) = region.0.shard_host.get() else { return };
     match host.get_or_open(shard) {
         Ok(handle) if handle.progress().awaits_latest_epoch && election.leader != region.0.identity.node => {
+            // The replica may have learnt the epoch just now. Otherwise it does not follow yet.
+            handle.notify_elected(election).await;
             tokio::spawn(send_epoch_to_damaged_replica(region.clone(), handle));
         }
         Ok(handle) => drop(handle.notify_elected(election).await),
@@ -78,6 +83,9 @@ async fn fetch_latest_epoch(region: &Region, handle: &ShardHandle) {
         let placement = region.0.placement.state();
         let Some(row) = placement.shard(handle.id) else { return };
         handle.notify_latest_epoch(row.latest_epoch, row.last_elected_leader.is_none()).await;
+        // Read the row again, because the replica has ignored any election result until now.
+        let placement = region.0.placement.state();
+        let Some(row) = placement.shard(handle.id) else { return };
         if let Some(elected) = row.leader() {
             handle
                 .notify_elected(to_replica_election(elected, row.replica_set_version, row.members.clone()))

@@ -452,9 +452,9 @@ impl Gateway {
                     batch = *returned_batch
                 }
                 Err(EnqueueError::NoLeader(batch)) => {
-                    return Err(
-                        self.rejection_error(PublishRejection::NotLeader, batch.publish_request.stream)
-                    );
+                    let error =
+                        self.rejection_error(PublishRejection::NotLeader, batch.publish_request.stream);
+                    return Err(crate::quorum::name_awaited_nodes(self, batch.shard, error));
                 }
             }
             tokio::time::sleep(ELECTION_POLL_INTERVAL).await;

@@ -16,6 +16,10 @@
 //! If the log is intact and only a promise may be lost, the replica is not in doubt. It neither leads, follows nor
 //! answers fence requests until placement reports the latest epoch. It then promises that epoch and writes the promise
 //! to the volume.
+//!
+//! A replica is *unsure* if recovery discarded the volume's last writes. Its log is then a valid earlier state, which
+//! lacks acknowledged frames only if the disk is corrupt. It recovers like a replica in doubt, but can also be elected.
+//! While it is unsure, its promises carry boot number zero, from which the next recovery learns that it still is.
 
 use meridian_types::{LeaderEpoch, Seq};
 
@@ -43,7 +47,31 @@ enum DoubtRecordStage {
     Clearing,
 }
 
+/// The state of a replica whose last writes were discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnsureState {
+    AwaitingLatestEpoch,
+    CatchingUp,
+}
+
 impl Replica {
+    /// Records that recovery discarded writes which this replica may have reported as synced.
+    pub fn mark_unsure(&mut self) {
+        self.unsure_state = Some(UnsureState::AwaitingLatestEpoch);
+    }
+
+    /// Returns whether the replica has neither led nor caught up since [`Replica::mark_unsure`].
+    pub fn is_unsure(&self) -> bool {
+        self.unsure_state.is_some()
+    }
+
+    /// Called once the synced log has every committed frame that the replica may have lost.
+    pub(super) fn clear_unsure_state(&mut self, out: &mut Vec<ReplicaEffect>) {
+        if self.unsure_state.take().is_some() {
+            self.write_epoch_promise(out);
+        }
+    }
+
     /// Marks the frames from `first_seq` onwards as possibly missing or stale.
     pub fn mark_in_doubt_from(&mut self, first_seq: Seq) {
         let log_doubt = self.in_doubt_state.get_or_insert(InDoubtState {
@@ -80,7 +108,9 @@ impl Replica {
     }
 
     pub(super) fn may_follow_leader(&self) -> bool {
-        !self.epoch_promise_maybe_lost && self.in_doubt_state.is_none_or(|doubt| doubt.knows_latest_epoch)
+        !self.epoch_promise_maybe_lost
+            && self.unsure_state != Some(UnsureState::AwaitingLatestEpoch)
+            && self.in_doubt_state.is_none_or(|doubt| doubt.knows_latest_epoch)
     }
 
     /// Persists a promise to ignore leaders from before `epoch`, the epoch of the shard's latest election. This promise
@@ -91,7 +121,11 @@ impl Replica {
         never_led: bool,
         out: &mut Vec<ReplicaEffect>,
     ) {
-        let promise_was_maybe_lost = std::mem::take(&mut self.epoch_promise_maybe_lost);
+        let mut promise_was_maybe_lost = std::mem::take(&mut self.epoch_promise_maybe_lost);
+        if self.is_unsure() {
+            self.unsure_state = Some(UnsureState::CatchingUp);
+            promise_was_maybe_lost |= epoch > self.promised_epoch;
+        }
         let Some(doubt) = &mut self.in_doubt_state else {
             if promise_was_maybe_lost {
                 self.renew_epoch_promise(epoch, out);
@@ -145,6 +179,9 @@ impl Replica {
     pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<ReplicaEffect>) {
         let is_follower = matches!(self.role, ReplicaRole::Follower(_));
         let is_caught_up = is_follower && self.has_caught_up();
+        if is_caught_up {
+            self.clear_unsure_state(out);
+        }
         if let Some(doubt) =
             self.in_doubt_state.as_mut().filter(|doubt| doubt.record_stage == DoubtRecordStage::Written)
             && is_caught_up

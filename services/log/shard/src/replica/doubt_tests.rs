@@ -234,6 +234,7 @@ impl SimCluster {
                 epoch,
                 log_end: end,
                 doubt_start_seq,
+                ..
             }) => {
                 if epoch == self.latest_epoch {
                     let reply =

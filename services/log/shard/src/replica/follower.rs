@@ -90,7 +90,8 @@ impl Replica {
 
     fn send_log_match_probe(&mut self, probed_point: LogPoint, out: &mut Vec<ReplicaEffect>) {
         self.log_match_probe_attempts = self.log_match_probe_attempts.wrapping_add(1);
-        let (probe_attempt, in_doubt) = (self.log_match_probe_attempts, self.in_doubt_state.is_some());
+        let (probe_attempt, in_doubt) =
+            (self.log_match_probe_attempts, self.in_doubt_state.is_some() || self.is_unsure());
         if let ReplicaRole::Follower(follower) = &mut self.role {
             follower.match_state = LogMatchState::Probing { probe_attempt, probed_point };
             // Frames received from this leader are known to match its log, even if the leader has since deleted them.

@@ -561,6 +561,30 @@ fn damage_third_node(nodes: &mut [TestNode; 3], surviving_frames: usize) {
 }
 
 #[test]
+fn unsure_replica_is_sure_once_it_catches_up_or_leads() {
+    let mut nodes = cluster_with_commits(3);
+    nodes[2] = TestNode::new(3, ShardKind::Origin);
+    nodes[2].replica.mark_unsure();
+    nodes[2].elect(1, 1);
+    assert_eq!(nodes[2].replica.followed_leader(), None, "it may have promised more");
+    nodes[2].step(ReplicaInput::LatestEpoch { epoch: LeaderEpoch(1), never_had_leader: false });
+    nodes[2].elect(1, 1);
+    assert!(nodes[2].replica.is_unsure());
+    deliver_all(&mut nodes, &[1, 2, 3]);
+    assert!(!nodes[2].replica.is_unsure());
+    assert_eq!(nodes[2].volume, nodes[0].volume);
+
+    nodes[2].replica.mark_unsure();
+    let mut out = Vec::new();
+    nodes[2].replica.step(ReplicaInput::Fence { epoch: LeaderEpoch(2) }, NOW, &mut out);
+    nodes[2].replica.step(ReplicaInput::PromiseSynced { epoch: LeaderEpoch(2) }, NOW, &mut out);
+    assert!(matches!(out[0], ReplicaEffect::WriteEpochPromise(EpochPromise { boot_count: Boot(0), .. })));
+    assert!(matches!(out[1], ReplicaEffect::RespondToFence(FenceResponse::Promised { is_unsure: true, .. })));
+    nodes[2].elect(2, 3);
+    assert!(nodes[2].replica.leader_epoch().is_some() && !nodes[2].replica.is_unsure());
+}
+
+#[test]
 fn damaged_replica_needs_latest_epoch_to_follow() {
     let mut nodes = cluster_with_commits(3);
     // Node 3 promises epoch 2, but never learns the result of that epoch's election.

@@ -31,7 +31,7 @@ use crate::{
     FenceResponse, LogPositions, PublishRejection, ReplicaEffect, ReplicaInput, ReplicationError,
     ShardElectionResult, invariants,
 };
-use doubt::InDoubtState;
+use doubt::{InDoubtState, UnsureState};
 use follower::Follower;
 use leader::Leader;
 use log::{LogMetadata, TimestampedLogPoint};
@@ -95,6 +95,7 @@ pub struct Replica {
     max_cached_producers: usize,
     /// Set while damage may have destroyed the end of the log.
     in_doubt_state: Option<InDoubtState>,
+    unsure_state: Option<UnsureState>,
     /// Whether corruption may have destroyed the record of this replica's promise to ignore earlier epochs. `doubt.rs`
     /// explains how the replica recovers.
     epoch_promise_maybe_lost: bool,
@@ -147,6 +148,7 @@ impl Replica {
             },
             max_cached_producers,
             in_doubt_state: None,
+            unsure_state: None,
             epoch_promise_maybe_lost: false,
             deferred_fence_epoch: None,
             is_faulted: false,
@@ -384,7 +386,7 @@ impl Replica {
         out.push(ReplicaEffect::WriteEpochPromise(EpochPromise {
             shard: self.shard,
             epoch: self.promised_epoch,
-            boot_count: self.boot_number,
+            boot_count: if self.is_unsure() { Boot(0) } else { self.boot_number },
         }));
     }
 
@@ -427,6 +429,7 @@ impl Replica {
         out.push(ReplicaEffect::RespondToFence(FenceResponse::Promised {
             epoch,
             log_end: intact_log_end.to_log_end(),
+            is_unsure: self.is_unsure(),
             doubt_start_seq,
         }));
     }
@@ -446,6 +449,7 @@ impl Replica {
             {
                 (self.last_led_epoch, self.last_active_epoch) = (epoch, epoch);
                 self.discard_frames_in_doubt(out);
+                self.clear_unsure_state(out);
                 self.become_leader(election, now, out);
             }
         } else if epoch > self.promised_epoch {

@@ -36,6 +36,47 @@ fn elects_first_leader() {
 }
 
 #[test]
+fn unsure_replicas_count_only_if_corruption_of_a_minority_loses_nothing() {
+    use crate::election::{ElectionRound, EpochPromise, LeaderEligibility};
+
+    let mut harness = harness_in_election();
+    for node in 1..=3 {
+        harness.promise_with_intact_log(node, log_end(0, 0));
+    }
+    // Each response has a replica's last seq, and whether the replica is unsure.
+    let winner = |replica_count: u32, responses: &[(u64, bool)]| {
+        let mut row = harness.shard_row().clone();
+        row.members = (1..=replica_count).map(NodeId).collect();
+        let mut election = ElectionRound::new(LeaderEpoch(2));
+        for (&(seq, is_unsure), node) in responses.iter().zip(1..) {
+            let promise = EpochPromise {
+                boot_number: Boot(1),
+                log_end: log_end(1, seq),
+                damaged_from_seq: None,
+                is_unsure,
+            };
+            election.record_promise(NodeId(node), promise);
+        }
+        let eligibility = |node: NodeId| LeaderEligibility {
+            is_live: node.0 as usize <= responses.len(),
+            is_preferred: true,
+            is_last_resort: false,
+        };
+        let winner =
+            election.choose_winner(shard(0), &row, eligibility, &DriverConfig::default(), Timestamp(0));
+        winner.map(|(node, _)| node.0).ok_or_else(|| election.awaited_nodes(&row))
+    };
+    assert_eq!(winner(3, &[(5, false), (4, false)]), Ok(1));
+    assert_eq!(winner(3, &[(5, true), (4, false)]), Err(vec![NodeId(3)]));
+    assert_eq!(winner(3, &[(5, true), (4, false), (6, false)]), Ok(3));
+    assert_eq!(winner(3, &[(5, true), (7, true), (6, true)]), Ok(2));
+    assert_eq!(winner(1, &[(5, true)]), Ok(1));
+    assert_eq!(winner(2, &[(5, true)]), Err(vec![NodeId(2)]));
+    assert_eq!(winner(5, &[(5, true), (4, false), (4, false), (4, false)]), Ok(1));
+    assert_eq!(winner(5, &[(5, true), (4, true), (4, false), (4, false)]), Err(vec![NodeId(5)]));
+}
+
+#[test]
 fn compares_logs_by_epoch_then_length() {
     let mut harness = harness_in_election();
     harness.promise_with_intact_log(1, log_end(1, 90));
@@ -239,7 +280,8 @@ fn starts_epoch_above_higher_promise() {
 #[test]
 fn ignores_response_for_older_epoch() {
     let mut harness = harness_in_election();
-    let promised_outcome = FenceOutcome::Promised { log_end: log_end(0, 0), damaged_from_seq: None };
+    let promised_outcome =
+        FenceOutcome::Promised { log_end: log_end(0, 0), damaged_from_seq: None, is_unsure: false };
     let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised_outcome }];
     harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
     harness.step(DriverInput::PlacementChanged);

@@ -132,7 +132,11 @@ impl SimCluster {
                             log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
                         let damaged_from_seq =
                             replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
-                        FenceOutcome::Promised { log_end: replica_log_end, damaged_from_seq }
+                        FenceOutcome::Promised {
+                            log_end: replica_log_end,
+                            damaged_from_seq,
+                            is_unsure: false,
+                        }
                     };
                     responses.push(FenceResponse { shard, epoch, outcome });
                 }

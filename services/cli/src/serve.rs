@@ -37,13 +37,13 @@ pub fn run(args: &Args) -> CommandOutcome {
     // SIGTERM and Ctrl-C start a graceful shutdown.
     runtime.block_on(async { TerminationSignals::cancel_on_signal(shutdown_token.clone()) })?;
     let result = runtime.block_on(serve(config, shutdown_token));
-    if matches!(result, Err(ServeError::RegionRestored { .. })) {
+    if matches!(result, Err(ServeError::RegionRestored { .. } | ServeError::DiskRolledBack)) {
         // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
         return Err(CommandFailure {
             exit_code: CommandExitCode::Rejected,
             message: format!(
-                "cannot restart after the region was restored: {error}; start the node manually"
+                "cannot restart after the region or the disk was restored: {error}; start the node manually"
             ),
         });
     }

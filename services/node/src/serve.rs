@@ -21,6 +21,7 @@ mod runtime;
 mod schema_registry;
 mod storage;
 mod usage_reports;
+mod volume_mark;
 mod waiting;
 mod witness;
 
@@ -286,6 +287,14 @@ async fn open_storage_and_serve(
 ) -> Result<(), ServeError> {
     gaps::load_gaps_and_persist_changes(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
+    let rollback =
+        Box::pin(volume_mark::wait_for_disk_rollback(node, &*data_dir.volume_disk, &storage.mark_file));
+    let fatal_error = Box::pin(async {
+        tokio::select! {
+            cause = fatal_error => cause,
+            cause = rollback => cause,
+        }
+    });
     let serve_result =
         serve_shards(node, &storage.shard_host, agent, late_services, listeners, fatal_error, stop_token)
             .await;

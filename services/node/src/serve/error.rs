@@ -63,6 +63,8 @@ pub enum ServeError {
         /// The region's new origin.
         new_origin: Origin,
     },
+    #[error("this node's disk was rolled back to a snapshot; restart the node to recover its replicas")]
+    DiskRolledBack,
     /// A listener stopped unexpectedly.
     #[error("a listener failed: {0}")]
     ListenerFailed(String),

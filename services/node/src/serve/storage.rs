@@ -20,6 +20,7 @@ use meridian_shard::{
     ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
+use meridian_storage::volume::VolumeMarkFile;
 use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig,
     WriterHandle,
@@ -30,6 +31,7 @@ use tokio::task::JoinSet;
 
 use super::Node;
 use super::error::ServeError;
+use super::volume_mark::{run_mark_writer, store_mark};
 use crate::config::{DiskFullAction, NodeConfig};
 use crate::data_dir::DataDir;
 use crate::fatal::log_and_abort;
@@ -82,6 +84,7 @@ impl ShardPlacementView for CatalogBackedPlacement {
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
     pub shard_host: Arc<ShardHost>,
+    pub mark_file: Arc<VolumeMarkFile>,
     writer: WriterHandle,
     writer_thread: std::thread::JoinHandle<()>,
     tasks: JoinSet<()>,
@@ -120,6 +123,7 @@ impl Storage {
             disk_syncs.record(round.sync_time);
         });
         log_recovery(&recovered);
+        let mark_file = volume.mark_file();
         let reader: VolumeReader = volume.reader();
         let (writer, writer_thread) = VolumeWriter::spawn(
             volume,
@@ -167,6 +171,7 @@ impl Storage {
             .retention_holds()
             .set_policy(fully_mirrored_seq_of.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
+        tasks.spawn(run_mark_writer(mark_file.clone()));
         tasks.spawn(enable_overlapping_write_rounds(node.catalog.clone(), writer.clone()));
         tasks.spawn({
             let shard_host = shard_host.clone();
@@ -234,7 +239,7 @@ impl Storage {
                 }
             }
         });
-        Ok(Self { shard_host, writer, writer_thread, tasks })
+        Ok(Self { shard_host, mark_file, writer, writer_thread, tasks })
     }
 
     /// Stops the shards and waits until all their writes are on disk.
@@ -245,6 +250,9 @@ impl Storage {
         let join_result = tokio::task::spawn_blocking(move || self.writer_thread.join()).await;
         if !matches!(join_result, Ok(Ok(()))) {
             tracing::warn!("the volume writer did not shut down cleanly");
+        }
+        if let Err(error) = store_mark(&self.mark_file).await {
+            tracing::warn!(%error, "cannot write volume.mark");
         }
     }
 }
@@ -283,6 +291,14 @@ fn log_recovery(recovered: &RecoveredVolume) {
         replayed_frame_count,
         "recovered"
     );
+    if recovered.has_discarded_tail {
+        tracing::warn!(
+            file = recovered.torn_tail.map(|tail| tail.file_number),
+            byte = recovered.torn_tail.map(|tail| tail.byte_offset),
+            "discarded the volume's last write, which is incomplete or damaged; it may have been \
+             acknowledged, so this node's replicas are compared with the others"
+        );
+    }
     for damage in &recovered.damage {
         tracing::error!(%damage, "found damage in the volume; the affected data is quarantined");
     }

@@ -6,6 +6,7 @@
 
 mod agent;
 mod auto_restore;
+mod boot_record;
 mod bootstrap;
 mod catalog_members;
 mod catalog_shards;
@@ -42,6 +43,7 @@ mod tests_support;
 
 pub use agent::RegionAgent;
 pub use auto_restore::{find_live_suspect_and_witness, run_auto_restore, survey_surviving_data};
+pub use boot_record::{check_for_disk_rollback, record_boot};
 pub use bootstrap::{
     BootstrapError, BootstrapPlan, Founder, build_peer_validator, join_cluster, join_region,
     report_feature_level, wait_until_removed_or_superseded,

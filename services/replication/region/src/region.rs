@@ -81,6 +81,8 @@ pub(crate) struct RegionInner {
     /// Shards with a damaged local replica for which a task is already reading the latest epoch from the placement
     /// group.
     pub shards_fetching_epoch: Mutex<BTreeSet<ShardId>>,
+    /// Cancelled once placement has confirmed that this node's disk was not rolled back.
+    pub rollback_check_passed: CancellationToken,
 }
 
 /// Counts the open inbound streams of each peer.
@@ -153,6 +155,7 @@ impl Region {
             inbound_grpc_stream_counts: OpenGrpcStreamCounts::default(),
             members_at_startup: Mutex::default(),
             shards_fetching_epoch: Mutex::default(),
+            rollback_check_passed: CancellationToken::new(),
         }));
         let weak_inner = Arc::downgrade(&region.0);
         let on_event = Arc::new(move |node, event| {

@@ -30,6 +30,11 @@ impl Placement {
             PlacementChange::JoinNode(join) => self.join(join),
             PlacementChange::DrainNode { node } => self.drain(node),
             PlacementChange::UndrainNode { node } => self.undrain(node),
+            PlacementChange::RecordBoot { node, boot_number } => {
+                let row = self.require_node(node)?;
+                row.last_boot = row.last_boot.max(boot_number);
+                Ok(())
+            }
             PlacementChange::RemoveNode { node } => self.remove_node(node),
             PlacementChange::SetReplicationFactor { replicas } => self.set_replication_factor(replicas),
             PlacementChange::CreateShard { shard, members } => self.create_shard(shard, members),

@@ -22,6 +22,8 @@ pub enum PlacementChange {
     DrainNode { node: NodeId },
     /// Lets a node take replicas again.
     UndrainNode { node: NodeId },
+    /// Records that a node has started. Requires feature level 14.
+    RecordBoot { node: NodeId, boot_number: Boot },
     /// Removes a drained node. Its id and disk are rejected permanently.
     RemoveNode { node: NodeId },
     /// Sets the replication factor. Replica sets adjust one node at a time.

@@ -46,6 +46,9 @@ impl From<&PlacementChange> for v1::PlacementChange {
             PlacementChange::JoinNode(join) => Wire::Join(join.into()),
             PlacementChange::DrainNode { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
             PlacementChange::UndrainNode { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
+            PlacementChange::RecordBoot { node, boot_number } => {
+                Wire::RecordBoot(v1::PlacementBoot { node: node.0, boot: boot_number.0 })
+            }
             PlacementChange::RemoveNode { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
             PlacementChange::SetReplicationFactor { replicas } => {
                 Wire::SetReplication(v1::PlacementSetReplication { replicas: u32::from(*replicas) })
@@ -105,6 +108,9 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
             Wire::Join(join) => Self::JoinNode(join.try_into()?),
             Wire::Drain(drain) => Self::DrainNode { node: NodeId(drain.node) },
             Wire::Undrain(undrain) => Self::UndrainNode { node: NodeId(undrain.node) },
+            Wire::RecordBoot(record) => {
+                Self::RecordBoot { node: NodeId(record.node), boot_number: Boot(record.boot) }
+            }
             Wire::Remove(remove) => Self::RemoveNode { node: NodeId(remove.node) },
             Wire::SetReplication(set) => {
                 Self::SetReplicationFactor { replicas: narrow_int_field("replicas", set.replicas)? }

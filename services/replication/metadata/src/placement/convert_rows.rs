@@ -19,6 +19,7 @@ pub(super) fn node_to_wire(id: NodeId, row: &NodeRow) -> v1::PlacementNode {
         peer_address: row.peer_address.clone(),
         client_address: row.client_address.clone(),
         state: state.into(),
+        boot: row.last_boot.0,
     }
 }
 
@@ -37,6 +38,7 @@ pub(super) fn node_from_wire(wire: v1::PlacementNode) -> Result<(NodeId, NodeRow
         disk: DiskUuid(parse_uuid("disk uuid", &wire.disk_uuid)?),
         peer_address: wire.peer_address,
         client_address: wire.client_address,
+        last_boot: Boot(wire.boot),
         state,
     };
     Ok((NodeId(wire.id), row))

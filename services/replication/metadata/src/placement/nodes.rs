@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_types::{NodeId, counted, there_are};
+use meridian_types::{Boot, NodeId, counted, there_are};
 
 use super::apply::node_not_found_error;
 use super::command::{BootstrapPlacement, JoinRequest};
@@ -92,7 +92,8 @@ impl Placement {
             Some(existing) => existing.state,
             None => NodeState::Active,
         };
-        self.nodes.insert(join.node, node_row_from_join_request(join, node_state));
+        let last_boot = self.nodes.get(&join.node).map_or(Boot(0), |existing| existing.last_boot);
+        self.nodes.insert(join.node, NodeRow { last_boot, ..node_row_from_join_request(join, node_state) });
         Ok(())
     }
 
@@ -200,7 +201,7 @@ impl Placement {
 
 fn node_row_from_join_request(join: JoinRequest, state: NodeState) -> NodeRow {
     let JoinRequest { node: _, disk, peer_address, client_address } = join;
-    NodeRow { disk, peer_address, client_address, state }
+    NodeRow { disk, peer_address, client_address, state, last_boot: Boot(0) }
 }
 
 fn check_join_request(join: &JoinRequest) -> Result<(), PlacementError> {

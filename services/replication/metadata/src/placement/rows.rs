@@ -32,6 +32,8 @@ pub struct NodeRow {
     /// The address that clients connect to.
     pub client_address: String,
     pub state: NodeState,
+    /// The highest boot number that the node has reported. A disk that knows only a lower one was rolled back.
+    pub last_boot: Boot,
 }
 
 /// A shard's elected leader. It includes the node's boot number, so that a restarted process leads nothing until it is

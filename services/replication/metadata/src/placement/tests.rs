@@ -111,6 +111,18 @@ fn shard_row(state: &Placement) -> ShardRow {
 }
 
 #[test]
+fn recorded_boot_never_decreases() {
+    let mut state = Placement::default();
+    let record = |boot| PlacementChange::RecordBoot { node: NodeId(1), boot_number: Boot(boot) };
+    for change in
+        [bootstrap_change(&[1], 1), record(5), record(4), PlacementChange::JoinNode(join_request(1))]
+    {
+        state.apply_change(change).unwrap();
+    }
+    assert_eq!(state.node(NodeId(1)).unwrap().last_boot, Boot(5));
+}
+
+#[test]
 fn bootstrap_must_be_first_and_only_once() {
     let mut state = Placement::default();
     assert_eq!(
@@ -376,6 +388,7 @@ fn any_change() -> impl Strategy<Value = PlacementChange> {
     prop_oneof![
         2 => (0u32..7, 0u32..7).prop_map(|(id, d)| PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(d), ..join_request(id) })),
         1 => any_node().prop_map(|node| PlacementChange::DrainNode { node }),
+        1 => any_node().prop_map(|node| PlacementChange::RecordBoot { node, boot_number: Boot(3) }),
         1 => any_node().prop_map(|node| PlacementChange::UndrainNode { node }),
         1 => any_node().prop_map(|node| PlacementChange::RemoveNode { node }),
         2 => (any_shard(), any_replica_set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),

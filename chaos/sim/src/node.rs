@@ -13,6 +13,7 @@ use meridian_shard::{
     frame_index_update,
 };
 use meridian_storage::index::{FrameIndexUpdate, Index, IndexError, MemoryKeyValueStore};
+use meridian_storage::volume::UnsureShards;
 use meridian_storage::{
     Disk, DiskIdentity, DroppedFrameRun, Frame, FrameKind, FrameLocation, RecoveredShard, RecoveredVolume,
     ReplayPoint, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeError,
@@ -66,6 +67,8 @@ pub struct Node {
     pub is_disk_full: bool,
     /// Whether bits have been flipped on the disk.
     pub has_flipped_bits: bool,
+    /// Whether bits have flipped in what was then the last synced round.
+    pub has_damaged_last_round: bool,
     /// Number of the last synced write round (one write and fsync). Its intact header proves that all earlier rounds
     /// were synced.
     pub last_synced_round: u64,
@@ -99,6 +102,7 @@ pub struct Process {
     /// Whether damage made part of the volume unreadable. If so, a shard that appears empty after recovery may have
     /// lost frames.
     pub has_unreadable_volume_entries: bool,
+    unsure_shards: UnsureShards,
     /// Whether the process has begun a planned stop.
     pub is_stopping: bool,
 }
@@ -175,6 +179,7 @@ impl Node {
             frozen_until_us: 0,
             is_disk_full: false,
             has_flipped_bits: false,
+            has_damaged_last_round: false,
             last_synced_round: 0,
         }
     }
@@ -228,6 +233,7 @@ impl Node {
             received_heartbeats: BTreeMap::new(),
             last_sync_notification_us: 0,
             has_unreadable_volume_entries: recovered_volume.has_unidentified_damage,
+            unsure_shards: recovered_volume.unsure_shards(),
             is_stopping: false,
         };
         let mut shard_ids: Vec<ShardId> = recovered_volume
@@ -298,6 +304,9 @@ impl Process {
             );
             if let Some(from) = ShardOpenPlan::new(None, Seq::ZERO, has_hidden_data, false).doubt_start_seq {
                 replica.mark_in_doubt_from(from);
+            }
+            if self.unsure_shards.contains(id) {
+                replica.mark_unsure();
             }
             new_shard_host(id, local_origin, replica)
         })
@@ -394,6 +403,9 @@ impl Process {
             host.replica.mark_in_doubt_from(from);
         }
         host.discard_from_seq = open_plan.first_seq_to_discard;
+        if self.unsure_shards.contains(id) {
+            host.replica.mark_unsure();
+        }
         if open_plan.epoch_promise_maybe_lost {
             host.replica.set_epoch_promise_maybe_lost();
         }

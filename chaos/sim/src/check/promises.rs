@@ -13,7 +13,7 @@ pub fn check_fence_response(
     response: &FenceResponse,
     stored_log: Option<&StoredLog>,
 ) -> Result<(), String> {
-    let FenceResponse::Promised { epoch, log_end, doubt_start_seq } = response else { return Ok(()) };
+    let FenceResponse::Promised { epoch, log_end, doubt_start_seq, .. } = response else { return Ok(()) };
     let (promised_epoch, stored_end) =
         stored_log.map_or((LeaderEpoch(0), LogEnd::default()), |log| (log.promised_epoch, log.end()));
     if promised_epoch < *epoch {

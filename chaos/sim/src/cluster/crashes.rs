@@ -202,10 +202,17 @@ impl SimCluster {
                     .unwrap_or_default();
                 let is_promised_epoch_unknown =
                     shard_host.is_some_and(|shard_host| shard_host.replica.awaits_latest_epoch());
+                // A replica may lack a damaged last round only if it reports that it is unsure.
+                let may_lack_last_round = node.has_damaged_last_round
+                    && shard_host.is_some_and(|shard_host| shard_host.replica.is_unsure());
                 let state = doubt::RecoveredReplicaState {
                     frames: &log.frames,
                     promised_epoch,
-                    in_doubt_from_seq,
+                    in_doubt_from_seq: if may_lack_last_round {
+                        Some(applied_seq.next())
+                    } else {
+                        in_doubt_from_seq
+                    },
                     epoch_promise_maybe_lost: is_promised_epoch_unknown,
                     applied_seq,
                 };

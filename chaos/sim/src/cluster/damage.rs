@@ -52,7 +52,10 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     }
     let flip_count = cluster.rng.random_range(1..4);
     let Some(node) = cluster.nodes.get(&id) else { return false };
-    let rounds = damageable_write_rounds(node);
+    let last_written_round = node.process.as_ref().map(|process| process.volume.next_round_number() - 1);
+    let last_synced_round = last_written_round.unwrap_or(node.last_synced_round);
+    // Recovery can discard a damaged last round whole, which affects every shard.
+    let rounds = write_rounds_before(node, last_synced_round + u64::from(can_damage_all_shards));
     let Some(last_round_index) = rounds.len().checked_sub(1) else { return false };
     let mut flipped_count = 0;
     for _ in 0..flip_count {
@@ -73,7 +76,8 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
         } else {
             round.byte_offset + ROUND_HEADER_BYTES as u64 + cluster.rng.random_range(0..body_bytes)
         };
-        let Some(node) = cluster.nodes.get(&id) else { return false };
+        let Some(node) = cluster.nodes.get_mut(&id) else { return false };
+        node.has_damaged_last_round |= round.header.round_number == last_synced_round;
         flipped_count +=
             u64::from(node.disk.flip_bits(&volume_file_name(round.file_number), byte_offset, mask));
     }
@@ -123,8 +127,13 @@ pub(super) fn remove_repaired_from_damaged_nodes(cluster: &mut SimCluster) {
     let nodes = &cluster.nodes;
     cluster.last_id_at_damage_by_node.retain(|id, last_id_at_damage| {
         let process = nodes.get(id).and_then(|node| node.process.as_ref());
-        !process
-            .is_some_and(|process| process.generation > *last_id_at_damage && process.has_no_known_damage())
+        let may_lack_last_round = nodes.get(id).is_some_and(|node| node.has_damaged_last_round)
+            && process
+                .is_some_and(|process| process.shard_hosts.values().any(|host| host.replica.is_unsure()));
+        may_lack_last_round
+            || !process.is_some_and(|process| {
+                process.generation > *last_id_at_damage && process.has_no_known_damage()
+            })
     });
 }
 
@@ -313,12 +322,9 @@ fn fetch_verified_frames(source: &crate::node::Process, range: &DamagedRange) ->
     }
 }
 
-/// Returns the write rounds that may be damaged: all but the last synced round, where damage would be indistinguishable
-/// from a torn write.
-fn damageable_write_rounds(node: &Node) -> Vec<WriteRoundLocation> {
+/// Returns the write rounds with a number below `end_round`, in order.
+fn write_rounds_before(node: &Node, end_round: u64) -> Vec<WriteRoundLocation> {
     let Ok(DiskIdentity { crc_secret, .. }) = DiskIdentity::read(&node.disk) else { return Vec::new() };
-    let last_written_round = node.process.as_ref().map(|process| process.volume.next_round_number() - 1);
-    let last_synced_round = last_written_round.unwrap_or(node.last_synced_round);
     let mut rounds = Vec::new();
     for name in node.disk.list().unwrap_or_default() {
         let (Some(file), Some(bytes)) = (parse_volume_file_number(&name), node.disk.contents(&name)) else {
@@ -327,7 +333,7 @@ fn damageable_write_rounds(node: &Node) -> Vec<WriteRoundLocation> {
         for (block, i) in bytes.chunks_exact(BLOCK_BYTES).zip(0u64..) {
             let byte_offset = i * BLOCK_BYTES as u64;
             let header = RoundHeader::decode_any_generation(block, &crc_secret, byte_offset).ok();
-            if let Some(header) = header.filter(|header| header.round_number < last_synced_round) {
+            if let Some(header) = header.filter(|header| header.round_number < end_round) {
                 rounds.push(WriteRoundLocation { file_number: file, byte_offset, header });
             }
         }

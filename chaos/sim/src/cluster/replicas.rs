@@ -267,12 +267,12 @@ impl SimCluster {
         let mut responses = Vec::new();
         for (epoch, requester) in std::mem::take(&mut host.pending_fences) {
             let outcome = match response {
-                FenceResponse::Promised { log_end, doubt_start_seq: doubt_from, .. }
+                FenceResponse::Promised { log_end, doubt_start_seq: doubt_from, is_unsure, .. }
                     if epoch == requested_epoch =>
                 {
                     let log_end = if mutant::is(Mutant::ShortestWins) { LogEnd::default() } else { log_end };
                     let doubt_from = doubt_from.filter(|_| !mutant::is(Mutant::DoubtCounts));
-                    driver::FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from }
+                    driver::FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from, is_unsure }
                 }
                 _ if epoch == requested_epoch || epoch < promised_epoch => {
                     driver::FenceOutcome::Rejected { promised_epoch }

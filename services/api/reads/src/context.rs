@@ -144,6 +144,13 @@ impl NodeContext {
         } else {
             "this node is starting; try again, or use another node"
         };
+        let mut message = message.to_owned();
+        if self.is_read_only() {
+            let placement = self.region().placement();
+            for (node, _) in placement.nodes().filter(|(node, _)| !self.region().is_live(*node)) {
+                message += &format!(". It may be waiting for node {node}, which is unreachable");
+            }
+        }
         ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
     }
 

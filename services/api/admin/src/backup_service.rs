@@ -6,6 +6,7 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use crate::admin::Admin;
+use meridian_groups::backup_cut::take_backup_cut;
 use meridian_groups::errors::invalid_argument;
 use meridian_groups::export::export_group;
 use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
@@ -64,6 +65,14 @@ impl v1::backup_service_server::BackupService for BackupApi {
         request: Request<v1::GetGroupStateRequest>,
     ) -> Result<Response<v1::GetGroupStateResponse>, Status> {
         self.0.gateway().to_grpc_response(self.export_group_state(request.into_inner()).await)
+    }
+
+    async fn take_backup_cut(
+        &self,
+        request: Request<v1::TakeBackupCutRequest>,
+    ) -> Result<Response<v1::TakeBackupCutResponse>, Status> {
+        let tenant = request.into_inner().tenant;
+        self.0.gateway().to_grpc_response(Box::pin(take_backup_cut(self.0.groups(), &tenant)).await)
     }
 
     async fn restore_queue(

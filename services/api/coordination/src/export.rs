@@ -37,6 +37,10 @@ pub fn add_committed_positions(
         for position in stored_positions.lanes {
             if let Ok(origin) = meridian_wire::parse_origin(position.origin.as_ref()) {
                 cursor.set(origin, Partition(partition), Offset(position.next));
+                if !position.note.is_empty() {
+                    let lane = Lane { stream: id.stream, partition: Partition(partition), origin };
+                    state.notes.push(v1::LaneNote { lane: Some(lane.into()), note: position.note });
+                }
             }
         }
     }

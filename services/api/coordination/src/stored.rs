@@ -96,6 +96,11 @@ pub fn tenant_groups_key_prefix(tenant: TenantId) -> Vec<u8> {
     tenant_key_prefix(ROW_KIND_GROUP, tenant)
 }
 
+/// Returns the key prefix of the committed positions of a tenant's groups.
+pub fn tenant_positions_key_prefix(tenant: TenantId) -> Vec<u8> {
+    tenant_key_prefix(ROW_KIND_POSITIONS, tenant)
+}
+
 /// Returns the key prefix of a tenant's groups with this name, across all streams.
 pub fn group_name_key_prefix(tenant: TenantId, name: &str) -> Vec<u8> {
     [&tenant_groups_key_prefix(tenant)[..], name.as_bytes(), &[0]].concat()

@@ -7,6 +7,7 @@
 //! A row's key is the concatenation of the kind byte 5, the tenant id as a `u32` and the transactional id.
 
 pub mod adoption;
+mod holds;
 mod stamps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use v1::transaction_response::Refusal;
 use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
 
 use self::adoption::{CompletionStage, version_key};
+use self::holds::CommitHold;
 use self::stamps::{accept_stamp, current_token};
 use crate::commit_journal::{CommitJournal, JOURNAL_KEY_PREFIX, PendingCommit, Verdict, written_parts};
 use crate::group::CurrentTime;
@@ -94,6 +96,9 @@ pub struct TransactionTable {
     /// Set for the tenants that have, or once had, a failover domain.
     versions: BTreeMap<TenantId, v1::TransactionTableVersion>,
     stages: BTreeMap<TransactionKey, CompletionStage>,
+    holds: BTreeMap<TenantId, CommitHold>,
+    /// Each tenant's token since its last commit, and the table's revision when it was issued.
+    hold_tokens: BTreeMap<TenantId, (u64, u64)>,
     unwritten_rows: Vec<StateRow>,
     fenced_producers: Vec<FencedProducer>,
 }
@@ -270,6 +275,10 @@ impl TransactionTable {
                 }
                 Ok(())
             }
+            Some(Ask::Hold(hold)) => {
+                self.hold_commits(tenant, hold, now.instant).map(|token| response.hold_token = token)
+            }
+            Some(Ask::Release(hold)) => self.release_commits(tenant, hold, now.instant),
             None => Err(Refusal::WrongState),
         };
         response.set_refusal(result.err().unwrap_or_default());
@@ -670,6 +679,9 @@ impl TransactionTable {
     }
 
     fn insert(&mut self, key: TransactionKey, stored: StoredTransaction, now: CurrentTime) {
+        if stored.state() == State::Committing {
+            self.hold_tokens.remove(&key.0);
+        }
         let deadline = self
             .remove_from_indexes(&key)
             .unwrap_or(now.instant + Duration::from_millis(stored.timeout_ms.into()));

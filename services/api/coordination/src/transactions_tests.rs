@@ -483,3 +483,53 @@ fn closing_waits_for_committed_positions_and_outlives_the_coordinator() {
     assert_eq!(coordinator.transactions.version(TENANT).closing_revision, 7);
     assert!(coordinator.transactions.close(TENANT, 7));
 }
+
+/// Requests a hold for which the coordinator's unused token is `cut_id`.
+fn hold(coordinator: &mut TestCoordinator, cut_id: u64) -> Option<u64> {
+    let response =
+        coordinator.request_as("", None, Ask::Hold(v1::transaction_request::Hold { cut_id, token: cut_id }));
+    (response.refusal() == Refusal::Unspecified).then_some(response.hold_token)
+}
+
+fn release(coordinator: &mut TestCoordinator, cut_id: u64, token: u64) -> bool {
+    let release = Ask::Release(v1::transaction_request::Hold { cut_id, token });
+    coordinator.request_as("", None, release).refusal() == Refusal::Unspecified
+}
+
+#[test]
+fn hold_token_proves_that_no_commit_was_in_progress() {
+    let coordinator = &mut TestCoordinator::new();
+    let producer = coordinator.init_producer(None).unwrap();
+    assert_eq!(hold(coordinator, 1), Some(1));
+    coordinator.request(producer, add_lane_request(0));
+    coordinator.advance(10_000);
+    assert!(release(coordinator, 1, 1), "neither an open transaction nor the expiry matters");
+    coordinator.request(producer, Ask::Commit(true));
+    assert_eq!(hold(coordinator, 2), None);
+    coordinator.complete_decided_transaction();
+    assert_eq!(hold(coordinator, 2), Some(2));
+    assert!(!release(coordinator, 1, 1));
+    coordinator.fail_over();
+    assert!(!release(coordinator, 2, 2));
+    assert_eq!(hold(coordinator, 3), Some(3));
+    coordinator.adopt(Vec::new(), 9);
+    assert!(!release(coordinator, 3, 3));
+}
+
+#[test]
+fn holds_cannot_starve_commits() {
+    let (coordinator, mut held_seconds) = (&mut TestCoordinator::new(), 0);
+    for cut_id in 0..20 {
+        hold(coordinator, cut_id);
+        held_seconds += u32::from(coordinator.transactions.are_commits_held(TENANT, coordinator.now.instant));
+        coordinator.advance(1000);
+    }
+    assert_eq!(held_seconds, 10);
+    hold(coordinator, 20);
+    release(coordinator, 20, 0);
+    hold(coordinator, 20);
+    assert!(
+        !coordinator.transactions.are_commits_held(TENANT, coordinator.now.instant),
+        "a delayed duplicate"
+    );
+}

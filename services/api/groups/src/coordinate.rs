@@ -9,7 +9,7 @@ mod failover;
 pub(crate) mod handover;
 mod heartbeat;
 mod inherit;
-mod journalled_commits;
+pub(crate) mod journalled_commits;
 mod queue;
 mod reset_and_delete;
 mod takeover;

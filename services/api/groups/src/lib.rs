@@ -4,6 +4,7 @@
 //! Any node accepts a request and routes it to the group's coordinator, which is the leader of the shard that stores
 //! the group. A response never exposes state that is not committed to the log.
 
+pub mod backup_cut;
 pub mod compaction;
 mod coordinate;
 mod domain;

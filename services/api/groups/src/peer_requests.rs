@@ -4,6 +4,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_types::{StreamId, StreamName, TenantId};
 use meridian_wire::v1::ask_group_request::Ask;
 use meridian_wire::v1::ask_group_response::Answer;
+use meridian_wire::v1::transaction_request::Ask as Operation;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::manager::GroupManager;
@@ -33,7 +34,7 @@ pub async fn handle_peer_group_request(
             Ask::Get(_)
             | Ask::HandOver(_)
             | Ask::Transaction(v1::TransactionRequest {
-                ask: Some(v1::transaction_request::Ask::AbortForFailover(_)),
+                ask: Some(Operation::AbortForFailover(_) | Operation::Hold(_) | Operation::Release(_)),
                 ..
             }),
         ) => manager.send_to_coordinator(&id, request).await,

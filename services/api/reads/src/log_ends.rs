@@ -21,6 +21,8 @@ use crate::state_rows::StateRowQuery;
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Small enough that a full page of a work queue's rows fits into one message.
 const ROWS_PER_PAGE: usize = 100;
+/// A response takes 16 bytes for each partition and origin.
+const MAX_PARTITIONS_PER_QUERY: u32 = 4096;
 
 #[derive(Clone, Debug, Default)]
 pub struct RegionLogEnds {
@@ -197,6 +199,21 @@ pub async fn local_stored_ends(
     // A replica that was removed during the scan would look empty.
     check_served()?;
     Ok(cursors)
+}
+
+/// Groups streams, each given with its partition count, so that one query can read a group.
+pub fn split_into_pages(streams: impl Iterator<Item = (StreamId, u32)>) -> Vec<Vec<StreamId>> {
+    let (mut pages, mut page, mut partitions_in_page) = (Vec::new(), Vec::new(), 0);
+    for (stream, partitions) in streams {
+        if partitions_in_page + partitions > MAX_PARTITIONS_PER_QUERY {
+            pages.push(std::mem::take(&mut page));
+            partitions_in_page = 0;
+        }
+        page.push(stream);
+        partitions_in_page += partitions;
+    }
+    pages.push(page);
+    pages
 }
 
 /// Calls [`local_stored_ends`] on exactly this node of the region.

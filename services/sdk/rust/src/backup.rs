@@ -10,9 +10,12 @@ use crate::{Admin, SdkError};
 
 /// Maximum size of one response page of a consumer group's state.
 const MAX_GROUP_STATE_PAGE_BYTES: usize = 64 << 20;
+/// Maximum size of a tenant's cut, which takes about 25 bytes for each lane of each group.
+const MAX_CUT_BYTES: usize = 1 << 30;
 
 impl Admin {
     service!(call_backup_service, BackupServiceClient, MAX_GROUP_STATE_PAGE_BYTES);
+    service!(call_backup_cut, BackupServiceClient, MAX_CUT_BYTES);
     service!(call_group_listing, GroupServiceClient, MAX_MESSAGE_BYTES);
 
     /// Lists the tenant's groups in another region, using this region's mirrors. Nodes before release 0.3.0 list the
@@ -52,12 +55,23 @@ impl Admin {
             merged_state.handled.extend(page_state.handled);
             merged_state.committed_partitions.extend(page_state.committed_partitions);
             merged_state.lost.extend(page_state.lost);
+            merged_state.notes.extend(page_state.notes);
             merged_state.jobs.extend(page_state.jobs);
             request.page = response.next_page;
             if request.page.is_none() {
                 return Ok(merged_state);
             }
         }
+    }
+
+    /// Returns the ends of the tenant's streams and the positions of its consumer groups, between two commits of its
+    /// Kafka transactions. Requires release 0.4.0.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn take_backup_cut(&self) -> Result<v1::TakeBackupCutResponse, SdkError> {
+        let request = v1::TakeBackupCutRequest { tenant: self.client().tenant().await?.into() };
+        call!(self.call_backup_cut, take_backup_cut, request)
     }
 
     /// Restores a work queue's progress: marks events as completed and adds jobs. Returns the number of completed

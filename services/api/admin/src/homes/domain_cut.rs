@@ -9,7 +9,7 @@ use meridian_groups::transactions::cut::{end_outdated_transactions, find_cut_lan
 use meridian_metadata::catalog::{
     Catalog, FailoverDomain, StreamRow, log_ends_to_wire, majority_of_domain, regions_of_domain,
 };
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, stored_ends_on};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, split_into_pages, stored_ends_on};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, NodeId, Origin, RegionId, Seq, ShardId, StreamId};
@@ -21,8 +21,6 @@ use super::voters::find_cut_and_next_voters;
 use crate::admin::Admin;
 
 const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A response takes 16 bytes for each partition and origin.
-const MAX_PARTITIONS_PER_QUERY: u32 = 4096;
 const MAX_CONCURRENT_QUERIES: usize = 8;
 const MAX_CONCURRENT_FREEZES: usize = 64;
 
@@ -236,21 +234,6 @@ fn cut_to_wire(ends: &Cursor) -> v1::CatalogEndMove {
 fn add_idle_streams(cuts: &mut Vec<v1::CatalogEndMove>, streams: impl Iterator<Item = StreamId>) {
     let grown: BTreeSet<u64> = cuts.iter().map(|cut| cut.stream_id).collect();
     cuts.extend(streams.filter(|id| !grown.contains(&id.0)).map(|id| cut_to_wire(&Cursor::start(id))));
-}
-
-/// Groups streams, each given with its partition count, so that one query can read a group.
-fn split_into_pages(streams: impl Iterator<Item = (StreamId, u32)>) -> Vec<Vec<StreamId>> {
-    let (mut pages, mut page, mut partitions_in_page) = (Vec::new(), Vec::new(), 0);
-    for (stream, partitions) in streams {
-        if partitions_in_page + partitions > MAX_PARTITIONS_PER_QUERY {
-            pages.push(std::mem::take(&mut page));
-            partitions_in_page = 0;
-        }
-        page.push(stream);
-        partitions_in_page += partitions;
-    }
-    pages.push(page);
-    pages
 }
 
 /// Adds the lanes of a stream's current and earlier homes that continue past its segments, or all of an ordered stream.

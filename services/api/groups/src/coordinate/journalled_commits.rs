@@ -5,15 +5,18 @@ use std::collections::BTreeSet;
 use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix};
 use meridian_coordination::domain_terms::group_term_after_forced_move;
 use meridian_coordination::group::Group;
+use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::log_ends::{replicas_at, scan_rows_on};
+use meridian_storage::StateRow;
 use meridian_types::home::SegmentKind;
 use meridian_types::{Origin, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, parse_origin, v1};
 
 use super::GroupRequestContext;
 use super::commit::MAX_OFFSET_METADATA_BYTES_PER_GROUP;
+use crate::manager::GroupManager;
 use crate::runtime::coordinator::GroupState;
 use crate::transactions::journal::is_excluded;
 
@@ -84,9 +87,14 @@ pub(super) async fn undo_excluded_commits(call: &GroupRequestContext<'_>) -> Res
     };
     loop {
         let Some(&(_, id)) = find(&*call.state()?).first() else { return Ok(()) };
-        let kept =
-            Box::pin(kept_commits(call, &catalog, parse_origin(id.origin.as_ref())?, [id.stream_id].into()))
-                .await?;
+        let kept = Box::pin(kept_commits(
+            call.manager,
+            &call.id,
+            &catalog,
+            parse_origin(id.origin.as_ref())?,
+            [id.stream_id].into(),
+        ))
+        .await?;
         let mut state = call.state()?;
         let same_cut = find(&state)
             .into_iter()
@@ -107,16 +115,49 @@ pub(super) async fn align_with_cuts(
     group: &mut Group,
     origin: Origin,
 ) -> Result<bool, ApiError> {
-    let catalog = call.manager.catalog().state();
+    align_group(call.manager, &call.id, group, origin).await
+}
+
+/// Returns a group's position `rows` in the log of `origin`, as its next coordinator will correct them.
+pub(crate) async fn correct_stored_positions(
+    manager: &GroupManager,
+    group_id: &GroupId,
+    stored: &v1::StoredGroup,
+    origin: Origin,
+    rows: Vec<StateRow>,
+) -> Result<Vec<StateRow>, ApiError> {
+    let catalog = manager.catalog().state();
+    let Some(mut group) = Group::from_rows(stored, &rows, manager.now().instant) else { return Ok(rows) };
+    if catalog.origin_has_ended(origin) && catalog.domain_of(group_id.stream).is_none() {
+        Box::pin(align_group(manager, group_id, &mut group, origin)).await?;
+    } else if excluded_commits(&catalog, &group).is_empty() {
+        return Ok(rows);
+    }
+    while let Some((partition, id)) = excluded_commits(&catalog, &group).pop() {
+        let origin = parse_origin(id.origin.as_ref())?;
+        let kept = Box::pin(kept_commits(manager, group_id, &catalog, origin, [id.stream_id].into())).await?;
+        group.undo_commits(partition, kept.as_ref());
+    }
+    let partitions = 0..catalog.stream(group_id.stream).map_or(0, |row| row.settings.partitions);
+    Ok(partitions.filter_map(|no| group.positions_row(group_id, Partition(no))).collect())
+}
+
+async fn align_group(
+    manager: &GroupManager,
+    group_id: &GroupId,
+    group: &mut Group,
+    origin: Origin,
+) -> Result<bool, ApiError> {
+    let catalog = manager.catalog().state();
     if group.queue_settings.is_some() || catalog.homes().iter().next().is_none() {
         return Ok(true);
     }
     let outputs = group.transactional_commits().map(|(_, id)| id.stream_id).collect();
-    let kept = kept_commits(call, &catalog, origin, outputs).await?.unwrap_or_default();
+    let kept = kept_commits(manager, group_id, &catalog, origin, outputs).await?.unwrap_or_default();
     // The next home of a domain has completed or aborted the commits of an earlier term.
-    let (domain_term, mut missing) = (catalog.homes().cut_lanes().last_term(call.id.tenant), kept.clone());
+    let (domain_term, mut missing) = (catalog.homes().cut_lanes().last_term(group_id.tenant), kept.clone());
     missing.positions.retain(|_, commit| commit.id.is_some_and(|id| id.domain_term >= domain_term));
-    group.apply_commits(&missing, call.manager.clock().now());
+    group.apply_commits(&missing, manager.clock().now());
     for (partition, id) in excluded_commits(&catalog, group) {
         if id.origin == Some(origin.into()) {
             group.undo_commits(partition, Some(&kept));
@@ -124,7 +165,7 @@ pub(super) async fn align_with_cuts(
     }
     Ok(group.transactional_commits().all(|(_, id)| match catalog.homes().get(StreamId(id.stream_id)) {
         Some(home) => {
-            (home.origin != origin || origin == call.manager.shard_host().local_origin())
+            (home.origin != origin || origin == manager.shard_host().local_origin())
                 && u64::from(home.term) >= id.home_term
         }
         None => catalog.is_stream_deleted(StreamId(id.stream_id)),
@@ -136,12 +177,13 @@ pub(super) async fn align_with_cuts(
 /// # Errors
 /// NOT_READY unless the journal is mirrored up to the cuts of the group's input and of the `outputs`.
 async fn kept_commits(
-    call: &GroupRequestContext<'_>,
+    manager: &GroupManager,
+    group_id: &GroupId,
     catalog: &Catalog,
     origin: Origin,
     mut outputs: BTreeSet<u64>,
 ) -> Result<Option<v1::CommitPart>, ApiError> {
-    let (tenant, reads) = (call.id.tenant, call.manager.reads());
+    let (tenant, reads) = (group_id.tenant, manager.reads());
     let Some(shard) = catalog.shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME) else {
         return Ok(None);
     };
@@ -154,20 +196,20 @@ async fn kept_commits(
     journal.settle(|commit| {
         if is_excluded(catalog, origin, &commit.record) { Verdict::Exclude } else { Verdict::Keep }
     });
-    let mut kept = journal.settled(call.id.stream, &call.id.name).cloned();
+    let mut kept = journal.settled(group_id.stream, &group_id.name).cloned();
     if let Some(kept) = &mut kept {
         // A cut lacks settled commits only if a majority of the regions was lost.
         kept.positions.retain(|_, commit| commit.id.is_some_and(|id| !catalog.homes().excludes_commit(&id)));
         outputs.extend(kept.positions.values().filter_map(|commit| Some(commit.id?.stream_id)));
     }
-    let streams = outputs.into_iter().map(StreamId).chain([call.id.stream]);
+    let streams = outputs.into_iter().map(StreamId).chain([group_id.stream]);
     if streams
         .flat_map(|stream| catalog.homes().transaction_cuts(stream, origin))
         .any(|cut| cut.journal_end > journal.last_number())
     {
         let message = format!(
             "the offsets of group {} are not known yet, because the last commits of region {} have not been mirrored; try again",
-            call.id.name,
+            group_id.name,
             catalog.origin_name(origin)
         );
         return Err(ApiError::new(Reason::NotReady, message));

@@ -56,6 +56,25 @@ pub(super) fn check_streams_move_with_domain(
     Err(ApiError::new(Reason::PlacementRefused, message))
 }
 
+/// Lists a tenant's open transactions in a shard. `lane` is any of the tenant's lanes there.
+pub(crate) async fn open_transactions_on(
+    manager: &GroupManager,
+    replicas: &BTreeMap<ShardId, NodeId>,
+    shard: ShardId,
+    lane: Lane,
+) -> Result<Vec<v1::OpenLaneTransaction>, ApiError> {
+    let reads = manager.reads();
+    let request = v1::ReadLaneIndexRequest { lists_open_transactions: true, ..Default::default() };
+    let node = *replicas.get(&shard).ok_or_else(|| reads.shard_unreachable_error(shard))?;
+    let response = if node == reads.local_node().node {
+        query_local_lane_index(reads, lane, &request).await?
+    } else {
+        let query = Box::pin(reads.peers().query_lane_index(node, lane, &request));
+        query.await.map_err(|_| reads.shard_unreachable_error(shard))?
+    };
+    Ok(response.open_transactions)
+}
+
 /// Returns the open transactions in the home streams' lanes of `origins`, each with an end up to which the list is
 /// complete.
 async fn open_transactions(
@@ -72,17 +91,9 @@ async fn open_transactions(
             lane_by_shard.extend(lanes.filter_map(|lane| Some((catalog.shard_of(lane)?, lane))));
         }
     }
-    let (reads, mut transactions) = (manager.reads(), Vec::new());
-    let request = v1::ReadLaneIndexRequest { lists_open_transactions: true, ..Default::default() };
+    let mut transactions = Vec::new();
     for (shard, lane) in lane_by_shard {
-        let node = *replicas.get(&shard).ok_or_else(|| reads.shard_unreachable_error(shard))?;
-        let response = if node == reads.local_node().node {
-            query_local_lane_index(reads, lane, &request).await?
-        } else {
-            let query = Box::pin(reads.peers().query_lane_index(node, lane, &request));
-            query.await.map_err(|_| reads.shard_unreachable_error(shard))?
-        };
-        for open in response.open_transactions {
+        for open in open_transactions_on(manager, replicas, shard, lane).await? {
             let lane = Lane::try_from(&open.lane.unwrap_or_default())?;
             if catalog.domain_of(lane.stream).is_some() {
                 transactions.push(((lane, ProducerId(open.producer_id), Offset(open.first)), open.lane_end));

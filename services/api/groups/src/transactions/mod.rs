@@ -50,6 +50,9 @@ use crate::runtime::row_writer::WriteTicket;
 /// Maximum time that a response waits for a transaction to complete in all lanes and groups. Waiting lets the producer
 /// read its own events and start the next transaction as soon as the response arrives.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a commit waits for a backup's cut, before the client is told to repeat it.
+const MAX_HOLD_WAIT: Duration = Duration::from_secs(2);
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the current terms of the home streams among `lanes`.
 fn home_terms(catalog: &Catalog, lanes: &[v1::Lane]) -> BTreeMap<u64, u32> {
@@ -79,6 +82,12 @@ impl GroupManager {
         request: &v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let (transactions, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
+        let is_commit = request.ask == Some(Operation::Commit(true));
+        let is_held = || transactions.lock().are_commits_held(tenant, self.now().instant);
+        let arrived_at = Instant::now();
+        while is_commit && is_held() && arrived_at.elapsed() < MAX_HOLD_WAIT {
+            tokio::time::sleep(HOLD_POLL_INTERVAL).await;
+        }
         let role = Role::of(self, &transactions.lock(), tenant);
         if !role.is_active() {
             // Consumers need not wait until this region has emptied the table of a deleted domain.
@@ -107,13 +116,13 @@ impl GroupManager {
                 }
                 add.home_terms = home_terms(&catalog, &add.lanes);
             }
+            Some(Operation::Hold(hold)) => hold.token = rand::random(),
             // Ignore the report of an earlier home, which ends its lanes' transactions itself.
             Some(Operation::Lingering(report)) => {
                 report.lane = report.lane.filter(|lane| lane.origin == local)
             }
             _ => {}
         }
-        let is_commit = request.ask == Some(Operation::Commit(true));
         let committed = transactions
             .lock()
             .get(&key)
@@ -155,6 +164,9 @@ impl GroupManager {
                 {
                     let message = "`--survive region` is being switched off; repeat the commit";
                     return Err(ApiError::new(Reason::NotReady, message));
+                }
+                if decided.is_some() && table.are_commits_held(tenant, now.instant) {
+                    return Err(ApiError::new(Reason::NotReady, "a backup is starting; repeat the commit"));
                 }
                 let record = decided.and(record.take());
                 let response = table.handle_request(tenant, &request, now);

@@ -178,7 +178,14 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
         &["--until-caught-up", "--latest-by-key"],
     ));
     let list_missing_from_backup = |cluster: &TestCluster| {
-        cluster.run_cli(&backup_args).assert_success().json::<Value>()["lacking"].to_string()
+        let backup = cluster.run_cli(&backup_args);
+        assert!(
+            backup.exit_code == Some(1) && backup.stderr.contains("may split transactions"),
+            "{backup:?}"
+        );
+        let summary: Value = backup.json();
+        assert_eq!(summary["incomplete"], 0);
+        summary["lacking"].to_string()
     };
     assert!(list_missing_from_backup(&cluster).contains("offsets 0 to 0"));
     assert_eq!(list_missing_from_backup(&cluster), "[]", "the outcome is still unknown");
@@ -204,7 +211,8 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
         let output =
             cluster.run_cli(&[&["backup", "restore", backup_dir][..], &options].concat()).assert_success();
         assert_eq!(output.json::<Value>()["published"], published);
-        assert_eq!(output.stderr.matches("not in the backup").count(), gaps, "{}", output.stderr);
+        let omissions = output.stderr.lines().filter(|line| line.contains("not in the backup"));
+        assert_eq!(omissions.filter(|line| line.contains(": offsets ")).count(), gaps, "{}", output.stderr);
     }
     let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
 }

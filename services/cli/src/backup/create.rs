@@ -61,6 +61,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "schemas": summary.schema_count, "unseen": inaccessible_stream_count, "events": event_count,
             "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": stream_event_counts_json(&summary.deleted_streams),
+            "inconsistent": summary.inconsistencies,
             "kept_elsewhere": summary.events_older_than_backup_by_region.iter().map(|(region, entries)| (region, stream_event_counts_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
@@ -87,7 +88,14 @@ pub async fn run(args: Args) -> CommandOutcome {
             "meridian: backup {backup_number} was created but is incomplete: events may be missing from {stream_count}"
         );
     }
-    Ok(if inaccessible_stream_count > 0 || summary.incomplete_stream_count > 0 {
+    for message in &summary.inconsistencies {
+        eprintln!(
+            "meridian: backup {backup_number} was created but may split transactions: {message}. Check `meridian lag`, \
+             and run the command again"
+        );
+    }
+    let is_incomplete = inaccessible_stream_count > 0 || summary.incomplete_stream_count > 0;
+    Ok(if is_incomplete || !summary.inconsistencies.is_empty() {
         CommandExitCode::CheckFailed
     } else {
         CommandExitCode::Ok

@@ -17,13 +17,18 @@ use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
 use crate::previous::PreviousBackup;
 use crate::stream_copier::StreamCopier;
+use crate::stream_cut::StreamCut;
+use crate::tenant_cut::{TenantCut, copy_target, record_layout};
 use crate::{
-    BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamEventCount, filled_gaps, groups,
-    homes, join_task, schemas,
+    BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamEventCount, filled_gaps, homes,
+    in_place, join_task, schemas,
 };
 
 /// The number of streams that are queried concurrently.
 const MAX_CONCURRENT_STREAM_QUERIES: usize = 16;
+const MAX_CONCURRENT_CUTS: usize = 32;
+/// Longer than a node waits for unreachable regions before it returns a cut without them.
+const MIN_CUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reason reported if only a full backup can fill a gap in an earlier backup without losing other events.
 const FULL_BACKUP_NEEDED_MESSAGE: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
  Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
@@ -58,6 +63,8 @@ pub struct BackupSummary {
     /// The number of streams whose backup is missing events that the cluster has, or may have. `omissions` has the
     /// details.
     pub incomplete_stream_count: usize,
+    /// A message for each tenant whose transactions may be split.
+    pub inconsistencies: Vec<String>,
     /// The streams in the previous backup that have since been deleted from the cluster.
     pub deleted_streams: Vec<StreamEventCount>,
     /// For each other region, the number of events that the region still retains but that are too old to be in this
@@ -108,7 +115,10 @@ pub async fn create_backup(
         (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
     let mut kafka_defaults = std::mem::take(&mut previous_backup.kafka_defaults);
     let mut survival = std::mem::take(&mut previous_backup.survival);
-    for tenant in list_user_tenants(client).await? {
+    let user_tenants = list_user_tenants(client).await?;
+    // The streams are listed afterwards, so that the list has every stream of the cuts.
+    let mut cuts = Box::pin(take_cuts(client, &user_tenants, &topology, idle_timeout)).await?;
+    for tenant in user_tenants {
         survival.insert(tenant.name.clone(), Base64Protobuf(tenant.survival.unwrap_or_default()));
         kafka_defaults.insert(tenant.name.clone(), Base64Protobuf(tenant.kafka_defaults.unwrap_or_default()));
         tenant_regions.insert(tenant.name.clone(), active_regions(&tenant.regions));
@@ -187,7 +197,7 @@ pub async fn create_backup(
     };
     let total_streams = listed_streams.len();
     let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible_entries.len());
-    let mut trimmed_streams = Vec::new();
+    let (mut trimmed_streams, mut unread_entries) = (Vec::new(), Vec::new());
     let stream_ends = listed_streams.into_iter().map(|(client, tenant, row)| async move {
         let name = row.name.clone().unwrap_or_default().stream;
         let (task_client, task_name) = (client.clone(), name.clone());
@@ -198,7 +208,19 @@ pub async fn create_backup(
     while let Some((client, tenant, row, name, stream_end)) = stream_ends.next().await {
         let id = StreamId(row.id);
         let previous_entry = previous_backup.streams.remove(&id);
-        let incremental_base_entry = previous_entry.as_ref().filter(|_| !is_full_backup);
+        if row.restoring {
+            omission_messages
+                .push(format!("{tenant}/{name}: the stream is being restored; finish the restore first"));
+            summary.incomplete_stream_count += 1;
+            unread_entries.extend(previous_entry);
+            continue;
+        }
+        let settings = row.settings.clone().unwrap_or_default();
+        // A restore in place has appended copies of the previous backup's events.
+        let incremental_base_entry = previous_entry
+            .as_ref()
+            .filter(|previous| !is_full_backup && !in_place::was_restored_since(previous, &settings));
+        let mut cut = cuts.get(&tenant).and_then(|cut| cut.of_stream(id));
         let mut copier =
             StreamCopier::new(&archive, id, backup_number, incremental_base_entry, &stored_packs).await?;
         let mut unfilled_gap_reason = None;
@@ -207,6 +229,8 @@ pub async fn create_backup(
             if stream_end.stream != id {
                 return Ok(None);
             }
+            let stream_end =
+                cut.as_ref().map(|cut| copy_target(cut, &row, &stream_end)).unwrap_or(stream_end);
             let mut report_progress = |events: u64, bytes: u64| {
                 let (events, bytes) = (summary.new_event_count + events, summary.new_bytes + bytes);
                 on_progress(BackupProgress {
@@ -269,9 +293,17 @@ pub async fn create_backup(
         };
         summary.new_event_count += copier.copied_events;
         summary.new_bytes += copier.copied_bytes;
-        let settings = row.settings.unwrap_or_default();
         let reported_gap_count = copier.already_reported_gap_count;
         let mut copied_entry = copier.finish(&tenant, &name, &settings).await?;
+        if let Some((cut, earlier)) = cut.as_mut().zip(incremental_base_entry) {
+            let copied = earlier.lane_positions();
+            cut.include_earlier(
+                &earlier.cut.clone().unwrap_or_else(|| StreamCut::new(&copied.cursor(id))),
+                &copied,
+            );
+        }
+        copied_entry.cut = cut;
+        record_layout(&mut copied_entry, &row);
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
         copied_entry.may_have_late_events = row.home.as_ref().is_some_and(homes::may_have_late_events);
@@ -302,22 +334,34 @@ pub async fn create_backup(
         });
     }
 
-    // Save the groups after the events, so that the saved positions are recent and few events are redelivered after a
-    // restore.
     let tenants_with_streams: BTreeSet<String> =
         streams.iter().filter(|entry| !entry.is_usage_stream()).map(|entry| entry.tenant.clone()).collect();
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
-        let Some(mut saved_groups) = Box::pin(groups::export_groups(&admin, &topology)).await? else {
+        let mut cut = cuts.remove(&tenant).unwrap_or_default();
+        if !cut.has_groups() {
             omission_messages.push(format!(
                 "the groups and queues of tenant {tenant} (to include them, upgrade all nodes to release 0.3.0)"
             ));
-            continue;
-        };
+        }
+        // The packs can have events of partitions that were added during the copy.
+        let rows: BTreeMap<StreamId, v1::Stream> =
+            admin.list_streams().await?.into_iter().map(|row| (StreamId(row.id), row)).collect();
         for entry in streams.iter_mut().filter(|entry| entry.tenant == tenant) {
-            entry.groups = saved_groups.remove(&entry.name).unwrap_or_default();
+            let row = rows.get(&entry.id);
+            cut.complete(entry, row);
+            if let Some(row) = row {
+                record_layout(entry, row);
+            }
+            if entry.lanes.iter().any(|lane| lane.lane.partition.0 >= entry.partitions) {
+                return Err(BackupError::Stalled(format!(
+                    "cannot back up {}: the node does not list its new partitions yet; run the command again to resume",
+                    entry.qualified_name()
+                )));
+            }
         }
     }
+    streams.extend(unread_entries);
 
     summary.inaccessible_stream_count =
         inaccessible_entries.iter().filter(|entry| !entry.is_usage_stream()).count();
@@ -359,6 +403,7 @@ pub async fn create_backup(
     summary.event_count = manifest.streams.iter().map(StreamEntry::total_events).sum();
     summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;
+    summary.inconsistencies = manifest.inconsistency_messages().into_iter().collect();
     if !trimmed_streams.is_empty() {
         for region in OtherRegion::list_from_topology(&topology) {
             let older_events = region.count_older_events(&trimmed_streams).await;
@@ -372,6 +417,22 @@ pub async fn create_backup(
         }
     }
     Ok(summary)
+}
+
+/// Takes the cut of each tenant that this region stores.
+async fn take_cuts(
+    client: &Client,
+    tenants: &[v1::Tenant],
+    topology: &v1::GetTopologyResponse,
+    idle_timeout: Duration,
+) -> Result<BTreeMap<String, TenantCut>, BackupError> {
+    let mut cuts = Vec::new();
+    for tenant in tenants.iter().filter(|tenant| is_stored_in(&tenant.regions, &topology.region)) {
+        let admin = tenant_client(client, &tenant.name, idle_timeout.max(MIN_CUT_TIMEOUT))?.admin();
+        let name = tenant.name.clone();
+        cuts.push(async move { TenantCut::take(&admin, topology).await.map(|cut| (name, cut)) });
+    }
+    stream::iter(cuts).buffer_unordered(MAX_CONCURRENT_CUTS).try_collect().await
 }
 
 /// Returns a client of the same nodes for the streams of `tenant`.

@@ -39,8 +39,8 @@ impl LaneRanges {
     pub fn count_offsets_not_in(&self, others: &Self) -> u64 {
         let missing_offsets = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
-            let count_before_other_range = from.0.min(next.0).saturating_sub(first.0);
-            count_before_other_range + next.0.saturating_sub(to.0.max(first.0))
+            let count_before_other_range = from.min(*next).count_since(*first);
+            count_before_other_range + next.count_since(to.max(*first))
         });
         missing_offsets.sum()
     }
@@ -58,7 +58,7 @@ impl LaneRanges {
             let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
             let start_offset = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
             // Count only the events that are still retained, not those that are about to be deleted.
-            Some(start_offset.0.min(retained.next).saturating_sub(retained.kept_from))
+            Some(start_offset.min(Offset(retained.next)).count_since(Offset(retained.kept_from)))
         });
         older_event_counts.sum()
     }

@@ -1,11 +1,12 @@
 //! The manifest, which lists the contents of one backup. It is written last, and a backup exists only once its manifest
 //! does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use meridian_batch::BatchView;
 use meridian_sdk::v1;
 use meridian_types::{Offset, RegionId, StreamId, TenantName};
 use meridian_wire::Message;
@@ -16,6 +17,7 @@ use crate::StreamEventCount;
 use crate::billing::BillingConfig;
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions};
 use crate::share_groups::ShareGroups;
+use crate::stream_cut::StreamCut;
 
 /// The format version of all written files, except the manifests that need [`FORMAT_VERSION_WITH_REGION_RULES`].
 pub(crate) const FORMAT_VERSION: u32 = 1;
@@ -113,7 +115,20 @@ impl Manifest {
 
     /// Returns one message, with the reason, for each range of events that is missing from the backup.
     pub fn gap_messages(&self) -> Vec<String> {
-        self.streams.iter().flat_map(|entry| entry.omissions(0, &self.regions)).collect()
+        let gaps = self.streams.iter().flat_map(|entry| entry.omissions(0, &self.regions));
+        gaps.chain(self.inconsistency_messages()).collect()
+    }
+
+    /// Returns the reasons why tenants' transactions may be split.
+    pub fn inconsistency_messages(&self) -> BTreeSet<String> {
+        let describe = |entry: &StreamEntry| {
+            let reason = entry.inconsistency.as_ref()?;
+            Some(format!(
+                "tenant {}: some events or offsets of its last transactions may be missing: {reason}",
+                entry.tenant
+            ))
+        };
+        self.streams.iter().filter_map(describe).collect()
     }
 
     /// Returns one message for each item that the backup omits because the credentials lacked permission to read it.
@@ -193,7 +208,7 @@ pub(crate) struct GrantEntry {
     pub resource: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StreamEntry {
     pub id: StreamId,
     pub tenant: String,
@@ -224,6 +239,24 @@ pub(crate) struct StreamEntry {
     /// Set for a home stream whose packs may contain late events.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_have_late_events: bool,
+    /// The batches that a restore takes from the packs, or `None` for all. Releases before 0.4.0 take all, so their
+    /// groups repeat input, but skip none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut: Option<StreamCut>,
+    /// Why the tenant's transactions may be split.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inconsistency: Option<String>,
+    /// The highest era of the stream's lanes.
+    #[serde(default, skip_serializing_if = "is_first_era")]
+    pub era: u32,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub past_partition_counts: Vec<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<Base64Protobuf<v1::StreamSource>>,
+}
+
+fn is_first_era(era: &u32) -> bool {
+    *era == 0
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -297,6 +330,20 @@ impl StreamEntry {
         LanePositions(self.lanes.iter().map(|entry| (entry.lane, entry.end_position)).collect())
     }
 
+    /// Whether a packed batch belongs to this backup: it precedes the cut, and its transaction was not open there.
+    pub fn is_in_cut(&self, lane: LaneKey, batch: &[u8]) -> bool {
+        let (Some(cut), Ok(view)) = (&self.cut, BatchView::new(batch)) else { return true };
+        cut.contains(lane, view.producer_id().0, view.base_offset())
+    }
+
+    /// Returns the offset at which a restored lane ends.
+    pub fn cut_end(&self, lane: LaneKey) -> Offset {
+        let entry = self.lanes.iter().find(|entry| entry.lane == lane);
+        let copied = entry.map_or(Offset::ZERO, |entry| entry.end_position.next_offset);
+        self.cut.as_ref().map_or(copied, |cut| cut.end(lane).min(copied))
+    }
+
+    /// Counts the events in the packs, including those outside the cut.
     pub fn total_events(&self) -> u64 {
         self.lanes.iter().map(|entry| entry.end_position.event_count).sum()
     }
@@ -496,11 +543,7 @@ mod tests {
                 next_offset: Offset(14),
                 reason: "gone".into(),
             }],
-            gaps_to_retry: Vec::new(),
-            carried_over_from_backup: None,
-            groups: Vec::new(),
-            contract: None,
-            may_have_late_events: false,
+            ..StreamEntry::default()
         };
         assert_eq!(stream.settings().unwrap(), settings);
         Manifest {

@@ -420,10 +420,7 @@ impl<'a> StreamCopier<'a> {
             packs: self.packs,
             gaps: self.gaps,
             gaps_to_retry: deferred_ranges,
-            carried_over_from_backup: None,
-            groups: Vec::new(),
-            contract: None,
-            may_have_late_events: false,
+            ..StreamEntry::default()
         })
     }
 }

@@ -13,6 +13,7 @@
 mod barrier_requests;
 mod checkpoint_batch;
 pub mod checkpoint_queue;
+mod checkpoint_repair;
 mod cleaner;
 mod compaction_throttle;
 mod digest;
@@ -45,7 +46,9 @@ mod replica_set;
 mod retention;
 mod retention_clock;
 mod retention_holds;
+mod retire;
 pub mod retry_rows;
+mod scrub;
 mod tail;
 mod task;
 #[cfg(test)]
@@ -53,6 +56,7 @@ mod tests_support;
 mod traced;
 
 pub use barrier_requests::{BarrierRequest, BarrierRequestQueue};
+pub use checkpoint_repair::{CheckpointRepair, extend_dropped_frame_run};
 pub use cleaner::{CleanerConfig, CleanupReport};
 pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
 pub use digest_worker::{DigestPriority, MAX_LANES_PER_DIGEST_PASS};
@@ -76,12 +80,14 @@ pub use producer_lookups::{LaneProducerState, ProducerLookup, ProducerLookupQueu
 pub use producer_scan::{ProducerBatchFilter, read_producer_state};
 pub use producers::{ProducerCache, SequenceCheck};
 pub use progress::{ReplicaProgress, ShardTotals};
-pub use quarantine::FrameQuarantine;
+pub use quarantine::{FrameQuarantine, ScrubStatus};
 pub use read::{LaneFrames, LogReader, ReadError};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
 pub use replica::{RecoveredReplicaState, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
 pub use retention::{LaneRetention, RetentionLookup, first_offset_after_time};
 pub use retention_holds::{MirroredSeqLookup, RetentionHolds};
+pub use retire::FileRetirer;
+pub use scrub::{ScrubConfig, Scrubber};
 pub use tail::{LogTail, TailCache};
 pub use task::PartitionCountLookup;

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::{LogReader, ReadError};
 
 /// Maximum bytes buffered and stored at a time. A longer range is repaired in parts.
-const MAX_BUFFERED_REPAIR_BYTES: usize = 16 * 1024 * 1024;
+pub(crate) const MAX_BUFFERED_REPAIR_BYTES: usize = 16 * 1024 * 1024;
 
 /// A run of consecutive damaged applied frames, with the chain hashes on both sides that verify their replacements.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,8 @@ pub struct DamagedRange {
     pub last_seq: Seq,
     /// The chain hash of the frame before the range.
     pub previous_chain_hash: ChainHash,
+    /// Whether the range includes a checkpoint, so that only a [`crate::CheckpointRepair`] can repair it.
+    pub has_checkpoint: bool,
     /// The data against which the last replacement frame is verified: a known chain hash, or the header of the next
     /// frame.
     end_reference: RepairEndReference,
@@ -38,6 +40,15 @@ enum RepairEndReference {
     /// The header of the first frame after the repaired range. That frame must continue the hash chain of the
     /// replacement frames.
     NextFrame(FrameHeader),
+}
+
+impl RepairEndReference {
+    fn matches(&self, chain_hash: ChainHash) -> bool {
+        match self {
+            Self::LastAppliedFrame(expected) => *expected == chain_hash,
+            Self::NextFrame(header) => header.follows_chain_hash(chain_hash),
+        }
+    }
 }
 
 /// The reason why a repair failed. Nothing was stored, so the caller can try another source.
@@ -56,6 +67,12 @@ pub enum RepairError {
         received_seq: Seq,
         expected_seq: Seq,
     },
+    #[error("cannot copy frame {0}: a checkpoint has replaced it")]
+    ReplacedByCheckpoint(Seq),
+    #[error("cannot repair frame {0}: {1}")]
+    InvalidCheckpoint(Seq, &'static str),
+    #[error("cannot write the repaired frames: free some disk space")]
+    NoSpace,
     /// The node is stopping.
     #[error("the node is stopping")]
     NodeStopping,
@@ -77,8 +94,8 @@ pub struct RepairVerifier {
 /// Replacement frames that are proven identical to the originals. They cover a damaged range or a prefix of it.
 #[derive(Clone, Debug)]
 pub struct VerifiedFrames {
-    shard: ShardId,
-    frames: Vec<Frame>,
+    pub(crate) shard: ShardId,
+    pub(crate) frames: Vec<Frame>,
 }
 
 impl VerifiedFrames {
@@ -101,6 +118,9 @@ impl RepairVerifier {
     pub fn push(&mut self, frame: Frame) -> Result<bool, RepairError> {
         let header = frame.header;
         let (shard, received_seq, expected_seq) = (header.shard_id(), header.seq, self.next_seq);
+        if self.range.has_checkpoint || header.kind == FrameKind::Checkpoint {
+            return Err(RepairError::ReplacedByCheckpoint(expected_seq));
+        }
         if (shard, received_seq) != (self.range.shard, expected_seq) {
             return Err(RepairError::UnexpectedFrame { shard, received_seq, expected_seq });
         }
@@ -129,11 +149,7 @@ impl RepairVerifier {
     /// Fails if the chain does not match at the end of the range.
     pub fn finish(self) -> Result<VerifiedFrames, RepairError> {
         let last_seq = self.range.last_seq;
-        let chain_matches = match &self.range.end_reference {
-            RepairEndReference::LastAppliedFrame(chain) => *chain == self.chain_hash,
-            RepairEndReference::NextFrame(header) => header.follows_chain_hash(self.chain_hash),
-        };
-        if self.next_seq != last_seq.next() || !chain_matches {
+        if self.next_seq != last_seq.next() || !self.range.end_reference.matches(self.chain_hash) {
             return Err(RepairError::ChainMismatch(last_seq));
         }
         Ok(VerifiedFrames { shard: self.range.shard, frames: self.buffered_frames })
@@ -150,12 +166,20 @@ impl LogReader {
         if seq > mark.seq || seq == Seq::ZERO {
             return Ok(None);
         }
-        let (mut first_seq, mut last_seq) = (seq, seq);
+        let mut has_checkpoint = false;
+        let mut bounds_of = |seq: Seq| -> Result<(Seq, Seq), IndexError> {
+            let run = self.index().dropped_seq_range(shard, seq)?;
+            has_checkpoint |= run.is_some();
+            Ok(run.map_or((seq, seq), |(first, last, _)| (first, last)))
+        };
+        let (mut first_seq, mut last_seq) = bounds_of(seq)?;
         let previous_chain_hash = loop {
             match self.chain_hash_at(shard, first_seq.prev()) {
                 Ok(Some(chain)) => break chain,
                 Ok(None) => return Ok(None),
-                Err(ReadError::Volume(_)) => first_seq = first_seq.prev(),
+                Err(ReadError::Volume(error)) if !error.is_transient() => {
+                    first_seq = bounds_of(first_seq.prev())?.0
+                }
                 Err(error) => return Err(error),
             }
         };
@@ -166,11 +190,20 @@ impl LogReader {
             match self.frame_header(shard, last_seq.next()) {
                 Ok(Some(header)) => break RepairEndReference::NextFrame(header),
                 Ok(None) => return Ok(None),
-                Err(ReadError::Volume(_)) => last_seq = last_seq.next(),
+                Err(ReadError::Volume(error)) if !error.is_transient() => {
+                    last_seq = bounds_of(last_seq.next())?.1
+                }
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_reference }))
+        Ok(Some(DamagedRange {
+            shard,
+            first_seq,
+            last_seq,
+            previous_chain_hash,
+            has_checkpoint,
+            end_reference,
+        }))
     }
 
     /// Rereads a range from the disk, and releases the range from quarantine if it is intact. Returns whether the range
@@ -180,18 +213,19 @@ impl LogReader {
     /// damage *may* have affected. This check uses the index, which has the exact location of each applied frame.
     pub fn unquarantine_range_if_intact(&self, range: &DamagedRange) -> bool {
         let DamagedRange { shard, first_seq, last_seq, .. } = *range;
-        let mut verifier = RepairVerifier::new(range.clone());
-        for seq in (first_seq.0..=last_seq.0).map(Seq) {
+        let (mut seq, mut chain_hash) = (first_seq, range.previous_chain_hash);
+        while seq <= last_seq {
             let Ok(Some(location)) = self.index().frame_location(shard, seq) else { return false };
             // Bypass the page cache, which could hide damage on the disk.
             let Ok(frame) = self.volume().read_expected_frame_uncached(location, shard, seq) else {
                 return false;
             };
-            if verifier.push(frame).is_err() {
+            if !frame.directly_follows(chain_hash) {
                 return false;
             }
+            (seq, chain_hash) = (frame.header.last_seq().next(), frame.header.chain_hash);
         }
-        let is_intact = verifier.finish().is_ok();
+        let is_intact = seq == last_seq.next() && range.end_reference.matches(chain_hash);
         if is_intact {
             self.quarantine().mark_intact(shard, first_seq..=last_seq);
         }
@@ -274,6 +308,7 @@ impl LogReader {
         writer: &WriterHandle,
         verified: VerifiedFrames,
     ) -> Result<u64, RepairError> {
+        let _guard = self.quarantine().repair_write_lock.lock().await;
         let (locations_tx, locations) = oneshot::channel();
         writer.submit(WriteSubmission {
             shard: verified.shard,
@@ -282,6 +317,11 @@ impl LogReader {
         });
         let locations = locations.await.map_err(|_| RepairError::NodeStopping)?;
         Ok(self.record_repaired_frames(&verified, locations)?)
+    }
+
+    pub(crate) fn mark_file_of_frame_damaged(&self, shard: ShardId, seq: Seq) -> Result<(), IndexError> {
+        let Some(location) = self.index().frame_location(shard, seq)? else { return Ok(()) };
+        self.quarantine().add_damaged_file(self.index(), location.file_number)
     }
 
     /// Records in the index that the verified frames are synced at `locations`. Returns the number of frames.
@@ -302,6 +342,17 @@ impl LogReader {
             if let Some(location) = location
                 && !self.is_replaced_by_checkpoint(&frame.header)?
             {
+                let header = &frame.header;
+                self.mark_file_of_frame_damaged(*shard, header.seq)?;
+                // Deleted events must leave the disk again.
+                if header.kind == FrameKind::Events
+                    && self
+                        .index()
+                        .lane_state(header.lane())?
+                        .is_some_and(|state| header.next_offset() <= state.start_offset)
+                {
+                    self.index().record_dead_frame(location, header.hlc.time())?;
+                }
                 moved_frames.push((frame.header, location));
             }
         }
@@ -332,6 +383,7 @@ mod tests {
             first_seq: Seq(first as u64),
             last_seq: Seq(last as u64),
             previous_chain_hash: log[first - 2].header.chain_hash,
+            has_checkpoint: false,
             end_reference: match log.get(last) {
                 Some(next) => RepairEndReference::NextFrame(next.header),
                 None => RepairEndReference::LastAppliedFrame(log[last - 1].header.chain_hash),

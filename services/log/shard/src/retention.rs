@@ -119,6 +119,24 @@ fn start_offset_for_size_limit(
     Ok(start)
 }
 
+/// Looks past damaged frames for a readable one, and returns its end if it was received by `cutoff`. Damaged frames
+/// that all other nodes have deleted could otherwise never expire.
+fn end_of_later_frame_up_to(
+    reader: &LogReader,
+    lane: Lane,
+    mut from: Offset,
+    cutoff: Timestamp,
+) -> Option<Offset> {
+    for doubling in 0..u64::BITS {
+        let frame = reader.index().read_lane(lane, from, 1).ok()?.pop()?;
+        if let Ok(Some(header)) = reader.frame_header(frame.shard, frame.seq) {
+            return (header.hlc.time() <= cutoff).then(|| frame.next_offset());
+        }
+        from = Offset(frame.next_offset().0.saturating_add(1 << doubling));
+    }
+    None
+}
+
 /// Returns the offset of the first frame received after `cutoff`. Uses binary search, because time never decreases
 /// within a lane.
 ///
@@ -145,7 +163,13 @@ pub fn first_offset_after_time(
             high = middle_offset;
             continue;
         };
-        let received_at = reader.frame_header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
+        let received_at = match reader.frame_header(frame.shard, frame.seq) {
+            Ok(header) => header.map(|header| header.hlc.time()),
+            Err(error) => {
+                low = end_of_later_frame_up_to(reader, lane, frame.next_offset(), cutoff).ok_or(error)?;
+                continue;
+            }
+        };
         match received_at {
             Some(received_at) if received_at <= cutoff => low = frame.next_offset().max(Offset(low.0 + 1)),
             _ if middle_offset == current_start_offset => return Ok(current_start_offset),

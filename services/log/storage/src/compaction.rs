@@ -38,6 +38,9 @@ pub enum CompactionError {
     InvalidCheckpoint(ShardId, Seq, &'static str),
 }
 
+/// The frames of a file to which the index refers.
+pub type FramesByShard = BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>>;
+
 /// The plan for compacting one file.
 #[derive(Debug)]
 pub struct FileCompactionPlan {
@@ -78,8 +81,7 @@ impl FileCompactionPlan {
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<Option<Self>, CompactionError> {
-        let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
-            BTreeMap::new();
+        let mut frames_by_shard = FramesByShard::new();
         let mut location_cache = FrameLocationCache { index, prefetched_locations: HashMap::new() };
         // Do not compact a file that is damaged outside its payloads, because the scan may have missed live frames.
         let Ok(file_header) = &scanned_file.header else { return Ok(None) };
@@ -105,6 +107,20 @@ impl FileCompactionPlan {
                 frames_by_shard.entry(shard).or_default().insert(header.seq, (*header, *location));
             }
         }
+        let plan = Self::for_frames(file_header.file_number, frames_by_shard, index, volume)?;
+        Ok(Some(Self { last_write_round: next_round_number.saturating_sub(1), ..plan }))
+    }
+
+    /// Plans the compaction of intact, durably applied frames, without a scan. The plan has no last write round.
+    ///
+    /// # Errors
+    /// Same as [`FileCompactionPlan::plan`].
+    pub fn for_frames(
+        file_number: u64,
+        frames_by_shard: FramesByShard,
+        index: &Index,
+        volume: &VolumeReader,
+    ) -> Result<Self, CompactionError> {
         let mut lane_starts: HashMap<Lane, Offset> = HashMap::new();
         let mut shards = VecDeque::new();
         for (shard, frames) in frames_by_shard {
@@ -144,11 +160,10 @@ impl FileCompactionPlan {
             for lane in trimmed_lanes {
                 compaction.add_producer_batches_to_checkpoints(lane, index)?;
             }
-            compaction.merge_adjacent_checkpoints(shard, file_header.file_number, index, volume)?;
+            compaction.merge_adjacent_checkpoints(shard, file_number, index, volume)?;
             shards.push_back((shard, compaction));
         }
-        let last_write_round = next_round_number.saturating_sub(1);
-        Ok(Some(Self { file_number: file_header.file_number, last_write_round, shards }))
+        Ok(Self { file_number, last_write_round: 0, shards })
     }
 
     /// Returns the number of the file's last write round (one write and fsync).

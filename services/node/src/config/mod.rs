@@ -392,6 +392,10 @@ pub struct StorageSection {
     /// Behaviour when the disk is full. `refuse` rejects publishes until space is available. `drop-oldest` frees space
     /// by deleting the oldest events early, from streams that have a retention limit.
     pub when_full: DiskFullAction,
+    /// Maximum rate at which stored data is read in the background to find damage. `0B` turns scrubbing off.
+    pub scrub_bytes_per_second: ByteSize,
+    /// Time from the start of one scrub of all stored data to the start of the next.
+    pub scrub_every: ConfigDuration,
 }
 
 /// Behaviour when the disk is full.
@@ -415,6 +419,8 @@ impl Default for StorageSection {
             dropped_leaves_within: ConfigDuration::from_millis(24 * 3_600_000),
             held_for_regions: ByteSize::from_mib(10 << 10),
             when_full: DiskFullAction::Refuse,
+            scrub_bytes_per_second: ByteSize::from_mib(8),
+            scrub_every: ConfigDuration::from_millis(7 * 24 * 3_600_000),
         }
     }
 }

@@ -349,6 +349,9 @@ impl NodeConfig {
                 format!("is too short; the minimum is {minimum}"),
             ));
         }
+        if storage.scrub_every.get().as_secs() == 0 {
+            return Err(self.setting_error("storage.scrub_every", "is too short; the minimum is 1s"));
+        }
         if limits.slow_reader.get().is_zero() {
             return Err(self.setting_error("limits.slow_reader", "must be greater than 0"));
         }

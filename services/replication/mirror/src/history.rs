@@ -1,9 +1,8 @@
 //! Withholds old events from a region that was added with a limited history. The region gets checkpoints in their place,
 //! as if retention had deleted them.
 
-use meridian_shard::frame_index_update;
-use meridian_storage::index::RecentProducerBatch;
-use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_shard::extend_dropped_frame_run;
+use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, Origin, RegionId, TenantId, Timestamp};
 
 /// The time from which a region copies the other regions' events.
@@ -38,30 +37,6 @@ impl HistoryLimit {
         result.extend(run.map(|run| run.to_checkpoint()));
         result
     }
-}
-
-fn extend_dropped_frame_run(run: Option<DroppedFrameRun>, frame: &Frame) -> DroppedFrameRun {
-    let header = &frame.header;
-    let effects = frame_index_update(frame, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
-    let mut run = match run {
-        Some(mut run) => {
-            run.add(header, effects.max_timestamp);
-            run
-        }
-        None => DroppedFrameRun::new(header, effects.max_timestamp),
-    };
-    // Keep the producers' sequences, which the origin needs if it is ever restored from this region.
-    if let Some(producer) = effects.producer {
-        let batch = RecentProducerBatch {
-            first_sequence: producer.first_sequence,
-            last_sequence: producer.last_sequence,
-            base_offset: header.base_offset,
-            seq: header.seq,
-            hlc: header.hlc,
-        };
-        run.record_producer_batch((header.stream, header.partition, producer.id), producer.epoch, batch);
-    }
-    run
 }
 
 #[cfg(test)]

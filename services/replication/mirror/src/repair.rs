@@ -12,8 +12,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{DamagedRange, ReadError, RepairVerifier, ShardHost, VerifiedFrames};
-use meridian_storage::FrameKind;
+use meridian_shard::{CheckpointRepair, DamagedRange, ReadError, RepairVerifier, ShardHost, VerifiedFrames};
+use meridian_storage::{Frame, FrameKind};
 use meridian_types::{NodeId, Seq, ShardId};
 use meridian_wire::v1;
 use v1::link_request::Request as Out;
@@ -85,17 +85,11 @@ impl FrameRepairer {
                 let (mut next_damaged_seq, mut remaining, mut reason) =
                     (Some(first_damaged_seq), 0, String::new());
                 while let Some(seq) = next_damaged_seq {
-                    let resume_seq = match self.repair(shard, seq).await {
-                        Ok(next_seq) => {
-                            made_progress = true;
-                            next_seq
-                        }
-                        Err(error) => {
-                            remaining += 1;
-                            reason = error;
-                            seq.next()
-                        }
-                    };
+                    let mut resume_seq = seq.next();
+                    match self.repair(shard, seq, &mut resume_seq).await {
+                        Ok(()) => made_progress = true,
+                        Err(error) => (remaining, reason) = (remaining + 1, error),
+                    }
                     next_damaged_seq = quarantine.first_damaged_seq_from(shard, resume_seq);
                 }
                 if remaining > 0 {
@@ -117,9 +111,9 @@ impl FrameRepairer {
         }
     }
 
-    /// Repairs the damaged range that contains `seq`. One call may repair only the first part of the range. Returns the
-    /// seq after the repaired frames.
-    async fn repair(&mut self, shard: ShardId, seq: Seq) -> Result<Seq, String> {
+    /// Repairs the damaged range that contains `seq`. One call may repair only the first part of the range.
+    /// Advances `resume_seq` past the range, so that a long range is tried only once per pass.
+    async fn repair(&mut self, shard: ShardId, seq: Seq, resume_seq: &mut Seq) -> Result<(), String> {
         let reader = self.shard_host.reader();
         let range_lookup = tokio::task::spawn_blocking(move || {
             let range = reader.damaged_range(shard, seq)?;
@@ -132,24 +126,20 @@ impl FrameRepairer {
             format!("cannot check the log for damage: frame {seq} is not in the shard's index")
         })?;
         let (first, last) = (range.first_seq, range.last_seq);
+        *resume_seq = last.next();
         if is_intact {
             tracing::debug!(%shard, %first, %last, "checked a part of the log that could not be verified at startup; no damage was found");
-            return Ok(last.next());
+            return Ok(());
         }
         let mut reason = "there is no other copy".to_owned();
         for source in (self.sources)(shard) {
             if source.node == self.identity.node || self.unreachable_nodes.contains(&source.node) {
                 continue;
             }
-            match self.fetch_range(&source, &range).await {
-                Ok(verified_frames) => {
-                    let repaired_frame_count = self
-                        .shard_host
-                        .store_repaired_frames(verified_frames)
-                        .await
-                        .map_err(|error| error.to_string())?;
+            match self.repair_from(&source, &range).await {
+                Ok(repaired_frame_count) => {
                     tracing::warn!(%shard, %first, %last, repaired_frame_count, node = %source.node, region = %source.region, "repaired damaged frames");
-                    return Ok(Seq(first.0 + repaired_frame_count));
+                    return Ok(());
                 }
                 Err(failure) => {
                     self.sessions.remove(&source.node);
@@ -160,11 +150,52 @@ impl FrameRepairer {
         Err(reason)
     }
 
-    async fn fetch_range(
+    /// Returns the number of repaired frames.
+    async fn repair_from(&mut self, source: &SourceNode, range: &DamagedRange) -> Result<u64, String> {
+        let meter = self.links.bandwidth_meter(&source.region);
+        if !range.has_checkpoint {
+            let session = self.start_fetch(source, range, range.last_seq).await?;
+            let verified = receive_and_verify_frames(session, meter.as_ref(), range).await?;
+            session.send(Out::Stop(v1::StopShard { shard: Some(range.shard.into()) }));
+            if let Some(verified) = verified {
+                return self
+                    .shard_host
+                    .store_repaired_frames(verified)
+                    .await
+                    .map_err(|error| error.to_string());
+            }
+        }
+        // A checkpoint can extend past the range, so this fetch has no end. It gets a session of its own, because it
+        // leaves frames in flight.
+        self.sessions.remove(&source.node);
+        let mut repair = CheckpointRepair::new(self.shard_host.reader(), range.clone());
+        let session = self.start_fetch(source, range, Seq(u64::MAX)).await?;
+        let mut is_complete = false;
+        while !is_complete {
+            let frames = receive_frames(session, meter.as_ref(), range).await??;
+            let push_frames = tokio::task::spawn_blocking(move || {
+                for frame in frames {
+                    if repair.push(frame).map_err(|error| error.to_string())? {
+                        return Ok((repair, true));
+                    }
+                }
+                Ok::<_, String>((repair, false))
+            });
+            (repair, is_complete) = push_frames.await.map_err(|error| error.to_string())??;
+        }
+        self.sessions.remove(&source.node);
+        match self.shard_host.store_checkpoint_repair(repair).await.map_err(|error| error.to_string())? {
+            0 => Err("the node no longer stores the requested frames".to_owned()),
+            count => Ok(count),
+        }
+    }
+
+    async fn start_fetch(
         &mut self,
         source: &SourceNode,
         range: &DamagedRange,
-    ) -> Result<VerifiedFrames, String> {
+        through_seq: Seq,
+    ) -> Result<&mut LinkSession, String> {
         let meter = self.links.bandwidth_meter(&source.region);
         if !self.sessions.contains_key(&source.node) {
             let dial = open_link_session(
@@ -189,21 +220,46 @@ impl FrameRepairer {
             shard: Some(range.shard.into()),
             from_seq: range.first_seq.0,
             chain_before: range.previous_chain_hash.0.to_vec().into(),
-            through_seq: range.last_seq.0,
+            through_seq: through_seq.0,
         }));
-        let verified_frames = receive_and_verify_frames(session, meter.as_ref(), range).await;
-        session.send(Out::Stop(v1::StopShard { shard: Some(range.shard.into()) }));
-        verified_frames
+        Ok(session)
     }
 }
 
+/// Returns `None` if the source may have replaced some of the frames with a checkpoint. A source refuses the fetch if
+/// that checkpoint extends past the range.
 async fn receive_and_verify_frames(
     session: &mut LinkSession,
     meter: Option<&BandwidthMeter>,
     range: &DamagedRange,
-) -> Result<VerifiedFrames, String> {
+) -> Result<Option<VerifiedFrames>, String> {
     let mut verifier = RepairVerifier::new(range.clone());
     let mut expected_seq = range.first_seq;
+    while let Ok(frames) = receive_frames(session, meter, range).await? {
+        for frame in frames {
+            // Skip frames that were still in flight from an earlier fetch.
+            let header = frame.header;
+            if header.shard_id() != range.shard || !(header.seq..=header.last_seq()).contains(&expected_seq) {
+                continue;
+            }
+            if header.kind == FrameKind::Checkpoint {
+                return Ok(None);
+            }
+            expected_seq = expected_seq.next();
+            if verifier.push(frame).map_err(|error| error.to_string())? {
+                return verifier.finish().map(Some).map_err(|error| error.to_string());
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the source's next frames. The inner error is the message with which the source refused the fetch.
+async fn receive_frames(
+    session: &mut LinkSession,
+    meter: Option<&BandwidthMeter>,
+    range: &DamagedRange,
+) -> Result<Result<Vec<Frame>, String>, String> {
     loop {
         let message = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, session.responses.message()).await;
         let message = message.map_err(|_| "the node did not respond in time")?;
@@ -218,22 +274,10 @@ async fn receive_and_verify_frames(
                 let frames =
                     split_frames(message.frames, message.count).map_err(|error| error.to_string())?;
                 session.send(Out::Credit(v1::LinkCredit { bytes: received_bytes }));
-                for frame in frames {
-                    // Skip frames that were still in flight from an earlier fetch.
-                    if frame.header.shard_id() != range.shard || frame.header.seq != expected_seq {
-                        continue;
-                    }
-                    if frame.header.kind == FrameKind::Checkpoint {
-                        return Err("the node no longer stores the requested frames".to_owned());
-                    }
-                    expected_seq = expected_seq.next();
-                    if verifier.push(frame).map_err(|error| error.to_string())? {
-                        return verifier.finish().map_err(|error| error.to_string());
-                    }
-                }
+                return Ok(Ok(frames));
             }
             Some(In::Refused(rejection)) if is_expected_shard(rejection.shard.as_ref(), range.shard) => {
-                return Err(rejection.message);
+                return Ok(Err(rejection.message));
             }
             Some(In::Mark(mark))
                 if is_expected_shard(mark.shard.as_ref(), range.shard)

@@ -14,3 +14,4 @@ mod past_incarnation;
 mod rebuild;
 mod removed;
 mod retention_holds;
+mod scrub;

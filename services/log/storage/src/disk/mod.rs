@@ -3,6 +3,7 @@
 //! Implementations return the operating system's errors unchanged, and never retry or buffer. The caller decides which
 //! errors are recoverable.
 
+mod bad_blocks;
 mod data_dir;
 mod io_mode;
 mod observed;
@@ -13,6 +14,7 @@ mod sim;
 use std::io;
 use std::sync::Arc;
 
+pub(crate) use bad_blocks::read_around_bad_blocks;
 pub use data_dir::DirectoryMovedError;
 pub use observed::{DiskObserver, ObservedDisk};
 pub use read_only::ReadOnlyDisk;

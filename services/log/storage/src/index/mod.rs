@@ -22,6 +22,7 @@ mod error;
 pub mod keys;
 mod kv;
 mod memory;
+mod repair;
 mod rocks;
 mod row_cache;
 mod row_error;

@@ -90,6 +90,8 @@ pub enum MetadataRowKind {
     DeadBytes = keys::DEAD_BYTES_KEY_TAG,
     /// The time of the last retention check.
     RetentionClock = 5,
+    /// The scrubber's progress, and the damaged volume files. Earlier releases ignore these rows.
+    Scrub = 16,
 }
 
 impl Index {

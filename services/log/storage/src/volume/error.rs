@@ -110,11 +110,15 @@ pub enum ReadError {
     },
 }
 
+pub(super) fn is_transient_io_error(error: &io::Error) -> bool {
+    is_out_of_descriptors(error) || DirectoryMovedError::is_cause_of(error)
+}
+
 impl ReadError {
     /// Returns whether the read failed for a reason other than damage to the frame: file descriptors ran out, the
     /// directory was moved, or the file was released.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source) || DirectoryMovedError::is_cause_of(source))
+        matches!(self, Self::Io { source, .. } if is_transient_io_error(source))
             || matches!(self, Self::FileReleased(_))
     }
 }

@@ -114,6 +114,11 @@ impl VolumeFile {
         self.synced_len.store(synced_len, Ordering::Release);
     }
 
+    /// Opens the file by name, because a cached handle still works after the file was deleted.
+    pub fn check_exists(&self) -> io::Result<()> {
+        self.cache.disk.open(&volume_file_name(self.file_number)).map(drop)
+    }
+
     /// Fills `buf` with the file's bytes, starting at `byte_offset`. Behaves like [`DiskFile::read_at`].
     pub fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.cache.get(self.file_number)?.read_at(buf, byte_offset)

@@ -23,7 +23,7 @@
 
 use super::released::{ENCODED_FILE_RANGE_BYTES, MAX_RELEASED_FILE_RANGES, ReleasedFiles};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
-use crate::disk::DiskFile;
+use crate::disk::{DiskFile, read_around_bad_blocks};
 use crate::identity::{DISK_FORMAT_VERSION, VolumeCrcSecret};
 
 /// Format version of a file header that also lists the volume files that have been released (freed for removal or
@@ -103,7 +103,8 @@ impl FileHeader {
     /// Like [`FileHeader::decode_first_valid_copy`], but reads from disk. `None` if no copy is readable.
     pub(super) fn read(file: &dyn DiskFile, secret: &VolumeCrcSecret, number: u64) -> Option<Self> {
         let mut blocks = AlignedBuf::zeroed(MAX_HEADER_COPIES * BLOCK_BYTES);
-        file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
+        read_around_bad_blocks(blocks.bytes_mut(), 0, &|part, start| file.read_at_uncached(part, start))
+            .ok()?;
         Self::decode_first_valid_copy(blocks.bytes(), secret, number).ok()
     }
 

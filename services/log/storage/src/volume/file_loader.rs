@@ -7,7 +7,7 @@ use super::error::VolumeError;
 use super::file_cache::OpenFileCache;
 use super::file_header::volume_file_name;
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
-use crate::disk::DiskFile;
+use crate::disk::{DiskFile, read_around_bad_blocks};
 
 /// Read-ahead starts only if at least this many bytes remain. It needs a second buffer, whose page faults take as long
 /// as checking several files.
@@ -64,7 +64,8 @@ fn load_file(
     let file_len = file.len().map_err(wrap_io_error("read"))?;
     buf.clear();
     buf.set_len((file_len - file_len % BLOCK_BYTES as u64) as usize);
-    file.read_at_uncached(buf.bytes_mut(), 0).map_err(wrap_io_error("read"))?;
+    read_around_bad_blocks(buf.bytes_mut(), 0, &|part, start| file.read_at_uncached(part, start))
+        .map_err(wrap_io_error("read"))?;
     Ok(LoadedFile { file_number, file, file_len, buf })
 }
 

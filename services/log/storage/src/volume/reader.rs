@@ -43,7 +43,7 @@ impl ReadCaches {
 pub struct VolumeReader {
     files: Arc<VolumeFiles>,
     caches: Arc<ReadCaches>,
-    crc_secret: VolumeCrcSecret,
+    pub(super) crc_secret: VolumeCrcSecret,
 }
 
 impl std::fmt::Debug for VolumeReader {

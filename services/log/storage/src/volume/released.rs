@@ -62,6 +62,14 @@ impl ReleasedFiles {
             .map(|range| range.first_and_last_round.1)
     }
 
+    /// Returns the first round of `file`, if a released range starts with that file or ends just before it.
+    pub(super) fn first_round_at_boundary(&self, file: u64) -> Option<u64> {
+        self.0.iter().find_map(|range| {
+            let (files, rounds) = (range.first_and_last_file, range.first_and_last_round);
+            if files.0 == file { Some(rounds.0) } else { (files.1 + 1 == file).then_some(rounds.1 + 1) }
+        })
+    }
+
     /// Finds the first range of released files whose first write round is `round` or later, and returns that write
     /// round.
     pub(super) fn next_released_round(&self, round: u64) -> Option<u64> {

@@ -147,7 +147,7 @@ impl Volume {
         Ok(released_files)
     }
 
-    fn persist_file_release(
+    pub(super) fn persist_file_release(
         &mut self,
         released: ReleasedFiles,
         applied_entries: &[(ShardId, Seq)],

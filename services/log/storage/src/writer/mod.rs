@@ -26,7 +26,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::location::FrameLocation;
 use crate::record::VolumeEntry;
-use crate::volume::{PendingReplayPoints, SpareFilePool, Volume, VolumeReader, WriteError};
+use crate::volume::{FileGroup, PendingReplayPoints, SpareFilePool, Volume, VolumeReader, WriteError};
 use inline::{InlineWritePolicy, MAX_INLINE_WRITE_BYTES};
 use pacer::RoundPacer;
 use round_writer::RoundWriter;
@@ -345,6 +345,31 @@ impl WriterHandle {
     /// Returns the last synced seq of each shard's log. Empty once the writer has stopped.
     pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
         self.shared.round_writer.lock().as_ref().map(|state| state.volume.log_ends()).unwrap_or_default()
+    }
+
+    /// Returns [`Volume::file_groups`], or `None` if the writer has stopped.
+    pub fn file_groups(&self) -> Option<Vec<FileGroup>> {
+        self.shared.run_between_rounds(|volume| volume.file_groups())
+    }
+
+    /// Continues in a new volume file, if there is space. After a disk failure, the writer thread ends the process.
+    pub fn seal_current_file(&self) {
+        let _ = self.shared.run_between_rounds(Volume::seal_current_file);
+    }
+
+    /// Like [`WriterHandle::release_files`], for files that cannot be scanned. Returns whether they were released.
+    pub fn release_damaged_files(&self, group: &FileGroup, applied: &[(ShardId, Seq)]) -> bool {
+        let result = self.shared.run_between_rounds(|volume| volume.release_damaged_files(group, applied));
+        matches!(result, Some(Ok(true)))
+    }
+
+    /// Deletes a released file, without reusing it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn remove_file(&self, reader: &VolumeReader, file: u64) -> io::Result<()> {
+        reader.remove_file(file);
+        self.shared.file_pool.recycle(file, false)
     }
 
     /// The length of a volume file.

@@ -61,7 +61,7 @@ pub struct NodeProcess {
     pub host: Arc<ShardHost>,
     pub index: Arc<Index>,
     pub recovery: RecoveredVolume,
-    writer: WriterHandle,
+    pub writer: WriterHandle,
     writer_thread: JoinHandle<()>,
     /// Becomes true when the disk has failed.
     pub disk_failed: watch::Receiver<bool>,

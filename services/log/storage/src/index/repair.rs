@@ -1,0 +1,82 @@
+//! Index operations for repairs. They answer from the index what a damaged file can no longer tell.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_types::{Seq, ShardId, Timestamp};
+
+use super::keys::{FORMAT_VERSION_WITH_COMPACTION, Family};
+use super::state_rows::{split_seq_and_value, state_row_key};
+use super::{Index, IndexError, KeyRange, KvBatch, ScanDirection};
+use crate::FrameLocation;
+
+const ROWS_PER_LOOKUP: usize = 4096;
+
+impl Index {
+    /// Returns the applied frames in the selected files. Reads the locations of all frames, and may miss some if a
+    /// compaction runs at the same time.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn frames_in_files(
+        &self,
+        is_selected: &dyn Fn(u64) -> bool,
+    ) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError> {
+        let mut frames = Vec::new();
+        for (shard, mark) in self.last_applied_frames()? {
+            let mut next_seq = Seq::ZERO.next();
+            while next_seq <= mark.seq {
+                let locations = self.frame_locations(shard, next_seq, ROWS_PER_LOOKUP)?;
+                let Some(&(seq, _)) = locations.last() else { break };
+                next_seq = self.entry_bounds(shard, seq)?.1.next();
+                let selected =
+                    locations.into_iter().filter(|(_, location)| is_selected(location.file_number));
+                frames.extend(selected.map(|(seq, location)| (shard, seq, location)));
+            }
+        }
+        Ok(frames)
+    }
+
+    /// Returns the first and last seq of the checkpoint that replaces frame `seq`, or else `seq` twice.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn entry_bounds(&self, shard: ShardId, seq: Seq) -> Result<(Seq, Seq), IndexError> {
+        Ok(self.dropped_seq_range(shard, seq)?.map_or((seq, seq), |(first, last, _)| (first, last)))
+    }
+
+    /// Returns the frames of a shard that have a live state row.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn seqs_with_live_state_rows(&self, shard: ShardId) -> Result<BTreeSet<Seq>, IndexError> {
+        let (mut range, mut seqs) = (KeyRange::prefix(&state_row_key(shard, &[])), BTreeSet::new());
+        loop {
+            let rows = self.kv.scan(Family::Cursors, &range, ScanDirection::Forward, ROWS_PER_LOOKUP)?;
+            let Some((last_key, _)) = rows.last() else { return Ok(seqs) };
+            range.start_key.clone_from(last_key);
+            range.start_key.push(0);
+            for (key, value) in &rows {
+                seqs.insert(split_seq_and_value(key, value)?.0);
+            }
+        }
+    }
+
+    /// Counts the frame at `location` as dead, so that compaction removes it.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be written.
+    pub fn record_dead_frame(
+        &self,
+        location: FrameLocation,
+        dead_since: Timestamp,
+    ) -> Result<(), IndexError> {
+        self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
+        let mut batch = KvBatch::default();
+        self.add_dead_bytes(
+            BTreeMap::from([(location.file_number, u64::from(location.len))]),
+            dead_since,
+            &mut batch,
+        );
+        Ok(self.kv.write(batch)?)
+    }
+}

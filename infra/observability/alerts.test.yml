@@ -254,6 +254,15 @@ tests:
       - {expr: *firing, eval_time: 9m, exp_samples: []}
       - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="MeridianDataDamaged"}', value: 2}]}
 
+  - name: MeridianScrubOverdue
+    interval: 1m
+    input_series:
+      - {series: 'meridian_scrub_age_seconds{instance="us-1"}', values: '7200+60x20'}
+      - {series: 'meridian_scrub_interval_seconds{instance="us-1"}', values: '3600+0x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 11m, exp_samples: [{labels: '{alertname="MeridianScrubOverdue"}', value: 1}]}
+
   - name: MeridianDiskDamagesData
     interval: 1m
     input_series:

@@ -200,6 +200,14 @@ groups:
           summary: "{{ $labels.instance }} has damaged data and cannot find an intact replica to repair it from"
           runbook_url: docs/operate/runbook.md#meridiandatadamaged
 
+      - alert: MeridianScrubOverdue
+        expr: meridian_scrub_age_seconds > 2 * meridian_scrub_interval_seconds
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not checked all its stored data for {{ $value | humanizeDuration }}"
+          runbook_url: docs/operate/runbook.md#meridianscruboverdue
+
       - alert: MeridianDiskDamagesData
         # Three or more changes. A restart resets the counter, which also counts as a change.
         expr: changes(meridian_frame_repairs_total[7d]) > 2

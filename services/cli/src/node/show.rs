@@ -52,6 +52,8 @@ struct NodeDetails {
     /// Estimated time until the disk is full at the recent growth rate. `None` if usage is not growing.
     #[serde(rename = "full_in_seconds")]
     seconds_until_disk_full: Option<f64>,
+    /// Time since the last full scrub ended.
+    scrub_age_seconds: Option<f64>,
     /// The effective configuration, in `node.toml` format.
     configuration: String,
 }
@@ -98,6 +100,11 @@ impl NodeDetails {
             disk_free_bytes: read_usage(|usage| usage.disk_free_bytes),
             stored_bytes: read_usage(|usage| usage.stored_bytes),
             seconds_until_disk_full: usage.and_then(|usage| usage.full_in_ms).map(|ms| ms as f64 / 1_000.0),
+            scrub_age_seconds: response
+                .condition
+                .and_then(|condition| condition.scrub)
+                .filter(|scrub| scrub.completed)
+                .map(|scrub| scrub.age_ms as f64 / 1_000.0),
             configuration: response.configuration,
         }
     }
@@ -128,6 +135,9 @@ impl NodeDetails {
             );
             text += &format!("disk      {free_bytes} of {total_bytes} free{forecast}\n");
             text += &format!("stored    {stored_bytes} (events and index)\n");
+        }
+        if let Some(seconds) = self.scrub_age_seconds {
+            text += &format!("scrubbed  {} ago\n", format_seconds(seconds));
         }
         text + "\n" + &self.configuration
     }

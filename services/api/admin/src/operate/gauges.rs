@@ -75,6 +75,11 @@ fn update_shard_gauges(admin: &Admin) {
     metrics.volume_written_bytes.set(volume.written_bytes);
     metrics.volume_reused_files.set(volume.reused_file_count);
     let reader = admin.shard_host().reader();
+    let (scrub, now) = (reader.quarantine().scrub_status(), admin.clock().now());
+    metrics.scrub_age_seconds.set(scrub.map(|status| now.0.saturating_sub(status.since.0) / 1_000));
+    metrics.scrub_interval_seconds.set(scrub.map(|status| status.interval.as_secs()));
+    metrics.scrubbed_bytes.set(reader.quarantine().scrubbed_bytes());
+    metrics.damaged_volume_files.set(saturating_i64(reader.quarantine().damaged_file_count()));
     metrics.held_bytes.set(saturating_i64(reader.retention_holds().held_bytes()));
     metrics.held_limit_bytes.set(saturating_i64(reader.retention_holds().max_held_bytes()));
 }

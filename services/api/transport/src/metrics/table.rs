@@ -167,6 +167,10 @@ metrics! {
         damaged_shards: Gauge, "Shards that are still catching up after this node lost, or may have lost, their latest log entries";
         quarantined_frames: Gauge, "Damaged frames that are quarantined and not served";
         frame_repairs: Counter, "Damaged frames that were repaired from a replica or mirror";
+        damaged_volume_files: Gauge, "Damaged or missing volume files that have not been replaced yet";
+        scrub_age_seconds: OptionalGauge, "Seconds since the last full scrub ended, or else since the first began; absent if scrubbing is off";
+        scrub_interval_seconds: OptionalGauge, "Configured seconds between scrubs; absent if scrubbing is off";
+        scrubbed_bytes: Counter, "Bytes that the scrub has read";
         gap_events: Family<RegionLabel, Gauge>, "Events that are missing in this region and unavailable from any other region, although their \
          retention has not expired";
         stalled_transactions: Family<SourceLabel, Gauge>, "Open transactions that block readers because their region is unreachable. Counted once per \

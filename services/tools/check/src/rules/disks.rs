@@ -81,9 +81,29 @@ fn check_node_disk_space(node: &NodeDiagnostics) -> Option<Finding> {
 
 pub fn check_data_integrity(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let check_node = |node: &NodeDiagnostics| {
-        let damaged_frame_count = node.process_and_machine_state()?.quarantined_frames;
+        let condition = node.process_and_machine_state()?;
+        let damaged_frame_count = condition.quarantined_frames;
+        let mut advice = (
+            "Start any nodes that are down; they may have intact replicas",
+            "docs/operate/failures.md#data-is-damaged",
+        );
+        let format_age = |age_ms| human::format_approx_duration(Duration::from_millis(age_ms));
         let (verdict, message) = match damaged_frame_count {
-            0 => (Verdict::Ok, "no known damage to stored data".to_owned()),
+            0 if condition.damaged_files > 0 => {
+                let files = human::format_count_with_noun(condition.damaged_files, "volume file");
+                (Verdict::Warning, format!("{files} damaged and not yet replaced"))
+            }
+            0 => match &condition.scrub {
+                Some(scrub) if scrub.age_ms / 2 > scrub.interval_ms => {
+                    advice = ("Raise storage.scrub_bytes_per_second", "docs/operate/disks.md#settings");
+                    (Verdict::Warning, format!("no full scrub for {}", format_age(scrub.age_ms)))
+                }
+                Some(scrub) if scrub.completed => (
+                    Verdict::Ok,
+                    format!("no known damage to stored data; scrubbed {} ago", format_age(scrub.age_ms)),
+                ),
+                _ => (Verdict::Ok, "no known damage to stored data".to_owned()),
+            },
             _ => (
                 Verdict::Problem,
                 format!(
@@ -95,10 +115,7 @@ pub fn check_data_integrity(facts: &ClusterDiagnostics) -> Vec<Finding> {
         let finding = Finding::new(Check::Data, verdict, message)
             .at_node(&node.topology_entry.region, node.topology_entry.id);
         let finding = finding.with_measurement(damaged_frame_count as f64, 1.0, "frames");
-        Some(finding.with_advice(
-            "Start any nodes that are down; they may have intact replicas",
-            "docs/operate/failures.md#data-is-damaged",
-        ))
+        Some(finding.with_advice(advice.0, advice.1))
     };
     facts.nodes.iter().filter_map(check_node).collect()
 }

@@ -68,6 +68,8 @@ fn healthy_node(id: u32, region: &str) -> NodeDiagnostics {
         certificates: vec![new_certificate(false, 90), new_certificate(true, 900)],
         max_feature_level: 5,
         quarantined_frames: 0,
+        scrub: None,
+        damaged_files: 0,
     };
     let response = GetNodeResponse {
         node: Some(topology_entry.clone()),
@@ -297,6 +299,16 @@ const CASES: &[TestCase] = &[
                 "round trip 80.0 ms, peak publish rate 953.7 MiB/s in the last hour), but at this latency the link is limited to about 1.2 GiB/s",
             ),
             (Check::Links, Warning, "ap", "953.7 MiB/s"),
+        ],
+    ),
+    (
+        |facts| {
+            condition_mut(facts, 1).damaged_files = 2;
+            condition_mut(facts, 2).scrub.get_or_insert_default().age_ms = 60_000;
+        },
+        &[
+            (Check::Data, Warning, "2", "2 volume files damaged"),
+            (Check::Data, Warning, "3", "no full scrub for"),
         ],
     ),
     (

@@ -25,6 +25,7 @@ pub(crate) async fn describe_node(
     let quarantined_frames: u64 =
         admin.shard_host().all_shards().iter().map(|shard| shard.damaged_and_repaired_counts().0).sum();
     let metrics = node_info.metrics().await;
+    let quarantine = admin.shard_host().reader().quarantine().clone();
     Ok(v1::GetNodeResponse {
         node: Some(node),
         usage: node_usage(admin.reads()),
@@ -35,6 +36,12 @@ pub(crate) async fn describe_node(
             asked_at_ms,
             max_feature_level: MAX_FEATURE_LEVEL,
             quarantined_frames,
+            scrub: quarantine.scrub_status().map(|status| v1::ScrubStatus {
+                completed: status.has_completed_pass,
+                age_ms: asked_at_ms.saturating_sub(status.since.0),
+                interval_ms: u64::try_from(status.interval.as_millis()).unwrap_or(u64::MAX),
+            }),
+            damaged_files: quarantine.damaged_file_count(),
             // Read the clock last, just before the response is sent.
             answered_at_ms: admin.clock().now().0,
             ..node_condition

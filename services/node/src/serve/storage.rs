@@ -187,13 +187,21 @@ impl Storage {
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
             let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
             let retention_lookup: RetentionLookup = Arc::new(move |stream| {
-                let CatalogRetention { max_age, max_bytes_per_lane, trim_cursor, is_stream_deleted } =
-                    catalog.state().retention_policy(stream, local_region);
+                let CatalogRetention {
+                    max_age,
+                    max_bytes_per_lane,
+                    trim_cursor,
+                    is_stream_deleted,
+                    restored_at,
+                    size_counts_from,
+                } = catalog.state().retention_policy(stream, local_region);
                 Some(LaneRetention {
                     max_age,
                     max_retained_bytes: max_bytes_per_lane,
                     trim_cursor,
                     is_deleted: is_stream_deleted,
+                    restored_at,
+                    size_counts_from,
                 })
             });
             let disk_full_policy = match storage_config.when_full {

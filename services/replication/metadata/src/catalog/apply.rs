@@ -29,7 +29,7 @@ use super::quotas::{check_stream_quota, update_tenant_partition_count};
 use super::regions::change_region;
 use super::removal::remove_region;
 use super::reply::{CommandOutcome, Reply};
-use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
+use super::rows::{MAX_PAST_PARTITION_COUNTS, NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::schemas::change_schemas;
 use super::shard_set_changes::{
     advance_shard_set_retirement, assign_shards_to_stream, finish_shard_set_draining,
@@ -37,6 +37,7 @@ use super::shard_set_changes::{
 };
 use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
+use super::stream_restores::restore_stream;
 use crate::catalog::FeatureLevel;
 
 /// Number of stream id ranges, each with `STREAM_ID_RANGE_SIZE` ids. A cluster's UUID selects the range in which the
@@ -44,15 +45,12 @@ use crate::catalog::FeatureLevel;
 const STREAM_ID_RANGE_COUNT: u64 = 1_000_000;
 const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
-/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. This is enough,
-/// because a retry arrives long before the partition count can increase this many times.
-const MAX_PAST_PARTITION_COUNTS: usize = 16;
-
 /// Returns the feature level that `change` needs. A new kind of change must require the next unreleased feature level.
 fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
     match change {
         CatalogChange::CreateStream(CreateStream { settings, .. })
         | CatalogChange::UpdateStream(UpdateStream { settings, .. }) => settings.required_feature_level(),
+        CatalogChange::RestoreStream(_) => FeatureLevel::V0_4,
         CatalogChange::TrimStream(_) => FeatureLevel::Retention,
         CatalogChange::RecordTrimTimes(_) => FeatureLevel::V0_3,
         CatalogChange::PutShareGroup(_) => FeatureLevel::V0_3,
@@ -157,6 +155,7 @@ impl Catalog {
             CatalogChange::CreateStream(request) => self.create_stream(request, at),
             CatalogChange::UpdateStream(update) => self.update_stream(update, at),
             CatalogChange::DeleteStream(id) => self.delete_stream(id, at),
+            CatalogChange::RestoreStream(command) => restore_stream(self, *command, at),
             CatalogChange::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
             CatalogChange::RecordTrimTimes(times) => self.record_trim_times(times),
             CatalogChange::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
@@ -391,6 +390,12 @@ impl Catalog {
             let excess_entries = past_partition_counts.len().saturating_sub(MAX_PAST_PARTITION_COUNTS);
             past_partition_counts.drain(..excess_entries);
         }
+        if settings.retention_ms != stream.settings.retention_ms
+            || settings.retention_bytes != stream.settings.retention_bytes
+            || settings.region_retention != stream.settings.region_retention
+        {
+            self.restores.record_retention_change(id);
+        }
         let version = stream.version + 1;
         let stream =
             Arc::new(StreamRow { settings, version, past_partition_counts, ..StreamRow::clone(&stream) });
@@ -414,6 +419,7 @@ impl Catalog {
         self.streams.remove_mut(&id);
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
+        self.restores.streams.remove_mut(&id);
         self.homes.remove(id);
         self.failovers.paths.remove_mut(&id);
         self.schemas.remove_stream(stream.tenant, id);

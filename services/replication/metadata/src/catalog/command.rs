@@ -63,6 +63,8 @@ pub enum CatalogChange {
     DeleteStream(StreamId),
     /// Deletes a stream's events before the cursor, in all regions.
     TrimStream(Cursor),
+    /// Begins or ends a stream's restore from a backup.
+    RestoreStream(Box<v1::CatalogRestoreStream>),
     /// Records the timestamp of the newest event that a trim is about to delete from each lane.
     RecordTrimTimes(TrimTimes),
     /// Stores or deletes the settings of a Kafka share group.

@@ -49,6 +49,9 @@ impl From<&Command> for v1::CatalogCommand {
                 settings: Some((&update.settings).into()),
                 expected_version: update.expected_version.unwrap_or(0),
             }),
+            CatalogChange::RestoreStream(change) => {
+                WireChange::RestoreStream(v1::CatalogRestoreStream::clone(change))
+            }
             CatalogChange::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
             CatalogChange::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
             CatalogChange::UpdateLink(update) => WireChange::UpdateLink(update.into()),
@@ -128,6 +131,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
                 settings: settings_from_wire(update.settings)?,
                 expected_version: (update.expected_version > 0).then_some(update.expected_version),
             }),
+            WireChange::RestoreStream(change) => CatalogChange::RestoreStream(Box::new(change)),
             WireChange::TrimStream(trim) => CatalogChange::TrimStream(parse_cursor(&trim.before)?),
             WireChange::NoteTrimTimes(times) => CatalogChange::RecordTrimTimes(times.try_into()?),
             WireChange::PutShareGroup(row) => CatalogChange::PutShareGroup(row),

@@ -19,6 +19,7 @@ mod domain_changes;
 mod domain_guards;
 mod domains;
 mod drain;
+mod eras;
 mod error;
 mod failover_changes;
 mod failovers;
@@ -41,6 +42,7 @@ mod removal;
 mod removal_step;
 mod reply;
 mod restore;
+mod restore_rows;
 mod retention;
 mod rows;
 mod schemas;
@@ -51,6 +53,7 @@ mod shard_sets;
 mod share_groups;
 mod snapshot;
 mod state;
+mod stream_restores;
 #[cfg(test)]
 mod tests;
 mod transaction_cuts;
@@ -90,6 +93,7 @@ pub use removal::{ShardWriteKind, check_region_removable, shard_accepts_write};
 pub use removal_step::{RegionRemoval, RegionRemovalStep};
 pub use reply::{CommandOutcome, Reply};
 pub use restore::has_applied_recovery_targets;
+pub use restore_rows::Restores;
 pub use retention::RetentionPolicy;
 pub use rows::{
     NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamDeletion, StreamRow, StreamSettings,

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId, Timestamp};
 
 use super::error::malformed_error;
 use super::reply::{CommandOutcome, Reply};
@@ -25,6 +25,18 @@ pub struct RetentionPolicy {
     pub trim_cursor: Option<Cursor>,
     /// Whether the stream is permanently deleted, so that nothing is retained.
     pub is_stream_deleted: bool,
+    /// When the stream's restore from a backup ended. The age of the restored events counts from then.
+    pub restored_at: Option<Timestamp>,
+    /// The size limit applies only once the events from this offset on exceed it. The earlier events were restored.
+    pub size_counts_from: Offset,
+}
+
+impl RetentionPolicy {
+    /// Returns the age limit, or `None` while the restored events are too young for it, whatever their own times.
+    pub fn max_age_at(&self, now: Timestamp) -> Option<Duration> {
+        let since_restore = self.restored_at.map(|at| Duration::from_millis(now.0.saturating_sub(at.0)));
+        self.max_age.filter(|age| since_restore.is_none_or(|elapsed| elapsed >= *age))
+    }
 }
 
 impl Catalog {
@@ -50,13 +62,20 @@ impl Catalog {
         if let Some(row) = self.stream(stream) {
             let retention =
                 self.region(region).map(|region| row.settings.retention_ms_and_bytes_in(&region.name));
-            let (max_age_ms, max_bytes_per_lane) = retention.unwrap_or_default();
+            let (max_age_ms, max_bytes_per_lane) =
+                retention.filter(|_| !self.is_restoring(stream)).unwrap_or_default();
+            let restore = self.restores.of_stream(stream);
             let trim_cursor = self.trim_cursors.get(&stream).map(|cutoff| Cursor::clone(cutoff));
             return RetentionPolicy {
                 max_age: max_age_ms.map(Duration::from_millis),
                 max_bytes_per_lane,
                 trim_cursor,
                 is_stream_deleted: false,
+                restored_at: restore.and_then(|restore| restore.ended_at_ms).map(Timestamp),
+                size_counts_from: match restore {
+                    Some(restore) if !restore.retention_changed => self.restores.restored_before(stream),
+                    _ => Offset::ZERO,
+                },
             };
         }
         match self.stream_deletion(stream) {

@@ -14,6 +14,10 @@ use super::region_state::RegionState;
 use super::removal_step::RegionRemoval;
 use crate::catalog::FeatureLevel;
 
+/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. This is enough,
+/// because a retry arrives long before the partition count can increase this many times.
+pub(super) const MAX_PAST_PARTITION_COUNTS: usize = 16;
+
 /// A region, which is a failure domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionRow {

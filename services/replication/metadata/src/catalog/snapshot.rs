@@ -67,6 +67,7 @@ impl Catalog {
         access_wire::write_access_to_snapshot(&self.access, &mut wire_state);
         self.failovers.write_to_snapshot(&mut wire_state);
         self.homes.write_to_snapshot(&mut wire_state);
+        self.restores.write_to_snapshot(&mut wire_state);
         wire_state.encode_to_vec().into()
     }
 
@@ -96,6 +97,8 @@ impl Catalog {
         catalog.failovers =
             super::failovers::Failovers::from_snapshot(&state).map_err(to_unsupported_error)?;
         catalog.homes = super::homes::StreamHomes::from_snapshot(&state).map_err(to_unsupported_error)?;
+        catalog.restores =
+            super::restore_rows::Restores::from_snapshot(&state).map_err(to_unsupported_error)?;
         catalog.access = access_wire::read_access_from_snapshot(&mut state).map_err(to_unsupported_error)?;
         catalog.billing = billing::billing_from_snapshot(state.billing).map_err(to_unsupported_error)?;
         catalog.schemas = SchemaStore::from_snapshot(state.schemas).map_err(|e| damaged_error(&e.message))?;

@@ -8,10 +8,12 @@ use bytes::Bytes;
 use meridian_access::{AUDIT_STREAM_NAME, USAGE_STREAM_NAME};
 use meridian_schema_store::SchemaStore;
 use meridian_types::feature_level::FeatureLevel;
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{
-    ClusterUuid, Cursor, DiskUuid, NodeId, RegionId, RegionName, StreamId, StreamName, TenantId, TenantName,
-    Timestamp,
+    ClusterUuid, Cursor, DiskUuid, Lane, NodeId, Partition, RegionId, RegionName, ShardId, StreamId,
+    StreamName, TenantId, TenantName, Timestamp,
 };
+use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
 use super::access::AccessControlState;
@@ -22,6 +24,7 @@ use super::homes::StreamHomes;
 use super::links::{LinkSettings, LinkSettingsTable};
 use super::region_state::RegionState;
 use super::reply::CommandOutcome;
+use super::restore_rows::Restores;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::shard_set_rows::ShardSets;
 use super::share_groups::ShareGroups;
@@ -59,6 +62,7 @@ pub struct Catalog {
     pub(crate) link_settings: LinkSettingsTable,
     pub(crate) homes: StreamHomes,
     pub(crate) failovers: Failovers,
+    pub(crate) restores: Restores,
     pub(crate) shard_sets: ShardSets,
     pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
@@ -86,6 +90,10 @@ impl Catalog {
     /// The schema registry and the streams' contracts.
     pub fn schemas(&self) -> &SchemaStore {
         &self.schemas
+    }
+
+    pub fn restores(&self) -> &Restores {
+        &self.restores
     }
 
     pub fn failovers(&self) -> &Failovers {
@@ -261,6 +269,38 @@ impl Catalog {
     /// Iterates over all streams in id order.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<StreamRow>> {
         self.streams.values()
+    }
+
+    /// Whether the stream rejects publishes, because a restore from a backup is unfinished.
+    pub fn is_restoring(&self, stream: StreamId) -> bool {
+        self.restores.phase(stream) != v1::RestorePhase::Unspecified
+    }
+
+    /// Returns the era in which the lane stores new events.
+    pub fn era_of(&self, lane: Lane) -> u32 {
+        if lane.partition == ORDER_PARTITION {
+            return 0;
+        }
+        let shard = if self.restores.shard_eras.is_empty() { None } else { self.shard_of(lane) };
+        self.restores.restored_before(lane.stream).era()
+            + shard.map_or(0, |shard| self.restores.era_increase(shard, lane.stream))
+    }
+
+    /// Returns the highest [`Catalog::era_of`] among the stream's lanes.
+    pub fn highest_era_of(&self, stream: &StreamRow) -> u32 {
+        let has_lane_in = |shard: &ShardId| {
+            self.shard_range(shard.origin, stream.shard_set_shards).is_some_and(|range| {
+                (0..stream.settings.partitions).any(|no| range.shard_of(stream.id, Partition(no)) == shard.no)
+            })
+        };
+        let shards = self.restores.shard_eras.keys().copied().filter(has_lane_in);
+        self.restores.restored_before(stream.id).era()
+            + shards.map(|shard| self.restores.era_increase(shard, stream.id)).max().unwrap_or(0)
+    }
+
+    /// Returns how often a shard's era has been raised.
+    pub fn shard_era(&self, shard: ShardId) -> u32 {
+        self.restores.era_increase(shard, StreamId(0))
     }
 
     /// Whether `id` was ever assigned to a stream.

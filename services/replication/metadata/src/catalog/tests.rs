@@ -24,6 +24,8 @@ mod retention;
 mod schema_registry;
 #[path = "shard_set_tests.rs"]
 mod shard_sets;
+#[path = "stream_restores_tests.rs"]
+mod stream_restores_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,0 +1,114 @@
+//! The catalog's record of restored streams and shards, which determines eras and translates cursors.
+
+use std::sync::Arc;
+
+use meridian_types::{Cursor, Offset, Origin, ShardId, ShardNo, StreamId};
+use meridian_wire::{parse_origin, v1};
+use rpds::RedBlackTreeMapSync;
+
+use super::error::{CatalogError, malformed_error};
+use super::fields::field_to_u16;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Restores {
+    pub(super) streams: RedBlackTreeMapSync<StreamId, Arc<v1::CatalogStreamRestore>>,
+    /// For each time that a shard's era was raised, the first stream id that was not assigned yet.
+    pub(super) shard_eras: RedBlackTreeMapSync<ShardId, Vec<StreamId>>,
+}
+
+/// The messages contain no floats.
+impl Eq for Restores {}
+
+impl Restores {
+    pub fn of_stream(&self, stream: StreamId) -> Option<&v1::CatalogStreamRestore> {
+        self.streams.get(&stream).map(Arc::as_ref)
+    }
+
+    pub fn phase(&self, stream: StreamId) -> v1::RestorePhase {
+        self.of_stream(stream).map_or(v1::RestorePhase::Unspecified, v1::CatalogStreamRestore::phase)
+    }
+
+    pub fn source(&self, stream: StreamId) -> Option<&v1::StreamSource> {
+        self.of_stream(stream)?.source.as_ref()
+    }
+
+    /// Returns the offset that separates a stream's restored events from its published ones.
+    pub fn restored_before(&self, stream: StreamId) -> Offset {
+        Offset::ZERO.advanced_to_era(self.source(stream).map_or(0, |source| source.era))
+    }
+
+    /// Returns how often the shard's era has been raised since the stream was created.
+    pub(super) fn era_increase(&self, shard: ShardId, stream: StreamId) -> u32 {
+        self.shard_eras.get(&shard).into_iter().flatten().filter(|next| stream < **next).count() as u32
+    }
+
+    /// Returns the restores that lead from the stream `from` to `stream`, oldest first. `None` if the two are unrelated.
+    fn chain(&self, from: StreamId, stream: StreamId) -> Option<Vec<&v1::StreamSource>> {
+        let newest = self.source(stream)?;
+        let mut chain: Vec<_> = std::iter::once(newest).chain(&newest.earlier).collect();
+        let oldest = chain.iter().position(|source| source.stream_id == from.0)?;
+        chain.truncate(oldest + 1);
+        chain.reverse();
+        Some(chain)
+    }
+
+    /// Converts a cursor of a source stream to one of `stream`, which has `partitions` partitions. Lanes that were not
+    /// restored are left out. `None` if the cursor belongs to an unrelated stream.
+    pub fn translate_cursor(&self, cursor: &Cursor, stream: StreamId, partitions: u32) -> Option<Cursor> {
+        let chain = self.chain(cursor.stream, stream)?;
+        // The source may have entered a later era after the backup. Such a position must not skip new events.
+        let first_new = Offset::ZERO.advanced_to_era(chain.first()?.era).0;
+        let mut translated = Cursor::start(stream);
+        for (lane, next) in cursor.lanes().filter(|(lane, _)| lane.partition.0 < partitions) {
+            if let Some(origin) = map_origin(&chain, lane.origin) {
+                translated.set(origin, lane.partition, next.min(Offset(first_new.saturating_sub(1))));
+            }
+        }
+        Some(translated)
+    }
+
+    pub(super) fn record_shard_era(&mut self, shard: ShardId, next_stream: StreamId) {
+        let mut eras = self.shard_eras.get(&shard).cloned().unwrap_or_default();
+        eras.push(next_stream);
+        self.shard_eras.insert_mut(shard, eras);
+    }
+
+    pub(super) fn record_retention_change(&mut self, stream: StreamId) {
+        if let Some(restore) = self.streams.get_mut(&stream) {
+            Arc::make_mut(restore).retention_changed = true;
+        }
+    }
+
+    pub(super) fn write_to_snapshot(&self, state: &mut v1::CatalogState) {
+        state.stream_restores = self.streams.values().map(|row| row.as_ref().clone()).collect();
+        for (shard, eras) in &self.shard_eras {
+            state.shard_eras.extend(eras.iter().map(|next_stream| v1::CatalogShardEra {
+                origin: Some(shard.origin.into()),
+                shard_number: shard.no.0.into(),
+                next_stream_id: next_stream.0,
+            }));
+        }
+    }
+
+    pub(super) fn from_snapshot(state: &v1::CatalogState) -> Result<Self, CatalogError> {
+        let mut restores = Self::default();
+        for row in &state.stream_restores {
+            restores.streams.insert_mut(StreamId(row.stream_id), Arc::new(row.clone()));
+        }
+        for era in &state.shard_eras {
+            let origin =
+                parse_origin(era.origin.as_ref()).map_err(|error| malformed_error(error.to_string()))?;
+            let no = ShardNo(field_to_u16("shard", era.shard_number)?);
+            restores.record_shard_era(ShardId { origin, no }, StreamId(era.next_stream_id));
+        }
+        Ok(restores)
+    }
+}
+
+fn map_origin(chain: &[&v1::StreamSource], origin: Origin) -> Option<Origin> {
+    chain.iter().try_fold(origin, |origin, source| {
+        let mapping =
+            source.origins.iter().find(|mapping| mapping.source == Some(v1::Origin::from(origin)))?;
+        parse_origin(mapping.target.as_ref()).ok()
+    })
+}

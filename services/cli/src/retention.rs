@@ -372,6 +372,10 @@ fn check_cursor_not_past_end(
     cursor: &Cursor,
     responses: &[GetRetentionResponse],
 ) -> Result<(), CommandFailure> {
+    // Only a node can translate a cursor from before a restore.
+    if responses.first().is_some_and(|response| response.stream_id != cursor.stream.0) {
+        return Ok(());
+    }
     let mut end_offsets = Cursor::start(cursor.stream);
     for retained_lane in responses.iter().flat_map(|response| &response.lanes) {
         let lane = parse_lane(retained_lane)?;

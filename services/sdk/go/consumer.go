@@ -370,6 +370,7 @@ func (s *subscription) start() (*meridianv1.SubscribeStart, error) {
 	switch {
 	case c.progress.pos != nil:
 		start.StreamId = c.progress.pos.stream
+		start.AcceptsTranslatedCursor = true
 		start.From = &meridianv1.SubscribeStart_Cursor{Cursor: c.progress.pos.bytes()}
 	case c.options.From.isEnd:
 		start.From = &meridianv1.SubscribeStart_Latest{Latest: &meridianv1.Latest{}}
@@ -399,6 +400,9 @@ func (s *subscription) handleMessage(message *meridianv1.SubscribeResponse) erro
 		pos, err := readPosition(started.GetCursor())
 		if err != nil {
 			return err
+		}
+		if started.GetCursorTranslated() {
+			progress.pos = pos
 		}
 		return s.recordLocalError(progress.onStarted(started.GetStreamId(), pos))
 	case message.GetBatch() != nil:

@@ -7,6 +7,7 @@
 pub mod admission;
 pub mod audit;
 pub mod catalog_changes;
+pub mod cursors;
 pub mod event_service;
 pub mod gateway;
 pub mod grpc_web;

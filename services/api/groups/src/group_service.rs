@@ -9,6 +9,7 @@ use meridian_access::Resource;
 use meridian_coordination::stored::{
     GroupId, decode_group, group_name_key_prefix, positions_commit_time_ms, tenant_groups_key_prefix,
 };
+use meridian_gateway::cursors::parse_stream_cursor;
 use meridian_metadata::catalog::{FeatureLevel, StreamRow, survives_region_loss};
 use meridian_types::{
     Cursor, NodeId, Partition, Principal, RegionId, ShardId, StreamId, StreamName, TenantId, Timestamp,
@@ -96,7 +97,7 @@ impl GroupApi {
                 }
                 cursor
             }
-            Some(From::Cursor(bytes)) => parse_cursor(row, bytes)?,
+            Some(From::Cursor(bytes)) => parse_stream_cursor(&self.0.catalog().state(), row, bytes)?,
         };
         Ok(cursor.to_bytes())
     }

@@ -18,6 +18,7 @@ use crate::admin::Admin;
 use crate::streams::disk_forecast;
 use crate::streams::disk_forecast::forecast_disk_full_time;
 use crate::streams::settings::parse_settings;
+use meridian_gateway::cursors::parse_stream_cursor;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_gateway::subscribe::uneven_drops::record_newest_trimmed_hlcs;
 use meridian_reads::digests::unknown_origin_error;
@@ -137,7 +138,7 @@ impl Admin {
         request: v1::TrimStreamRequest,
     ) -> Result<v1::TrimStreamResponse, ApiError> {
         let row = self.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
-        let drop_before = parse_cursor(&row, &request.before)?;
+        let drop_before = parse_stream_cursor(&self.catalog().state(), &row, &request.before)?;
         self.check_cursor_in_range(&row, &drop_before).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
         Box::pin(record_newest_trimmed_hlcs(self.gateway(), &row, &drop_before)).await?;
@@ -192,6 +193,7 @@ impl Admin {
         let (retention_ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
         let mut bounds = RetentionBounds::new(retention_ms, bytes, policy.trim_cursor, now);
+        bounds.size_counts_from = policy.size_counts_from;
         // Deletion by age or size limit waits until other regions have mirrored the events. An explicit trim does not
         // wait.
         let waits_for_mirroring = self.shard_host().reader().retention_holds().max_held_bytes() > 0
@@ -208,7 +210,7 @@ impl Admin {
             Some(WhatIf::TrimmedBefore(bytes)) => {
                 age_and_size_limits = None;
                 bounds = RetentionBounds {
-                    trim_before: Some(parse_cursor(&row, &bytes)?),
+                    trim_before: Some(parse_stream_cursor(&state, &row, &bytes)?),
                     ..RetentionBounds::default()
                 };
             }
@@ -222,6 +224,9 @@ impl Admin {
                 bounds =
                     RetentionBounds { expire_before: Some(Timestamp(time)), ..RetentionBounds::default() };
             }
+        }
+        if age_and_size_limits.is_some() && bounds.expire_before < policy.restored_at {
+            bounds.expire_before = None;
         }
         let extents =
             self.reads().stored_lane_extents(row.id, self.reads().shards_of_stream(&row), None).await?;
@@ -315,6 +320,9 @@ impl Admin {
         {
             size_offset = size_offset.advanced_to_era(batch.base_offset.era());
         }
+        if size_offset < bounds.size_counts_from {
+            size_offset = Offset::ZERO;
+        }
         let mut new_start_offset =
             self.start_offset_after_drop(stored_range, trim_offset.max(size_offset)).await?;
         if let (Some(expire_before), Some(first_batch)) = (bounds.expire_before, first_batch)
@@ -375,6 +383,8 @@ struct RetentionBounds {
     max_lane_bytes: Option<u64>,
     /// Events before this cursor are dropped.
     trim_before: Option<Cursor>,
+    /// The size limit drops nothing until it drops the events before this offset.
+    size_counts_from: Offset,
 }
 
 impl RetentionBounds {
@@ -388,22 +398,9 @@ impl RetentionBounds {
             expire_before: max_age_ms.and_then(|max_age_ms| now.0.checked_sub(max_age_ms)).map(Timestamp),
             max_lane_bytes,
             trim_before,
+            size_counts_from: Offset::ZERO,
         }
     }
-}
-
-/// Decodes a request's cursor and checks that it belongs to the stream.
-fn parse_cursor(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
-    let cursor =
-        Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
-    if cursor.stream == row.id {
-        return Ok(cursor);
-    }
-    let message = format!(
-        "the cursor belongs to another stream: the cursor has stream id {}, but stream {} has id {}",
-        cursor.stream, row.name, row.id
-    );
-    Err(ApiError::new(Reason::BadCursor, message))
 }
 
 /// The effect of retention on one lane.

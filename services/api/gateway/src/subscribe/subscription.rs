@@ -31,6 +31,7 @@ use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
 use self::order::OrderState;
 use crate::admission::resolve::stream_recreated_error;
+use crate::cursors::translate_start;
 use crate::gateway::Gateway;
 use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::account::ThrottleWait;
@@ -182,12 +183,13 @@ pub async fn open_search_subscription(
 
 async fn spawn_subscription(
     gateway: Gateway,
-    start: v1::SubscribeStart,
+    mut start: v1::SubscribeStart,
     order: DeliveryOrder,
     credits: CreditSource,
     reset_handle: Option<CallResetHandle>,
     is_search: bool,
 ) -> Result<SubscriptionOutput, ApiError> {
+    let is_cursor_translated = translate_start(&gateway, &mut start).is_some();
     let format = DeliveryFormat::from_request(&start)?;
     let newest_by_key =
         NewestEventByKey::from_request(&start, &gateway.memory_budgets().latest_by_key_memory)?;
@@ -205,6 +207,7 @@ async fn spawn_subscription(
         plan: ReadPlan::new(Cursor::start(stream.id)),
         stream: stream.id,
         has_explicit_stream_id: start.stream_id > 0,
+        is_cursor_translated,
         reads_deleted_stream: start.deleted,
         is_search,
         awaits_restore: false,
@@ -260,6 +263,7 @@ struct Subscription {
     stream: StreamId,
     /// Whether the request specified the stream's ID.
     has_explicit_stream_id: bool,
+    is_cursor_translated: bool,
     /// Whether the request is for a deleted stream.
     reads_deleted_stream: bool,
     /// Whether [`open_search_subscription`] opened the subscription.
@@ -609,6 +613,7 @@ impl Subscription {
             partitions,
             cursor: self.plan.cursor().to_bytes().into(),
             latest_by_key: self.key_index.is_some(),
+            cursor_translated: self.is_cursor_translated,
         };
         if let Err(reason) = self.send(out, ResponseKind::Started(started)).await {
             return reason;

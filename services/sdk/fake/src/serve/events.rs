@@ -92,6 +92,7 @@ impl EventService for FakeService {
             partitions,
             cursor: start_cursor.to_bytes().into(),
             latest_by_key: false,
+            cursor_translated: false,
         };
         let (messages, receiver) = mpsc::channel(RESPONSE_QUEUE_LEN);
         tokio::spawn(serve_subscription(

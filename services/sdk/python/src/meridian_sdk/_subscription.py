@@ -142,7 +142,9 @@ class Subscription:
         elif kind == "started":
             if self._start.latest_by_key and not response.started.latest_by_key:
                 raise MeridianError(Reason.VERSION_UNSUPPORTED, "the node does not support latest_by_key")
-            if not self.origin:
+            # Later, the buffer could hold chunks of both streams.
+            self._start.accepts_translated_cursor = False
+            if not self.origin or response.started.cursor_translated:
                 stream_id, self._offsets = _cursor.decode(response.started.cursor)
                 self.origin = stream_id, dict(self._offsets)
                 self._changed.notify()

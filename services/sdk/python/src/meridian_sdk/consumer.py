@@ -84,6 +84,7 @@ class AsyncConsumer(AsyncReader[T], Resource):
                 credit_bytes=int(config.buffer_bytes),
                 latest_by_key=config.latest_by_key,
                 not_before_ms=config.start_ms,
+                accepts_translated_cursor=True,
             )
             config.cursor = self.cursor
             config.set_start(start)
@@ -98,6 +99,9 @@ class AsyncConsumer(AsyncReader[T], Resource):
         return self._stream_id is not None
 
     def _progress_of(self, lane: Lane) -> Progress:
+        if lane.stream_id != self._stream_id and self._subscription and self._subscription.origin:
+            # The stream was restored, and the node has translated the cursor.
+            self._start_at(*self._subscription.origin)
         return self._lanes.setdefault(lane, Progress())
 
     def _select(self, chunk: Chunk, events: list[AnyEvent]) -> list[AnyEvent]:

@@ -506,6 +506,9 @@ impl Consumer {
                      key; upgrade the node, or read all events";
                     return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, message)).into());
                 }
+                if started.cursor_translated {
+                    self.position.replace_cursor(cursor.clone());
+                }
                 self.start_cursor.get_or_insert_with(|| cursor.clone());
                 self.position.on_started(stream, cursor)?;
                 Ok(None)
@@ -698,6 +701,7 @@ impl Subscription {
             credit_bytes,
             not_before_ms: not_before.map(|time| time.0),
             stream_id: position.cursor().map(|cursor| cursor.stream).or(deleted_stream).map_or(0, |id| id.0),
+            accepts_translated_cursor: true,
             deleted: deleted_stream.is_some(),
             latest_by_key,
             // Accept the maximum message size, so that batches of any size arrive exactly as stored.

@@ -64,6 +64,11 @@ impl ReadPosition {
         self.cursor.clone().map_or_else(|| self.start_from.clone(), StartFrom::Cursor)
     }
 
+    /// Continues from the equivalent cursor in a restored stream.
+    pub(crate) fn replace_cursor(&mut self, cursor: Cursor) {
+        self.cursor = Some(cursor);
+    }
+
     /// Handles the server's start position, which is adopted only if there is no cursor yet.
     pub(crate) fn on_started(&mut self, stream: StreamId, start: Cursor) -> Result<(), ConsumeError> {
         if start.stream != stream {

@@ -64,7 +64,9 @@ export class Consumer<V = Buffer> implements AsyncIterable<ConsumedEvent<V>> {
     cleanups.push(holdProcess());
     try {
       for await (const { case: kind, value } of this.#reader.responses(() => this.#select(), signal)) {
-        if (kind === 'started') this.#position ??= Position.decode(value.cursor);
+        if (kind === 'started' && (!this.#position || value.cursorTranslated)) {
+          this.#position = Position.decode(value.cursor);
+        }
         const position = this.#position;
         if (!position) continue;
         if (kind === 'gap') {
@@ -98,6 +100,6 @@ export class Consumer<V = Buffer> implements AsyncIterable<ConsumedEvent<V>> {
   #select(): Selection {
     if (!this.#position) return this.#selection;
     const from = { case: 'cursor', value: this.#position.encode() } as const;
-    return { ...this.#selection, from, streamId: this.#position.streamId };
+    return { ...this.#selection, from, streamId: this.#position.streamId, acceptsTranslatedCursor: true };
   }
 }

@@ -61,6 +61,7 @@ export function startOf(from: Start = 'start') {
 export interface Selection {
   from: ReturnType<typeof startOf>;
   streamId?: bigint;
+  acceptsTranslatedCursor?: boolean;
   notBeforeMs?: bigint | undefined;
   latestByKey?: boolean | undefined;
   onlyPartitions?: number[];

@@ -139,7 +139,7 @@ final class Subscription {
   private void subscribe() {
     SubscribeStart.Builder request = start.toBuilder().setMaxMessageBytes(Rpc.MAX_MESSAGE_BYTES);
     if (streamId != 0) {
-      request.setStreamId(streamId).setCursor(cursor().encode());
+      request.setStreamId(streamId).setCursor(cursor().encode()).setAcceptsTranslatedCursor(true);
     }
     node = cluster.nodes.pick(null);
     connection = cluster.connect(node);
@@ -168,7 +168,7 @@ final class Subscription {
   private void handle(SubscribeResponse response) {
     switch (response.getResponseCase()) {
       case STARTED -> {
-        if (streamId == 0) {
+        if (streamId == 0 || response.getStarted().getCursorTranslated()) {
           adopt(Cursor.decode(response.getStarted().getCursor()));
         }
       }
@@ -195,6 +195,7 @@ final class Subscription {
 
   private void adopt(Cursor cursor) {
     streamId = cursor.streamId;
+    offsets.clear();
     cursor.offsets.forEach((key, offset) -> offsets.put(key, new long[] {offset}));
   }
 

@@ -12,5 +12,6 @@ pub mod homes;
 pub mod operate;
 pub mod read_server;
 pub mod stream_message;
+mod stream_restore;
 pub mod streams;
 mod unreachable_addresses;

@@ -24,6 +24,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
 use crate::homes::cut::local_fenced_end_offsets;
+use crate::stream_restore::lane_ends::local_settled_extents;
 use meridian_gateway::publish::forwarded::{MAX_PENDING_FORWARDED_BATCHES, store_forwarded_batches};
 use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
@@ -210,7 +211,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let stream = StreamId(request.stream_id);
         check_may_read_stream(&admin, node, stream)?;
-        let (extents, other_shards) = local_fenced_end_offsets(&admin, stream, request.revision).await?;
+        let (extents, other_shards) = if request.for_restore {
+            local_settled_extents(&admin, stream, request.revision).await?
+        } else {
+            local_fenced_end_offsets(&admin, stream, request.revision).await?
+        };
         let not_here = other_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse {
             lanes: extents_to_wire(extents),

@@ -332,8 +332,25 @@ impl PeerReadClient<'_> {
         stream: StreamId,
         revision: u64,
     ) -> Result<v1::ReadExtentsResponse, PeerError> {
-        let request =
-            v1::ReadFencedEndsRequest { call: self.call_header(node), stream_id: stream.0, revision };
+        let request = v1::ReadFencedEndsRequest {
+            call: self.call_header(node),
+            stream_id: stream.0,
+            revision,
+            for_restore: false,
+        };
+        let mut client = self.client(node)?;
+        Ok(with_timeout(client.read_fenced_ends(request)).await?.into_inner())
+    }
+
+    /// Returns a stream's extents in the shards that `node` leads, once it has applied this catalog revision.
+    pub async fn extents_for_restore(
+        self,
+        node: NodeId,
+        stream: StreamId,
+        revision: u64,
+    ) -> Result<v1::ReadExtentsResponse, PeerError> {
+        let call = self.call_header(node);
+        let request = v1::ReadFencedEndsRequest { call, stream_id: stream.0, revision, for_restore: true };
         let mut client = self.client(node)?;
         Ok(with_timeout(client.read_fenced_ends(request)).await?.into_inner())
     }

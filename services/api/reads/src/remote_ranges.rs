@@ -157,7 +157,7 @@ impl ReadRouter {
             .catalog()
             .state()
             .retention_policy(stream, self.shard_host().local_origin().region)
-            .max_age?;
+            .max_age_at(self.clock().now())?;
         Some(Timestamp(
             self.clock().now().0.saturating_sub(u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX)),
         ))

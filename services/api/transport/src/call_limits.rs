@@ -34,6 +34,8 @@ pub enum CallKind {
     Publish,
     /// A stream of messages with one batch each.
     PublishBatches,
+    /// A call with one request message that carries batches and their offsets.
+    PlaceBatches,
     /// A subscription: one start message, then messages that grant flow-control credit.
     Subscribe,
     /// A read with a single request message and no flow-control messages.
@@ -59,6 +61,7 @@ impl CallKind {
         match path {
             "/meridian.v1.EventService/Publish" => Self::Publish,
             "/meridian.v1.EventService/PublishBatches" => Self::PublishBatches,
+            "/meridian.v1.BackupService/PlaceBatches" => Self::PlaceBatches,
             "/meridian.v1.EventService/Subscribe" => Self::Subscribe,
             "/meridian.v1.EventService/Read" => Self::Read,
             "/meridian.v1.StreamService/TrimStream"
@@ -68,6 +71,7 @@ impl CallKind {
             | "/meridian.v1.GroupService/CreateGroup"
             | "/meridian.v1.GroupService/ResetGroup"
             | "/meridian.v1.BackupService/RestoreQueue"
+            | "/meridian.v1.BackupService/EndStreamRestore"
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
             | "/meridian.v1.SearchService/SearchEvents"
@@ -107,7 +111,9 @@ impl CallKind {
     /// Fails if the message exceeds this call's size limit.
     pub fn required_permit_bytes(self, message_bytes: u64) -> Result<u64, ApiError> {
         let limit_bytes = match self {
-            Self::Publish | Self::PublishBatches | Self::UnaryWithSchemas => MAX_MESSAGE_BYTES,
+            Self::Publish | Self::PublishBatches | Self::PlaceBatches | Self::UnaryWithSchemas => {
+                MAX_MESSAGE_BYTES
+            }
             Self::Subscribe | Self::Read | Self::UnaryWithCursor => MAX_CURSOR_REQUEST_BYTES,
             Self::DigestLanes => MAX_DIGEST_REQUEST_BYTES,
             Self::UnaryWithOrganisation => MAX_ORGANISATION_REQUEST_BYTES,
@@ -116,7 +122,9 @@ impl CallKind {
         };
         if message_bytes > limit_bytes as u64 {
             let (reason, advice) = match self {
-                Self::Publish | Self::PublishBatches => (Reason::BatchTooLarge, "send smaller batches"),
+                Self::Publish | Self::PublishBatches | Self::PlaceBatches => {
+                    (Reason::BatchTooLarge, "send smaller batches")
+                }
                 Self::UnaryWithSchemas => {
                     (Reason::InvalidArgument, "send fewer or smaller schemas or payloads")
                 }

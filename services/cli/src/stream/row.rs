@@ -35,6 +35,10 @@ pub struct StreamRow {
     pub priority: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub home: Option<StreamHomeRow>,
+    #[serde(rename = "restoring", skip_serializing_if = "std::ops::Not::not")]
+    pub is_restoring: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<StreamSourceRow>,
     /// The configured maximum message size, if any. A limit below 1 MiB applies only to Kafka producers.
     pub max_message_bytes: Option<usize>,
     /// The Kafka cleanup policy that applies.
@@ -44,6 +48,13 @@ pub struct StreamRow {
     pub version: u64,
     #[serde(rename = "created", skip_serializing_if = "Option::is_none")]
     pub was_created: Option<bool>,
+}
+
+/// The backed-up stream whose offsets a stream has kept.
+#[derive(Debug, Serialize)]
+pub struct StreamSourceRow {
+    cluster: String,
+    stream_id: u64,
 }
 
 /// One region's retention override.
@@ -66,6 +77,10 @@ impl From<Stream> for StreamRow {
             region_states: regions::region_states(&stream.regions),
             priority: priority_name(&settings),
             home,
+            is_restoring: stream.restoring,
+            restored_from: stream
+                .restored_from
+                .map(|source| StreamSourceRow { cluster: source.cluster_uuid, stream_id: source.stream_id }),
             partitions: settings.partitions,
             retention_ms: settings.retention_ms,
             retention_bytes: settings.retention_bytes,
@@ -127,6 +142,12 @@ pub fn print_stream(row: &StreamRow, as_json: bool) -> CommandOutcome {
     let (time_limit, size_limit_text) = row.retention_time_and_size_text();
     output::print_line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
     output::print_line(format_args!("partitions:  {}", row.partitions))?;
+    if row.is_restoring {
+        output::print_line("restoring:   publishes are rejected until `meridian backup restore` finishes")?;
+    }
+    if let Some(StreamSourceRow { cluster, stream_id }) = &row.restored_from {
+        output::print_line(format_args!("source:      a backup of stream {stream_id} of cluster {cluster}"))?;
+    }
     for line in row.home.iter().flat_map(StreamHomeRow::to_text_lines) {
         output::print_line(line)?;
     }

@@ -116,7 +116,7 @@ mod tests {
     /// count as reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
-        const UNAUDITED_VERBS: [&str; 19] = [
+        const UNAUDITED_VERBS: [&str; 20] = [
             "Get",
             "Preview",
             "List",
@@ -134,6 +134,7 @@ mod tests {
             "Publish",
             "InitProducer",
             "Heartbeat",
+            "Place",
             "Commit",
             "Receive",
         ];

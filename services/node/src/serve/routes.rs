@@ -114,6 +114,7 @@ pub async fn build_routes(
     });
     let backup_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         BackupServiceServer::new(BackupApi(admin.with_gateway(caller_gateway)))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
     });
     let cluster = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         NodeProxy::for_clients(admin.with_gateway(caller_gateway))

@@ -172,6 +172,9 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let restore_queue_request =
         v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call_unary("BackupService/RestoreQueue", restore_queue_request).await;
+    let _ =
+        owner.call_unary("BackupService/BeginStreamRestore", v1::BeginStreamRestoreRequest::default()).await;
+    let _ = owner.call_unary("BackupService/EndStreamRestore", v1::EndStreamRestoreRequest::default()).await;
     let restore_numbers_request = v1::RestoreInvoiceNumbersRequest::default();
     let _ = owner.call_unary("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
     let redrive_request =

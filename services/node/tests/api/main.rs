@@ -60,6 +60,7 @@ mod services;
 mod shard_sets;
 mod stalled_disk;
 mod stats;
+mod stream_restore;
 mod streams;
 mod subscribe;
 mod support;

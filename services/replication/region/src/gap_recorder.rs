@@ -81,7 +81,7 @@ impl GapStatus {
 }
 
 fn has_gap_expired(gap: &Gap, retention: &RetentionPolicy, now: Timestamp) -> bool {
-    retention.max_age.is_some_and(|age| {
+    retention.max_age_at(now).is_some_and(|age| {
         now.0 >= gap.newest_event_received_at.0.saturating_add(duration_to_millis_saturating(age))
     })
 }

@@ -386,7 +386,7 @@ impl Gateway {
         )
     }
 
-    fn build_validated_batch(
+    pub(super) fn build_validated_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -506,7 +506,11 @@ impl Gateway {
     }
 
     /// Sends a batch to the region that is its stream's home. That region meters it.
-    fn forward_to_home(&self, home: RegionId, batch: ValidatedBatch) -> Result<QueuedBatch, ApiError> {
+    pub(super) fn forward_to_home(
+        &self,
+        home: RegionId,
+        batch: ValidatedBatch,
+    ) -> Result<QueuedBatch, ApiError> {
         let sent_batch = batch.to_sent_batch_info(self);
         let ValidatedBatch { publish_request, deadline, memory, min_regions, is_from_client, .. } = batch;
         let domain_home = self.catalog().state().domain_of(publish_request.stream).map(|_| home);

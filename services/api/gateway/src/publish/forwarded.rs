@@ -79,7 +79,7 @@ async fn enqueue_forwarded_batch(
     let Some(stream) = catalog.stream(publish_request.stream) else { return Ok(None) };
     if !gateway.is_ready()
         || publish_request.partition.0 >= stream.settings.partitions
-        || home_route(gateway, stream.id) != HomeRoute::Local
+        || (home_route(gateway, stream.id) != HomeRoute::Local && !catalog.is_restoring(stream.id))
         || (has_transactional_events(&publish_request.batch) && catalog.domain_of(stream.id).is_none())
     {
         return Ok(None);

@@ -13,5 +13,6 @@ pub mod forwarded;
 pub(crate) mod idempotent;
 pub mod limits;
 pub(crate) mod pending_responses;
+pub mod placed;
 mod route;
 pub(crate) mod sent_batch;

@@ -1,0 +1,49 @@
+//! Implements `EndStreamRestore`: opens a stream once its lanes are complete and mirrored.
+
+use meridian_gateway::cursors::parse_stream_cursor;
+use meridian_metadata::catalog::StreamRow;
+use meridian_types::Cursor;
+use meridian_wire::v1::RestorePhase;
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::lane_ends::settled_ends;
+use super::mirrors::wait_until_mirrored;
+use super::phases::{current_restore, enter_phase, resolve_target};
+use crate::admin::Admin;
+
+pub(crate) async fn end_restore(
+    admin: &Admin,
+    request: v1::EndStreamRestoreRequest,
+) -> Result<v1::EndStreamRestoreResponse, ApiError> {
+    let stream = resolve_target(admin, request.stream.as_ref()).await?;
+    let restore = current_restore(admin, stream.id).await?;
+    let Some(source) = restore.source.as_ref().filter(|_| restore.phase() != RestorePhase::Fenced) else {
+        let message = format!("stream {} is not being restored; call BeginStreamRestore first", stream.name);
+        return Err(ApiError::new(Reason::CatalogRefused, message));
+    };
+    let ends = parse_stream_cursor(&admin.catalog().state(), &stream, &request.ends)?;
+    let stored = Box::pin(settled_ends(admin, &stream, source)).await?;
+    if restore.phase() == RestorePhase::Unspecified && stored.has_reached(&ends) {
+        return Ok(v1::EndStreamRestoreResponse {});
+    }
+    check_ends(&stream, &stored, &ends)?;
+    Box::pin(wait_until_mirrored(admin, &stream, &ends)).await?;
+    enter_phase(admin, &restore, RestorePhase::Unspecified, None).await?;
+    Ok(v1::EndStreamRestoreResponse {})
+}
+
+fn check_ends(stream: &StreamRow, stored: &Cursor, expected: &Cursor) -> Result<(), ApiError> {
+    for (lane, _) in stored.lanes().chain(expected.lanes()) {
+        let [stored, expected] = [stored, expected].map(|ends| ends.next(lane.origin, lane.partition));
+        if stored != expected {
+            let remedy =
+                if stored < expected { "restore it again" } else { "delete it, and restore it again" };
+            let message = format!(
+                "stream {} differs from its backup: lane {lane} ends at offset {stored}, not {expected}; {remedy}",
+                stream.name
+            );
+            return Err(ApiError::new(Reason::CatalogRefused, message));
+        }
+    }
+    Ok(())
+}

@@ -223,22 +223,17 @@ fn dead_letters_to_jobs(
 ) -> Result<Vec<v1::StoredJob>, ApiError> {
     let mut jobs = Vec::new();
     for batch in batches {
-        if batch.event_count == 0 || batch.is_marker_or_aborted() || Hlc(batch.hlc).time().0 < created_ms {
+        if batch.event_count == 0 || batch.is_marker_or_aborted() {
             continue;
         }
+        let predates_queue = Hlc(batch.hlc).time().0 < created_ms;
         let base_offset = batch.base_offset;
         let records = decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
         for (offset, record) in (base_offset.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
-            let dead_letter = parse_dead_letter(&record.event.headers);
-            let dead_letter = dead_letter.filter(|dead_letter| {
-                dead_letter.original_position.lane.stream == id.stream && dead_letter.group == id.name
-            });
-            let dead_letter = dead_letter.filter(|dead_letter| {
-                !dead_letter_record.is_dead_letter_obsolete(
-                    EventPosition { lane, offset: Offset(offset) },
-                    dead_letter.original_position,
-                )
+            let position = EventPosition { lane, offset: Offset(offset) };
+            let dead_letter = parse_dead_letter(&record.event.headers).and_then(|letter| {
+                dead_letter_record.resolve_letter((id.stream, &id.name), position, predates_queue, letter)
             });
             jobs.extend(dead_letter.map(|dead_letter| v1::StoredJob {
                 origin: Some(dead_letter.original_position.lane.origin.into()),

@@ -7,6 +7,7 @@ use meridian_batch::{Event, Header, ProducerSequence};
 use meridian_types::{Cursor, Incarnation, Lane, Offset, Origin, Partition, ProducerId, RegionId, StreamId};
 
 use super::jobs::EventPosition;
+use super::restored_letters::RestoredLetters;
 
 /// Maximum number of dead-letter streams tracked per queue. The whole list is written to the log whenever a job is
 /// dead-lettered.
@@ -73,6 +74,7 @@ pub struct DeadLetterStreamState {
     pub replays_after_reset: Vec<ReplayAfterReset>,
     /// Whether `dead_letter_count` still includes obsolete dead letters.
     pub needs_recount: bool,
+    pub restored: Option<RestoredLetters>,
 }
 
 impl DeadLetterStreamState {
@@ -86,6 +88,7 @@ impl DeadLetterStreamState {
             first_retained_cursor: start_cursor(),
             replays_after_reset: Vec::new(),
             needs_recount: false,
+            restored: None,
         }
     }
 
@@ -108,6 +111,25 @@ impl DeadLetterStreamState {
             end_cursor: None,
         });
         self.needs_recount = true;
+    }
+
+    /// Returns the dead letter at `position` if it is a valid one of the queue `group` of `stream`, with its event's
+    /// position in that stream. A letter that `predates_queue` belongs to a deleted queue, unless it was restored.
+    pub fn resolve_letter(
+        &self,
+        (stream, group): (StreamId, &str),
+        position: EventPosition,
+        predates_queue: bool,
+        mut letter: DeadLetterInfo,
+    ) -> Option<DeadLetterInfo> {
+        let lane = &mut letter.original_position.lane;
+        match self.restored.as_ref().filter(|restored| restored.contains(position)) {
+            Some(restored) => *lane = restored.translate(*lane, stream)?,
+            None if predates_queue || lane.stream != stream => return None,
+            None => {}
+        }
+        let is_obsolete = self.is_dead_letter_obsolete(position, letter.original_position);
+        (letter.group == group && !is_obsolete).then_some(letter)
     }
 
     /// Whether the dead letter at `letter` is obsolete, because a later reset of the queue made its original `event`

@@ -21,6 +21,7 @@ mod merge;
 mod outcomes;
 mod progress;
 pub mod redrive;
+pub mod restored_letters;
 mod retention;
 pub mod rows;
 pub mod status;

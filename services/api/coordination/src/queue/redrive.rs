@@ -10,6 +10,7 @@ use super::Queue;
 use super::dead_letters::{DeadLetterStreamState, RedriveCall, RedriveResult};
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::LossCertainty;
+use super::restored_letters::RestoredLetters;
 
 /// One of this queue's dead letters, read for a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,19 @@ impl Queue {
     /// Returns the streams that have held the queue's dead letters, in order of id.
     pub fn dead_letter_streams(&self) -> Vec<StreamId> {
         self.dead_letter_state.streams.keys().copied().collect()
+    }
+
+    /// Replaces the record of a dead-letter stream that was restored together with the queue.
+    pub fn restore_dead_letters(&mut self, letters: RestoredLetters) {
+        let stream = letters.end.stream;
+        *self.dead_letter_state.stream_mut(stream) = DeadLetterStreamState {
+            dead_letter_count: letters.count,
+            redrive_cursor: letters.start.clone(),
+            end_cursor: letters.end.clone(),
+            restored: Some(letters),
+            ..DeadLetterStreamState::new(stream)
+        };
+        self.dead_letter_state.is_dirty = true;
     }
 
     /// Returns the number of dead letters that can be redriven.

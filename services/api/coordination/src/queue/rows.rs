@@ -27,6 +27,7 @@ use super::dead_letters::{
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::LostEvents;
 use super::progress::{LaneProgress, chunk_row_key};
+use super::restored_letters::RestoredLetters;
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
 use crate::group::CurrentTime;
@@ -319,6 +320,7 @@ impl DeadLetterState {
             end: record.end_cursor.to_bytes().into(),
             replays: record.replays_after_reset.iter().map(encode_replay).collect(),
             needs_recount: record.needs_recount,
+            restored: record.restored.as_ref().map(RestoredLetters::to_message),
         };
         let encode_call = |call: &RedriveCall| v1::StoredRedrive {
             call_id: call.id.clone(),
@@ -362,6 +364,7 @@ impl DeadLetterState {
                     end_cursor,
                     replays_after_reset,
                     needs_recount,
+                    restored: record.restored.as_ref().and_then(RestoredLetters::from_message),
                     ..DeadLetterStreamState::new(stream)
                 },
             ))

@@ -328,16 +328,12 @@ impl QueueHandle {
             self.manager.gateway().memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created_at);
         let stream_state = self.dead_letter_state(lane.stream)?;
-        let belongs_to_queue = move |letter: &DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
-            // Ignore dead letters that an earlier, deleted queue with the same name wrote.
-            letter.original_position.lane.stream == stream
-                && letter.group == group
-                && stored_at >= created
-                && !stream_state
-                    .is_dead_letter_obsolete(EventPosition { lane, offset }, letter.original_position)
+        let resolve_letter = move |letter: DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
+            let position = EventPosition { lane, offset };
+            stream_state.resolve_letter((stream, &group), position, stored_at < created, letter)
         };
         let decode_result =
-            tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue))
+            tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, resolve_letter))
                 .await;
         decode_result.map_err(|_| self.manager.not_ready_error())?
     }
@@ -543,7 +539,7 @@ fn decode_dead_letters(
     lane: Lane,
     from: Offset,
     batches: Vec<LaneBatch>,
-    belongs_to_queue: impl Fn(&DeadLetterInfo, Offset, Timestamp) -> bool,
+    resolve_letter: impl Fn(DeadLetterInfo, Offset, Timestamp) -> Option<DeadLetterInfo>,
 ) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
     let mut dead_letters = Vec::new();
     for batch in batches {
@@ -560,7 +556,7 @@ fn decode_dead_letters(
             let next_offset = base.plus(number);
             if next_offset > from {
                 let letter = parse_dead_letter(&event.headers)
-                    .filter(|letter| belongs_to_queue(letter, base.plus(number - 1), stored_at));
+                    .and_then(|letter| resolve_letter(letter, base.plus(number - 1), stored_at));
                 let has_complete_event = is_complete_dead_letter(&event);
                 dead_letters.push((
                     next_offset,

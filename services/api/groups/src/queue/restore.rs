@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use meridian_coordination::queue::jobs::EventPosition;
-use meridian_types::{Lane, Offset};
+use meridian_coordination::queue::restored_letters::RestoredLetters;
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_types::{Lane, Offset, Origin, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::handle::QueueHandle;
@@ -30,8 +32,12 @@ impl QueueHandle {
                 job.clone(),
             ));
         }
+        let letters = request.letters.as_ref().map(|letters| self.validate_letters(letters)).transpose()?;
         let (repeated_count, ticket) = self.update(|queue_state, now| {
             let is_unused = !queue_state.has_reader_task && queue_state.queue.lease_holders().is_empty();
+            if let Some(letters) = letters.filter(|_| is_unused) {
+                queue_state.queue.restore_dead_letters(letters);
+            }
             is_unused.then(|| queue_state.queue.restore(&done_ranges, &jobs, now))
         })?;
         let repeated_count = repeated_count.ok_or_else(|| {
@@ -43,6 +49,35 @@ impl QueueHandle {
         self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
         Ok(v1::RestoreQueueResponse { repeated: repeated_count })
+    }
+
+    /// Accepts only the queue's own dead-letter stream, because a redrive reads it without checking permissions.
+    fn validate_letters(&self, message: &v1::RestoredLetters) -> Result<RestoredLetters, ApiError> {
+        let (name, _) =
+            self.update(|queue_state, _| queue_state.queue.settings.dead_letter_stream.clone())?;
+        let state = self.manager.catalog().state();
+        let origins: Vec<Origin> = state.regions().flat_map(|region| region.origins()).collect();
+        let row = StreamName::new(name.as_str())
+            .ok()
+            .and_then(|name| state.stream_by_name(self.id.tenant, &name).cloned());
+        match RestoredLetters::from_message(message).zip(row) {
+            Some((letters, row))
+                if state.has_feature_level(FeatureLevel::V0_4)
+                    && letters.end.stream == row.id
+                    && message.origins.len() <= origins.len()
+                    && letters.count <= Offset::ERA_LENGTH
+                    && letters.start.lanes().chain(letters.end.lanes()).all(|(lane, _)| {
+                        lane.partition.0 < row.settings.partitions && origins.contains(&lane.origin)
+                    }) =>
+            {
+                Ok(letters)
+            }
+            _ => Err(invalid_argument(format!(
+                "cannot restore the dead letters of queue {}: they must be a range of stream {name}, and the cluster's \
+                 upgrade must be finalised",
+                self.id.name
+            ))),
+        }
     }
 
     fn validate_lane(&self, lane: &v1::Lane) -> Result<Lane, ApiError> {

@@ -168,7 +168,7 @@ func (s *scenario) restoreAndCheck(from *region, expected []*event) string {
 	s.run(from, "backup", "create", backupDir)
 	s.run(to, "backup", "restore", backupDir, "--stream", stream, "--as", name)
 	seen := s.readAll(to, name, false)
-	// Offsets differ in the new stream, so only the trim itself can excuse an event.
+	// Offsets may differ in the new stream, so only the trim itself can excuse an event.
 	expected = slices.DeleteFunc(slices.Clone(expected), s.model.mayBeTrimmed)
 	s.check(name, s.model.checkOrder(seen, guarantees{exactlyOnce: true}))
 	eventually(s.t, name+" is complete", func() error { return describeMissing(s.model.unreported(s.readAll(to, name, false), expected)) })

@@ -44,7 +44,10 @@ pub struct Args {
     /// Do not restore schemas, schema settings or stream contracts.
     #[arg(long)]
     skip_schemas: bool,
-    /// Show what would be restored, without changing anything.
+    /// Fail without changing anything if a stream cannot keep its offsets.
+    #[arg(long)]
+    keep_offsets: bool,
+    /// Check the backup's files and show what would be restored, without changing anything.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -62,6 +65,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         new_stream_name: args.rename.map(|name| name.to_string()),
         restores_only_missing_streams: args.missing_only,
         skips_schemas: args.skip_schemas,
+        checks_files: args.dry_run,
     };
     let plan = meridian_backup::plan_restore(
         &backup_location,
@@ -75,6 +79,16 @@ pub async fn run(args: Args) -> CommandOutcome {
     print_backup_omissions(&plan.gap_messages);
     for warning in &plan.billing_warnings {
         eprintln!("warning: {}", human::escape_control_chars(warning));
+    }
+    let renumbered_streams = list_renumbered_streams(&plan);
+    for StreamProblem { stream, message } in &renumbered_streams {
+        eprintln!("warning: the offsets of {stream} are not kept: {message}");
+    }
+    if args.keep_offsets && !renumbered_streams.is_empty() {
+        return Err(CommandFailure::bad_input(format!(
+            "cannot keep the offsets of {}; nothing was changed. Fix the listed causes, or omit --keep-offsets",
+            human::format_count_with_noun(renumbered_streams.len() as u64, "stream")
+        )));
     }
     if args.dry_run {
         return print_restore_plan(&plan, args.source.json);
@@ -113,6 +127,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             "terms": plan.billing_counts, "schemas": plan.schemas.version_count(), "refused": summary.rejection_messages, "lacking": plan.gap_messages,
             "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events_by_group, "failed_groups": summary.groups.failure_messages,
             "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
+            "offsets_not_kept": findings_json(&renumbered_streams),
         }))?;
     } else {
         output::print_line(format_args!(
@@ -131,6 +146,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
     let new_streams = plan.streams.iter().filter(|stream| {
         stream.state == StreamRestoreState::Missing
+            && stream.renumbering_reason.is_some()
             && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
     });
     for (stream, options) in
@@ -143,6 +159,9 @@ pub async fn run(args: Args) -> CommandOutcome {
                  stream update {name} --tenant {tenant} {options}"
             );
         }
+    }
+    for warning in &summary.warnings {
+        eprintln!("warning: {}", human::escape_control_chars(warning));
     }
     if plan.service_account_count > 0 {
         eprintln!("API keys are not backed up: create new ones with `meridian api-key create`");
@@ -200,6 +219,14 @@ fn format_group_count_suffix(count: usize) -> String {
         1 => ", 1 group or queue".to_owned(),
         _ => format!(", {} groups and queues", human::format_count(count as u64)),
     }
+}
+
+fn list_renumbered_streams(plan: &RestorePlan) -> Vec<StreamProblem> {
+    let streams = plan.streams.iter().filter_map(|stream| {
+        let message = stream.renumbering_reason.clone()?;
+        Some(StreamProblem { stream: format!("{}/{}", stream.tenant, stream.name), message })
+    });
+    streams.collect()
 }
 
 fn findings_json(findings: &[StreamProblem]) -> Vec<Value> {
@@ -286,7 +313,9 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
         }
         StreamRestoreState::FullyRestored => "is there".to_owned(),
         StreamRestoreState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
-        StreamRestoreState::Conflict(reason) | StreamRestoreState::Damaged(reason) => {
+        StreamRestoreState::Conflict(reason)
+        | StreamRestoreState::Damaged(reason)
+        | StreamRestoreState::Unsupported(reason) => {
             format!("cannot come back: {reason}")
         }
     };
@@ -300,14 +329,22 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
         }
         StreamRestoreState::FullyRestored => "already restored".to_owned(),
         StreamRestoreState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
-        StreamRestoreState::Conflict(reason) | StreamRestoreState::Damaged(reason) => {
+        StreamRestoreState::Conflict(reason)
+        | StreamRestoreState::Damaged(reason)
+        | StreamRestoreState::Unsupported(reason) => {
             format!("cannot restore: {reason}")
         }
     };
-    let can_restore = plan.schemas.conflicts.is_empty()
+    let rejection_messages: Vec<&String> =
+        plan.skipped_tenant_messages.iter().chain(&plan.expected_rejection_messages).collect();
+    for message in &rejection_messages {
+        eprintln!("meridian: {}", human::escape_control_chars(message));
+    }
+    let can_restore = rejection_messages.is_empty()
+        && plan.schemas.conflicts.is_empty()
         && plan.streams.iter().all(|stream| match stream.state {
             StreamRestoreState::Conflict(_) => skip_conflicts,
-            StreamRestoreState::Damaged(_) => false,
+            StreamRestoreState::Damaged(_) | StreamRestoreState::Unsupported(_) => false,
             _ => true,
         });
     if as_json {
@@ -318,6 +355,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
             "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
             "lacking": plan.gap_messages, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
+            "offsets_not_kept": findings_json(&list_renumbered_streams(plan)), "refused": rejection_messages,
         }))?;
     } else {
         output::print_line(format_args!("{:<40} {:>14}  ACTION", "STREAM", "EVENTS"))?;
@@ -363,7 +401,17 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
             "some streams cannot be restored, so nothing would be restored; add --missing-only to \
              restore the others"
         }
-        (false, _) => "some streams cannot be restored; the others would be restored",
+        (false, _) => {
+            check_retention_not_shorter(plan)?;
+            "some streams or settings cannot be restored; the others would be restored"
+        }
     };
-    Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message: message.to_owned() })
+    // A stream that cannot be created in this region fails as in the real run. Scripts expect 1 if a name is taken.
+    let cannot_create_stream = !skip_conflicts
+        && plan.streams.iter().any(|stream| {
+            matches!(stream.state, StreamRestoreState::Conflict(_)) && stream.existing_settings.is_none()
+        });
+    let exit_code =
+        if cannot_create_stream { CommandExitCode::BadInput } else { CommandExitCode::CheckFailed };
+    Err(CommandFailure { exit_code, message: message.to_owned() })
 }

@@ -1,15 +1,49 @@
 //! Computes a consumer group's position in a restored stream from its position in the backup.
 //!
-//! A restore merges all lanes of a partition into one, so handled and unhandled events may end up interleaved. The
+//! A merging restore joins all lanes of a partition, so handled and unhandled events may end up interleaved. The
 //! group's new position is its first unhandled event, so that no event is skipped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use meridian_sdk::v1;
-use meridian_types::{Lane, Partition};
+use meridian_types::{Cursor, Lane, Offset, Partition, StreamId};
 
+use crate::dead_letters::{ExactStream, SavedPosition};
 use crate::pack::LaneKey;
+
+/// The number of offsets after its oldest unfinished event that a queue can mark as completed.
+const MAX_COMPLETED_RANGE_LENGTH: u64 = 1 << 20;
+
+/// A group's state in the restored stream.
+pub(crate) struct RestoredProgress {
+    pub position: Cursor,
+    /// The part of `position` that a consumer group has committed.
+    pub committed: Cursor,
+    pub notes: Vec<v1::LaneNote>,
+    /// The handled events after `position`.
+    pub handled: Vec<v1::OffsetRange>,
+    /// The number of handled events that are too far ahead to be in `handled`.
+    pub omitted_handled_count: u64,
+    pub jobs: Vec<v1::StoredJob>,
+    pub letters: Option<v1::RestoredLetters>,
+    pub orphaned_dead_letter_count: usize,
+}
+
+impl RestoredProgress {
+    pub fn new(stream: StreamId) -> Self {
+        Self {
+            position: Cursor::start(stream),
+            committed: Cursor::start(stream),
+            notes: Vec::new(),
+            handled: Vec::new(),
+            omitted_handled_count: 0,
+            jobs: Vec::new(),
+            letters: None,
+            orphaned_dead_letter_count: 0,
+        }
+    }
+}
 
 /// Sorted offset ranges that neither overlap nor touch.
 type OffsetRanges = Vec<Range<u64>>;
@@ -35,6 +69,12 @@ fn clip_ranges(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item 
 
 fn lane_key(lane: &v1::Lane) -> Option<LaneKey> {
     Lane::try_from(lane).ok().map(LaneKey::from)
+}
+
+/// Returns the offsets that the backup has of a lane.
+fn saved_offsets(stream: ExactStream<'_>, lane: LaneKey) -> Range<u64> {
+    let saved = stream.entry.lanes.iter().find(|saved| saved.lane == lane);
+    saved.map_or(0..0, |saved| saved.first_offset.map_or(0, |first| first.0)..stream.entry.cut_end(lane).0)
 }
 
 fn group_by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneKey, OffsetRanges> {
@@ -92,6 +132,70 @@ impl GroupProgressTranslator {
         progress
     }
 
+    /// Like [`Self::new`], but lost events that precede the backup stay handled, so that the position does not go back.
+    pub fn for_exact_restore(state: &v1::GroupState, stream: ExactStream<'_>) -> Self {
+        let mut state = state.clone();
+        for range in &mut state.lost {
+            if let Some(lane) = range.lane.as_ref().and_then(lane_key) {
+                range.first = range.first.max(saved_offsets(stream, lane).start);
+            }
+        }
+        Self::new(&state)
+    }
+
+    /// Returns the events whose dead letters were not redriven.
+    pub fn dead_events(&self) -> BTreeSet<SavedPosition> {
+        let jobs = self.jobs_in_backup.iter().filter(|(_, job)| job.state() == v1::stored_job::State::Dying);
+        jobs.filter(|(_, job)| job.again).map(|(position, _)| *position).collect()
+    }
+
+    /// Returns the progress in a stream that has kept its offsets. The events `with_letters` need no jobs.
+    pub fn to_exact_progress(
+        &self,
+        state: &v1::GroupState,
+        stream: ExactStream<'_>,
+        with_letters: &BTreeSet<SavedPosition>,
+    ) -> RestoredProgress {
+        let mut progress = RestoredProgress::new(stream.id);
+        let target_lane = |key: LaneKey| {
+            stream.plan.target_lane(stream.id, key).filter(|_| key.partition.0 < stream.entry.partitions)
+        };
+        for (&key, ranges) in &self.handled_ranges_in_backup {
+            let Some(lane) = target_lane(key) else { continue };
+            let mut position = Offset::ZERO;
+            // A group of another region can be ahead of the backup.
+            for Range { start: first, end } in clip_ranges(ranges, 0..saved_offsets(stream, key).end) {
+                if first == 0 {
+                    position = Offset(end);
+                } else {
+                    let next = end.min(first + MAX_COMPLETED_RANGE_LENGTH);
+                    progress.handled.push(v1::OffsetRange { lane: Some(lane.into()), first, next });
+                    progress.omitted_handled_count += Offset(end).count_since(Offset(next));
+                }
+            }
+            progress.position.set(lane.origin, lane.partition, position);
+            if state.committed_partitions.contains(&lane.partition.0) {
+                progress.committed.set(lane.origin, lane.partition, position);
+            }
+        }
+        for note in &state.notes {
+            if let Some(lane) = note.lane.as_ref().and_then(lane_key).and_then(target_lane) {
+                progress.notes.push(v1::LaneNote { lane: Some(lane.into()), note: note.note.clone() });
+            }
+        }
+        for (&(key, offset), job) in
+            self.jobs_in_backup.iter().filter(|(event, _)| !with_letters.contains(*event))
+        {
+            match target_lane(key).filter(|_| saved_offsets(stream, key).contains(&offset)) {
+                Some(lane) => {
+                    progress.jobs.push(v1::StoredJob { origin: Some(lane.origin.into()), ..job.clone() })
+                }
+                None => progress.orphaned_dead_letter_count += usize::from(job.again),
+            }
+        }
+        progress
+    }
+
     /// Records a restored batch: the events at `offsets` of `lane` in the backup get consecutive numbers in the
     /// restored partition, starting at `first_event_number`.
     pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, first_event_number: u64) {
@@ -131,12 +235,41 @@ impl GroupProgressTranslator {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Incarnation, RegionId, StreamId};
+    use meridian_types::{Incarnation, RegionId};
 
     use super::*;
+    use crate::exact_restore::ExactRestore;
+    use crate::manifest::{LaneEntry, StreamEntry};
+    use crate::pack::LanePosition;
 
     fn lane(region: u16) -> LaneKey {
         LaneKey { partition: Partition(0), region: RegionId(region), incarnation: Incarnation(1) }
+    }
+
+    #[test]
+    fn exact_progress_keeps_offsets_up_to_the_end_of_the_backup() {
+        let (old, new) = (lane(1).to_lane(StreamId(7)), lane(2).to_lane(StreamId(9)));
+        let end_position = LanePosition { next_offset: Offset(30), event_count: 20 };
+        let lanes = vec![LaneEntry { lane: lane(1), end_position, first_offset: Some(Offset(10)) }];
+        let entry = StreamEntry { partitions: 1, lanes, ..Default::default() };
+        let plan = ExactRestore { origins: [(old.origin, new.origin)].into(), ..Default::default() };
+        let stream = ExactStream { id: new.stream, entry: &entry, plan: &plan };
+        let range = |lane: Lane, first, next| v1::OffsetRange { lane: Some(lane.into()), first, next };
+        let note = |lane: Lane| v1::LaneNote { lane: Some(lane.into()), note: "checkpoint".into() };
+        let state = v1::GroupState {
+            handled: vec![range(old, 0, 15), range(old, 20, 99)],
+            lost: vec![range(old, 2, 10)],
+            committed_partitions: vec![0],
+            notes: vec![note(old)],
+            ..Default::default()
+        };
+        let progress = GroupProgressTranslator::for_exact_restore(&state, stream).to_exact_progress(
+            &state,
+            stream,
+            &BTreeSet::new(),
+        );
+        assert_eq!(Vec::from_iter(progress.committed.lanes()), [(new, Offset(15))]);
+        assert_eq!((progress.handled, progress.notes), (vec![range(new, 20, 30)], vec![note(new)]));
     }
 
     #[test]

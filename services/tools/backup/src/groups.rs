@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::BackupError;
 use crate::archive::Archive;
-use crate::group_progress::GroupProgressTranslator;
+use crate::dead_letters::{ExactStream, find_dead_letters};
+use crate::group_progress::{GroupProgressTranslator, RestoredProgress};
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
 
@@ -95,6 +96,8 @@ pub(crate) struct GroupRestore<'a> {
     pub client: &'a Client,
     /// The clients through which groups are restored, keyed by the name of the group's region in the backup.
     pub region_clients: &'a BTreeMap<String, Client>,
+    /// The streams of this restore that have kept their offsets.
+    pub exact_streams: &'a [ExactStream<'a>],
     pub existing_group_policy: ExistingGroupPolicy,
     pub idle_timeout: Duration,
 }
@@ -107,6 +110,34 @@ struct RestoredOffsets {
 }
 
 impl RestoredOffsets {
+    fn translate(&self, group: &GroupEntry, saved: &GroupProgressTranslator) -> RestoredProgress {
+        let origin = self.stream_end.confirmed;
+        let mut progress = RestoredProgress {
+            // A lane without restored events has nothing to consume: it is empty, or was emptied before the restore.
+            position: self.stream_end.cursor.clone(),
+            jobs: saved.restored_jobs.clone(),
+            orphaned_dead_letter_count: saved.orphaned_dead_letter_count(),
+            ..RestoredProgress::new(self.stream_end.cursor.stream)
+        };
+        for &partition in self.restored_event_counts.keys() {
+            let offset = self.offset_of_event(partition, saved.first_unhandled_index(partition));
+            progress.position.set(origin, partition, offset);
+        }
+        for partition in group.state.committed_partitions.iter().copied().map(Partition) {
+            progress.committed.set(origin, partition, progress.position.next(origin, partition));
+        }
+        for (partition, range) in saved.handled_ranges_after_position() {
+            let [first, next] =
+                [range.start, range.end].map(|number| self.offset_of_event(partition, number).0);
+            progress.handled.push(v1::OffsetRange { lane: Some(self.lane(partition).into()), first, next });
+        }
+        for job in &mut progress.jobs {
+            job.origin = Some(origin.into());
+            job.offset = self.offset_of_event(Partition(job.partition), job.offset).0;
+        }
+        progress
+    }
+
     fn offset_of_event(&self, partition: Partition, number: u64) -> Offset {
         let end = self.stream_end.cursor.next(self.stream_end.confirmed, partition);
         Offset(
@@ -122,19 +153,11 @@ impl RestoredOffsets {
 impl GroupRestore<'_> {
     /// Restores the stream's groups. `stream_end` is the end of the stream after its events were restored.
     pub async fn run(&self, stream_end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
-        let groups = &self.stream_entry.groups;
-        let mut progress: Vec<GroupProgressTranslator> =
-            groups.iter().map(|group| GroupProgressTranslator::new(&group.state)).collect();
-        let mut restored_offsets = RestoredOffsets { stream_end, restored_event_counts: BTreeMap::new() };
-        let mut batches = MergedBatches::new(self.archive, self.stream_entry);
-        while let Some(batch) = batches.next().await? {
-            let restored_count =
-                restored_offsets.restored_event_counts.entry(batch.lane.partition).or_default();
-            for group in &mut progress {
-                group.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0, *restored_count);
-            }
-            *restored_count += u64::from(batch.event_count);
-        }
+        let (groups, end) = (&self.stream_entry.groups, stream_end.cursor.clone());
+        let progress = match self.exact_streams.iter().find(|stream| stream.id == end.stream) {
+            Some(stream) => Box::pin(self.exact_progress(*stream)).await?,
+            None => Box::pin(self.merged_progress(stream_end)).await?,
+        };
         let mut unavailable_regions: BTreeMap<&str, String> = BTreeMap::new();
         for (group, progress) in groups.iter().zip(&progress) {
             let (tenant, region) = (&self.stream_entry.tenant, group.region.as_str());
@@ -144,12 +167,8 @@ impl GroupRestore<'_> {
             let result = match (self.region_clients.get(region), unavailable_regions.get(region)) {
                 // Restore a global group in this region, whichever region it came from, because the group moves
                 // automatically to the region where its members run.
-                _ if is_global => {
-                    self.restore(self.client, group, progress, &restored_offsets, outcome).await
-                }
-                (Some(client), None) => {
-                    self.restore(client, group, progress, &restored_offsets, outcome).await
-                }
+                _ if is_global => self.restore(self.client, group, progress, &end, outcome).await,
+                (Some(client), None) => self.restore(client, group, progress, &end, outcome).await,
                 (Some(_), Some(reason)) => Err(BackupError::InvalidInput(reason.clone())),
                 (None, _) => Err(BackupError::InvalidInput(
                     "the cluster has no nodes in the group's region".to_owned(),
@@ -159,7 +178,7 @@ impl GroupRestore<'_> {
                 Ok(None) => {}
                 Ok(Some(redelivered_count)) => {
                     outcome.restored_count += 1;
-                    let orphaned_dead_letter_count = progress.orphaned_dead_letter_count();
+                    let orphaned_dead_letter_count = progress.orphaned_dead_letter_count;
                     outcome.orphaned_dead_letters_by_queue.extend(
                         (orphaned_dead_letter_count > 0)
                             .then(|| (group_description.clone(), orphaned_dead_letter_count)),
@@ -185,17 +204,60 @@ impl GroupRestore<'_> {
         Ok(())
     }
 
+    async fn exact_progress(&self, stream: ExactStream<'_>) -> Result<Vec<RestoredProgress>, BackupError> {
+        let mut progress = Vec::new();
+        for group in &self.stream_entry.groups {
+            let saved = GroupProgressTranslator::for_exact_restore(&group.state, stream);
+            let (dead_events, queue) = (saved.dead_events(), group.settings().queue.unwrap_or_default());
+            let dead_letter_stream = self.exact_streams.iter().find(|other| {
+                other.entry.tenant == stream.entry.tenant && other.entry.name == queue.dead_letters
+            });
+            let mut found = None;
+            if let Some(other) = dead_letter_stream.filter(|_| !dead_events.is_empty()) {
+                found =
+                    Some(find_dead_letters(self.archive, (stream, &group.name), *other, &dead_events).await?);
+            }
+            let (letters, events) = found.unzip();
+            progress.push(RestoredProgress {
+                letters,
+                ..saved.to_exact_progress(&group.state, stream, &events.unwrap_or_default())
+            });
+        }
+        Ok(progress)
+    }
+
+    async fn merged_progress(&self, stream_end: Latest) -> Result<Vec<RestoredProgress>, BackupError> {
+        let groups = &self.stream_entry.groups;
+        let mut progress: Vec<GroupProgressTranslator> =
+            groups.iter().map(|group| GroupProgressTranslator::new(&group.state)).collect();
+        let mut restored_offsets = RestoredOffsets { stream_end, restored_event_counts: BTreeMap::new() };
+        let mut batches = MergedBatches::new(self.archive, self.stream_entry);
+        while let Some(batch) = batches.next().await? {
+            let restored_count =
+                restored_offsets.restored_event_counts.entry(batch.lane.partition).or_default();
+            for group in &mut progress {
+                group.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0, *restored_count);
+            }
+            *restored_count += u64::from(batch.event_count);
+        }
+        Ok(groups
+            .iter()
+            .zip(&progress)
+            .map(|(group, saved)| restored_offsets.translate(group, saved))
+            .collect())
+    }
+
     /// Restores one consumer group or work queue. Returns how many already handled events it will receive again, or
     /// `None` if it already exists and was left unchanged.
     async fn restore(
         &self,
         client: &Client,
         group: &GroupEntry,
-        progress: &GroupProgressTranslator,
-        offsets: &RestoredOffsets,
+        progress: &RestoredProgress,
+        end: &Cursor,
         outcome: &mut RestoredGroups,
     ) -> Result<Option<u64>, BackupError> {
-        self.wait_until_mirrored(client, &offsets.stream_end.cursor).await?;
+        wait_until_mirrored(client, self.stream_name, end, self.idle_timeout).await?;
         let (admin, stream, name, settings) =
             (client.admin(), self.stream_name, &group.name, group.settings());
         let group_exists = match admin.get_group(stream, name).await {
@@ -204,17 +266,7 @@ impl GroupRestore<'_> {
             Err(SdkError::Refused(error)) if error.reason == Reason::GroupNotFound => false,
             Err(error) => return Err(error.into()),
         };
-        // Default each lane's position to the end of the stream, because a lane without restored events has nothing to
-        // consume: the lane is empty, or was emptied before the restore.
-        let mut cursor = offsets.stream_end.cursor.clone();
-        for &partition in offsets.restored_event_counts.keys() {
-            cursor.set(
-                offsets.stream_end.confirmed,
-                partition,
-                offsets.offset_of_event(partition, progress.first_unhandled_index(partition)),
-            );
-        }
-        let start_position = || StartFrom::Cursor(cursor.clone());
+        let start_position = || StartFrom::Cursor(progress.position.clone());
         if group_exists {
             admin.reset_group(stream, name, start_position(), false).await?;
         }
@@ -238,8 +290,8 @@ impl GroupRestore<'_> {
             }
         }
         let redelivered_count = match settings.queue {
-            Some(_) => self.restore_jobs(&admin, name, progress, offsets).await?,
-            None => self.restore_positions(&admin, group, progress, offsets, &cursor).await?,
+            Some(_) => self.restore_jobs(&admin, name, progress).await?,
+            None => self.restore_positions(&admin, name, progress).await?,
         };
         // The new cluster may have too few regions, which must not cost the group its positions.
         if settings.majority_lease
@@ -261,69 +313,59 @@ impl GroupRestore<'_> {
     async fn restore_positions(
         &self,
         admin: &Admin,
-        group: &GroupEntry,
-        progress: &GroupProgressTranslator,
-        offsets: &RestoredOffsets,
-        cursor: &Cursor,
+        group: &str,
+        progress: &RestoredProgress,
     ) -> Result<u64, BackupError> {
-        let mut committed_cursor = Cursor::start(cursor.stream);
-        for partition in group.state.committed_partitions.iter().copied().map(Partition) {
-            let origin = offsets.stream_end.confirmed;
-            committed_cursor.set(origin, partition, cursor.next(origin, partition));
-        }
-        if committed_cursor.lanes().next().is_some()
-            && !admin.set_positions(self.stream_name, &group.name, &committed_cursor, Vec::new()).await?
+        if progress.committed.lanes().next().is_some()
+            && !admin
+                .set_positions(self.stream_name, group, &progress.committed, progress.notes.clone())
+                .await?
         {
             return Err(BackupError::InvalidInput("the group has active members; stop them".to_owned()));
         }
-        Ok(progress.handled_ranges_after_position().map(|(_, range)| range.end - range.start).sum())
+        Ok(progress.handled.iter().map(|range| range.next - range.first).sum())
     }
 
     async fn restore_jobs(
         &self,
         admin: &Admin,
         queue: &str,
-        progress: &GroupProgressTranslator,
-        offsets: &RestoredOffsets,
+        progress: &RestoredProgress,
     ) -> Result<u64, SdkError> {
-        let mut handled_offset_ranges = Vec::new();
-        for (partition, range) in progress.handled_ranges_after_position() {
-            let [first, next] =
-                [range.start, range.end].map(|number| offsets.offset_of_event(partition, number).0);
-            handled_offset_ranges.push(v1::OffsetRange {
-                lane: Some(offsets.lane(partition).into()),
-                first,
-                next,
-            });
+        // The letters come first, because they replace the queue's record of its dead-letter stream.
+        if let Some(letters) = &progress.letters {
+            Box::pin(admin.restore_dead_letters(self.stream_name, queue, letters.clone())).await?;
         }
-        let mut jobs = progress.restored_jobs.clone();
-        for job in &mut jobs {
-            job.origin = Some(offsets.stream_end.confirmed.into());
-            job.offset = offsets.offset_of_event(Partition(job.partition), job.offset).0;
-        }
-        admin.restore_queue(self.stream_name, queue, &handled_offset_ranges, &jobs).await
+        let repeated_count =
+            admin.restore_queue(self.stream_name, queue, &progress.handled, &progress.jobs).await?;
+        Ok(repeated_count + progress.omitted_handled_count)
     }
+}
 
-    /// Waits until the region of `client` has the restored events up to `end`. A work queue in that region must read
-    /// those events to write its dead letters.
-    async fn wait_until_mirrored(&self, client: &Client, end: &Cursor) -> Result<(), BackupError> {
-        let (mut deadline, mut last_seen) = (Instant::now() + self.idle_timeout, None);
-        loop {
-            match client.latest(self.stream_name).await.map_err(BackupError::from) {
-                Ok(latest) if latest.cursor.has_reached(end) => return Ok(()),
-                Ok(latest) if last_seen.as_ref() != Some(&latest) => {
-                    (deadline, last_seen) = (Instant::now() + self.idle_timeout, Some(latest));
-                }
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
+/// Waits until the region of `client` has the restored events up to `end`. A work queue in that region must read
+/// those events to write its dead letters.
+pub(crate) async fn wait_until_mirrored(
+    client: &Client,
+    stream_name: &str,
+    end: &Cursor,
+    idle_timeout: Duration,
+) -> Result<(), BackupError> {
+    let (mut deadline, mut last_seen) = (Instant::now() + idle_timeout, None);
+    loop {
+        match client.latest(stream_name).await.map_err(BackupError::from) {
+            Ok(latest) if latest.cursor.has_reached(end) => return Ok(()),
+            Ok(latest) if last_seen.as_ref() != Some(&latest) => {
+                (deadline, last_seen) = (Instant::now() + idle_timeout, Some(latest));
             }
-            if Instant::now() >= deadline {
-                return Err(BackupError::Stalled(
-                    "timed out waiting for the restored events to reach the group's region".to_owned(),
-                ));
-            }
-            sleep(MIRRORING_POLL_INTERVAL).await;
+            Err(error) if !error.is_not_found() => return Err(error),
+            _ => {}
         }
+        if Instant::now() >= deadline {
+            return Err(BackupError::Stalled(
+                "timed out waiting for the restored events to be mirrored".to_owned(),
+            ));
+        }
+        sleep(MIRRORING_POLL_INTERVAL).await;
     }
 }
 

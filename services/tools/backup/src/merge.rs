@@ -1,7 +1,7 @@
 //! Merges the lanes of a backed-up stream into the order in which their events were stored.
 //!
 //! A backup's packs hold batches in the order in which they were read, so one lane can be far ahead of another. A
-//! restore gives every event a new HLC timestamp, so it must publish the events in the order that latest-by-key uses:
+//! merging restore gives every event a new HLC, so it must publish the events in the order that latest-by-key uses:
 //! by original HLC, then origin, then partition. The packs of a [home stream](crate::homes) are already in order.
 
 use std::collections::{HashMap, VecDeque};
@@ -26,6 +26,7 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 
 /// The batches of a stream in storage order. Each pack is read once.
 pub(crate) struct MergedBatches<'a> {
+    entry: &'a StreamEntry,
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     lanes: LaneQueues,
 }
@@ -34,14 +35,23 @@ impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
         let events = entry.lanes.iter().map(|lane| (lane.lane, lane.end_position.event_count));
         let lanes = LaneQueues::new(events, is_restored_in_pack_order(entry), MAX_QUEUED_BYTES);
-        Self { packs: archive.read_packs(entry).boxed(), lanes }
+        Self { entry, packs: archive.read_packs(entry).boxed(), lanes }
     }
 
-    /// Returns the next batch, or `None` at the end.
+    /// Returns the next batch of the backup's cut, or `None` at the end.
     ///
     /// # Errors
     /// [`BackupError::Damaged`] at the first damaged pack. The batches returned until then are a prefix of the whole order.
     pub async fn next(&mut self) -> Result<Option<PackedBatch>, BackupError> {
+        loop {
+            let batch = self.next_packed().await?;
+            if batch.as_ref().is_none_or(|batch| self.entry.is_in_cut(batch.lane, &batch.bytes)) {
+                return Ok(batch);
+            }
+        }
+    }
+
+    async fn next_packed(&mut self) -> Result<Option<PackedBatch>, BackupError> {
         while self.lanes.needs_input() {
             let Some(pack) = self.packs.next().await else {
                 return Err(BackupError::Damaged(

@@ -62,7 +62,7 @@ impl RestoreRegions {
             if can_restrict {
                 let mut available = regions.clone();
                 available.retain(|region| cluster_regions.contains(region));
-                // If the cluster has none of the regions, keep the original list, which the cluster will reject. An
+                // If the cluster has none of the regions, keep the original list, so that the tenant is skipped. An
                 // empty list would lift the restriction.
                 let regions = if available.is_empty() { regions.clone() } else { available };
                 tenants_to_restrict.insert(tenant.clone(), regions);
@@ -78,6 +78,40 @@ impl RestoreRegions {
             tenant_regions_in_cluster,
             tenants_to_restrict,
         })
+    }
+
+    /// Returns the regions that store a stream with these settings.
+    pub fn regions_of(&self, tenant: &str, settings: &v1::StreamSettings) -> Vec<String> {
+        let regions = explicit_stream_regions(settings).or(self.tenant_regions_in_cluster.get(tenant));
+        BTreeSet::from_iter(regions.unwrap_or(&self.cluster_regions)).into_iter().cloned().collect()
+    }
+
+    /// Checks that the cluster has one of the regions to which a tenant is restricted.
+    pub fn check_tenant_regions(&self, tenant: &str) -> Result<(), String> {
+        self.check_any_region_exists("tenant", self.tenants_to_restrict.get(tenant))
+    }
+
+    /// Checks that the cluster has one of the regions to which a missing stream is restricted.
+    pub fn check_stream_regions(&self, tenant: &str, settings: &v1::StreamSettings) -> Result<(), String> {
+        self.check_tenant_regions(tenant)?;
+        let inherited = self
+            .tenant_regions_in_backup
+            .get(tenant)
+            .filter(|_| !self.tenant_regions_in_cluster.contains_key(tenant));
+        self.check_any_region_exists("stream", explicit_stream_regions(settings).or(inherited))
+    }
+
+    fn check_any_region_exists(&self, noun: &str, allowed: Option<&Vec<String>>) -> Result<(), String> {
+        match allowed {
+            Some(allowed) if !allowed.iter().any(|region| self.cluster_regions.contains(region)) => {
+                Err(format!(
+                    "the {noun} is restricted to {}, which the cluster lacks; add such a region, or first create the \
+                 {noun} with other --regions",
+                    allowed.join(", ")
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Adapts the backed-up `settings` of a stream to the cluster. `existing` is the settings of the stream in the
@@ -117,8 +151,7 @@ impl RestoreRegions {
     /// Checks that a new stream has enough regions for its `min_regions`. Call [`Self::adapt_stream_settings`] on
     /// `settings` first.
     pub fn check_min_regions(&self, tenant: &str, settings: &v1::StreamSettings) -> Result<(), String> {
-        let regions = explicit_stream_regions(settings).or(self.tenant_regions_in_cluster.get(tenant));
-        let regions: BTreeSet<&String> = regions.unwrap_or(&self.cluster_regions).iter().collect();
+        let regions = self.regions_of(tenant, settings);
         if regions.len() >= settings.min_regions as usize {
             return Ok(());
         }
@@ -160,6 +193,19 @@ mod tests {
         assert!(is_accepted("default", "", 2) && is_accepted("shop", "", 1));
         assert!(!is_accepted("default", "", 3), "two nodes of a region count once");
         assert!(!is_accepted("default", "eu", 2) && !is_accepted("shop", "", 2));
+    }
+
+    #[test]
+    fn cluster_needs_one_of_the_allowed_regions() {
+        let regions = RestoreRegions {
+            cluster_regions: names("us"),
+            tenant_regions_in_backup: [("lifted".to_owned(), names("eu"))].into(),
+            tenants_to_restrict: [("clinic".to_owned(), names("eu"))].into(),
+            ..RestoreRegions::default()
+        };
+        let fits = |tenant: &str, own: &str| regions.check_stream_regions(tenant, &settings(own)).is_ok();
+        assert!(fits("default", "") && fits("default", "eu,us"));
+        assert!(!fits("default", "eu") && !fits("clinic", "") && !fits("lifted", ""));
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Restores a backup by republishing its events into streams that contain nothing else.
+//! Restores a backup into streams that contain nothing else.
 //!
-//! Existing events are first compared with the backup. If they are a prefix of it, an earlier restore was interrupted,
-//! and this one resumes after them. No restore state has to be saved, and no event is stored twice.
+//! An *exact* restore places the backup's lanes at their original offsets. Where that is impossible, a *merging* restore
+//! publishes the events again. If a stream's events are a prefix of the backup, an earlier restore was interrupted, and
+//! this one continues in the same way, so that no event is stored twice.
 //!
 //! This file plans the restore, and `execution` applies the plan.
 
@@ -9,18 +10,25 @@
 mod comparison;
 #[path = "restore_execution.rs"]
 mod execution;
+#[path = "restore_limits.rs"]
+mod limits;
+#[path = "restore_offsets.rs"]
+mod offsets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_sdk::{Client, v1};
-use meridian_types::{Cursor, Partition};
+use meridian_types::{Cursor, Partition, StreamId};
 
 pub use self::execution::{RestoreSummary, execute_restore};
+use self::offsets::ExactPlanner;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
 use crate::create::tenant_client;
+use crate::cut_reader::summarise_cut;
+use crate::exact_restore::ExactRestore;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::residency::RestoreRegions;
 use crate::schema_restore::SchemaRestorePlan;
@@ -41,6 +49,8 @@ pub struct RestoreOptions {
     pub restores_only_missing_streams: bool,
     /// Restore no schemas, schema settings or stream contracts.
     pub skips_schemas: bool,
+    /// Read all backup files, so that the plan shows the damage that its execution would find.
+    pub checks_files: bool,
 }
 
 /// The changes that a restore would make.
@@ -68,6 +78,10 @@ pub struct RestorePlan {
     pub group_regions: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
     pub skips_conflicting_streams: bool,
+    /// A message for each tenant that is skipped because the cluster lacks its regions.
+    pub skipped_tenant_messages: Vec<String>,
+    /// A message for each group or setting that the cluster will reject because of its regions.
+    pub expected_rejection_messages: Vec<String>,
     tenants_to_restrict: TenantRegions,
     archive: Archive,
     /// The manifest, filtered to the selected entries.
@@ -85,12 +99,15 @@ pub struct StreamRestorePlan {
     pub name: String,
     /// The number of events in the backup.
     pub event_count: u64,
-    /// The stream's settings in the backup. Retention settings are not restored.
+    /// The stream's settings in the backup. A merging restore omits the retention settings.
     pub settings: v1::StreamSettings,
     /// The stream's current state in the cluster.
     pub state: StreamRestoreState,
     /// The stream's settings in the cluster, if it exists.
     pub existing_settings: Option<v1::StreamSettings>,
+    /// Why the stream's events get new offsets, if they do.
+    pub renumbering_reason: Option<String>,
+    exact: Option<ExactRestore>,
     existing_events: ExistingEvents,
     /// The cursor after the restored events. Set only for a dead-letter stream that has received more dead letters
     /// since it was restored.
@@ -123,9 +140,19 @@ pub enum StreamRestoreState {
     Conflict(String),
     /// The backup is corrupt, for the given reason.
     Damaged(String),
+    /// The stream is skipped because the cluster's regions cannot hold it, for the given reason.
+    Unsupported(String),
 }
 
 impl StreamRestoreState {
+    fn needs_events(&self) -> bool {
+        matches!(self, Self::Missing | Self::Empty | Self::PartlyRestored(_))
+    }
+
+    fn is_restorable(&self) -> bool {
+        self.needs_events() || *self == Self::FullyRestored
+    }
+
     /// Changes a restorable state to `Conflict` if `is_emptied` is set, or else to `Damaged` if a pack is missing.
     ///
     /// `is_emptied` means that retention or a trim deleted the stream's events and the user did not select the stream
@@ -207,6 +234,11 @@ pub async fn plan_restore(
     });
     let regions =
         Box::pin(RestoreRegions::read(client, &topology, &manifest.tenant_regions, idle_timeout)).await?;
+    let mut skipped_tenant_messages = limits::remove_unsupported_tenants(&mut manifest, &regions);
+    if options.stream.is_some() || options.restores_only_missing_streams {
+        skipped_tenant_messages.clear();
+    }
+    let exact_planner = Box::pin(ExactPlanner::new(&client.admin(), &manifest, &topology)).await;
     let tenants = Box::pin(client.admin().list_tenants()).await?;
     let stored_packs = archive.list_packs().await?;
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
@@ -226,13 +258,32 @@ pub async fn plan_restore(
             stream_name: &name,
             idle_timeout,
         };
-        let (mut state, existing_settings, existing_events) =
-            target.inspect(&mut progress, on_progress).await?;
+        let existing = Box::pin(find_stream(&client, &name)).await?;
+        let is_dead_letter_stream =
+            dead_letter_streams.contains(&(stream_entry.tenant.clone(), name.clone()));
+        let mut resumed = None;
+        if let Some(stream) = &existing
+            && let Some(settings) = &stream.settings
+        {
+            let stream_regions = regions.regions_of(&stream_entry.tenant, settings);
+            resumed = Box::pin(exact_planner.resume(&target, stream, &stream_regions, is_dead_letter_stream))
+                .await?;
+        }
+        let (resumed_state, exact) = resumed.unzip();
+        let (mut state, existing_settings, existing_events) = match resumed_state {
+            Some(state) => (
+                state,
+                existing.as_ref().and_then(|stream| stream.settings.clone()),
+                ExistingEvents::default(),
+            ),
+            None => Box::pin(target.inspect(existing.as_ref(), &mut progress, on_progress)).await?,
+        };
         let mut restored_end_cursor = None;
         // Restored queues append to their dead-letter streams, and those new events must not block a second run of the
         // restore. A dead-letter stream therefore counts as complete if it starts with the backup's events.
         if matches!(state, StreamRestoreState::Conflict(_))
-            && dead_letter_streams.contains(&(stream_entry.tenant.clone(), name.clone()))
+            && is_dead_letter_stream
+            && exact.is_none()
             && let Some(end) = Box::pin(target.find_restored_end_cursor(&mut progress, on_progress)).await?
         {
             (state, restored_end_cursor) = (StreamRestoreState::FullyRestored, Some(end));
@@ -245,12 +296,23 @@ pub async fn plan_restore(
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", stream_entry.name))
         })?;
         let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.total_events());
+        if state == StreamRestoreState::Missing
+            && settings.dead_letters_of.is_empty()
+            && let Err(reason) = regions.check_stream_regions(&tenant, &settings)
+        {
+            state = StreamRestoreState::Unsupported(reason);
+        }
         let source_name = settings.dead_letters_of.clone();
         let mut source_settings = None;
         if state == StreamRestoreState::Missing && !source_name.is_empty() {
             source_settings = Box::pin(find_stream_settings(&client, &source_name)).await?;
             let is_source = |plan: &StreamRestorePlan| plan.tenant == tenant && plan.name == source_name;
-            if source_settings.is_none() && !streams.iter().any(is_source) {
+            let source_state = streams.iter().position(is_source).map(|index| &streams[index].state);
+            if let Some(StreamRestoreState::Unsupported(_)) = source_state {
+                state = StreamRestoreState::Unsupported(format!(
+                    "the stream follows the regions of stream {source_name}, which is skipped"
+                ));
+            } else if source_settings.is_none() && source_state.is_none() {
                 settings.dead_letters_of.clear();
                 if options.new_stream_name.is_none() {
                     state = StreamRestoreState::Conflict(format!(
@@ -260,18 +322,20 @@ pub async fn plan_restore(
                 }
             }
         }
-        if matches!(
-            state,
-            StreamRestoreState::Missing | StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_)
-        ) && let Err(reason) = regions
-            .adapt_stream_settings(
-                &tenant,
-                &mut settings,
-                existing_settings.as_ref().or(source_settings.as_ref()),
-            )
-            .and_then(|()| {
-                homes::set_home_to_local_region(&topology.region, &mut settings, existing_settings.as_ref())
-            })
+        if state.needs_events()
+            && let Err(reason) = regions
+                .adapt_stream_settings(
+                    &tenant,
+                    &mut settings,
+                    existing_settings.as_ref().or(source_settings.as_ref()),
+                )
+                .and_then(|()| {
+                    homes::set_home_to_local_region(
+                        &topology.region,
+                        &mut settings,
+                        existing_settings.as_ref(),
+                    )
+                })
         {
             state = StreamRestoreState::Conflict(reason);
         }
@@ -286,35 +350,73 @@ pub async fn plan_restore(
         if let Some(source) = source_settings {
             (settings.regions, settings.priority) = (source.regions, source.priority);
         }
-        if state == StreamRestoreState::Missing
-            && let Err(reason) = regions
-                .check_min_regions(&tenant, &settings)
-                .and_then(|()| survival::adapt_new_stream(&tenants, &tenant, &topology.region, &mut settings))
-        {
-            state = StreamRestoreState::Conflict(reason);
+        let stream_regions = regions.regions_of(&tenant, existing_settings.as_ref().unwrap_or(&settings));
+        if state == StreamRestoreState::Missing {
+            settings.region_retention.retain(|region, _| stream_regions.contains(region));
+            if let Err(reason) = regions.check_min_regions(&tenant, &settings) {
+                state = StreamRestoreState::Unsupported(reason);
+            } else if homes::is_ordered_stream(&settings)
+                && stream_regions.len() > 1
+                && !limits::survives_region_loss(&topology)
+            {
+                state = StreamRestoreState::Unsupported(
+                    "an ordered stream in two regions needs a witness; add one with `meridian region add`"
+                        .to_owned(),
+                );
+            } else if let Err(reason) =
+                survival::adapt_new_stream(&tenants, &tenant, &topology.region, &mut settings)
+            {
+                state = StreamRestoreState::Conflict(reason);
+            }
         }
-        streams.push(StreamRestorePlan {
+        let mut stream = StreamRestorePlan {
             tenant,
-            name,
+            name: name.clone(),
             event_count,
             settings,
             state,
             existing_settings,
+            renumbering_reason: None,
+            exact,
             existing_events,
             restored_end_cursor,
-        });
+        };
+        if stream.exact.is_none() && stream.restored_end_cursor.is_none() && stream.state.is_restorable() {
+            let existing_id = existing.as_ref().map(|existing| StreamId(existing.id));
+            match Box::pin(exact_planner.plan_first_run(&target, &stream, existing_id, &stream_regions))
+                .await?
+            {
+                Ok(exact) => stream.exact = exact,
+                Err(reason) => stream.renumbering_reason = Some(reason),
+            }
+        }
+        if options.checks_files && stream.state.needs_events() {
+            let summary = summarise_cut(&archive, stream_entry, None).await?;
+            progress.processed_events += summary.event_count;
+            on_progress(progress);
+            match summary.damage {
+                Some(reason) => {
+                    stream.state =
+                        StreamRestoreState::Damaged(format!("{reason}; only earlier events can be restored"))
+                }
+                None => stream.event_count = summary.event_count,
+            }
+        }
+        streams.push(stream);
     }
+    let expected_rejection_messages = limits::expected_rejections(
+        &manifest,
+        &streams,
+        &tenants,
+        &topology,
+        &exact_planner.unreachable_regions,
+    );
     let mut schemas = SchemaRestorePlan::default();
     for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
-        let to_restore = streams.iter().zip(&manifest.streams).filter(|(plan, _)| {
-            plan.tenant == tenant
-                && matches!(
-                    plan.state,
-                    StreamRestoreState::Missing
-                        | StreamRestoreState::Empty
-                        | StreamRestoreState::PartlyRestored(_)
-                )
-        });
+        let to_restore = streams
+            .iter()
+            .zip(&manifest.streams)
+            .filter(|(plan, _)| plan.tenant == tenant && plan.state.needs_events());
         let is_partial = options.stream.is_some() || options.restores_only_missing_streams;
         let only_for: Option<Vec<_>> = is_partial.then(|| to_restore.map(|(_, entry)| entry).collect());
         if only_for.as_ref().is_none_or(|entries| !entries.is_empty()) {
@@ -346,6 +448,8 @@ pub async fn plan_restore(
         billing_warnings,
         schemas,
         skips_conflicting_streams: options.restores_only_missing_streams,
+        skipped_tenant_messages,
+        expected_rejection_messages,
         tenants_to_restrict: regions.tenants_to_restrict,
         archive,
         manifest,
@@ -357,9 +461,13 @@ async fn find_stream_settings(
     client: &Client,
     stream: &str,
 ) -> Result<Option<v1::StreamSettings>, BackupError> {
+    Ok(find_stream(client, stream).await?.and_then(|stream| stream.settings))
+}
+
+async fn find_stream(client: &Client, stream: &str) -> Result<Option<v1::Stream>, BackupError> {
     match client.admin().get_stream(stream).await.map_err(BackupError::from) {
         Err(error) if error.is_not_found() => Ok(None),
-        result => Ok(result?.settings),
+        result => result.map(Some),
     }
 }
 

@@ -11,6 +11,7 @@ use super::{
     EventCountByPartition, ExistingEvents, RestoreTarget, StreamRestoreState, events_by_partition,
     other_region_conflict_message,
 };
+use crate::cut_reader::summarise_cut;
 use crate::merge::{MergedBatches, decode_records};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneKey;
@@ -23,21 +24,14 @@ type TargetInspection = (StreamRestoreState, Option<v1::StreamSettings>, Existin
 impl RestoreTarget<'_> {
     pub(super) async fn inspect(
         &self,
+        stream: Option<&v1::Stream>,
         progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<TargetInspection, BackupError> {
-        let stream_info = match self.client.admin().get_stream(self.stream_name).await {
-            Ok(stream_info) => stream_info,
-            Err(error) => {
-                let error = BackupError::from(error);
-                return if error.is_not_found() {
-                    Ok((StreamRestoreState::Missing, None, ExistingEvents::default()))
-                } else {
-                    Err(error)
-                };
-            }
+        let Some(stream) = stream else {
+            return Ok((StreamRestoreState::Missing, None, ExistingEvents::default()));
         };
-        let settings = stream_info.settings.unwrap_or_default();
+        let settings = stream.settings.clone().unwrap_or_default();
         let (cluster_partitions, backup_partitions) = (settings.partitions, self.stream_entry.partitions);
         let (state, event_counts) = match cluster_partitions == backup_partitions {
             true => self.compare_with_backup(progress, on_progress).await?,
@@ -93,7 +87,8 @@ impl RestoreTarget<'_> {
                 remote_lanes_with_events.map(|(_, retention)| retention.origin_region.as_str()).collect();
             return conflict_result(other_region_conflict_message(has_local_events, &other_regions));
         }
-        let deleted_event_count: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
+        let deleted_event_count: u64 =
+            lanes.iter().map(|(_, first, _)| first.count_since(Offset::ZERO)).sum();
         if deleted_event_count > 0
             && let Some(reason) = self.find_conflict_in_other_regions(&stream_end.cursor, &lanes).await?
         {
@@ -101,7 +96,7 @@ impl RestoreTarget<'_> {
         }
         let existing_counts = lanes.iter().filter(|(_, first, next)| first < next);
         let existing_counts: EventCountByPartition =
-            existing_counts.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
+            existing_counts.map(|(lane, first, next)| (lane.partition, next.count_since(*first))).collect();
         let backup_event_counts = events_by_partition(self.stream_entry);
         if existing_counts.is_empty() {
             let stream_state = if backup_event_counts.is_empty() {
@@ -137,12 +132,27 @@ impl RestoreTarget<'_> {
                 return conflict_result("the stream already contains other events".to_owned());
             }
         }
-        let stream_state = if existing_counts == backup_event_counts {
+        let stream_state = if existing_counts == backup_event_counts
+            || existing_counts == self.count_events_in_cut().await?
+        {
             StreamRestoreState::FullyRestored
         } else {
             StreamRestoreState::PartlyRestored(existing_counts.values().sum())
         };
         Ok((stream_state, ExistingEvents { counts_by_partition: existing_counts, deleted_event_count }))
+    }
+
+    /// Counts the events to restore in each partition. The manifest's counts include the events outside the cut.
+    async fn count_events_in_cut(&self) -> Result<EventCountByPartition, BackupError> {
+        let summary = summarise_cut(self.archive, self.stream_entry, None).await?;
+        if summary.damage.is_some() {
+            return Ok(events_by_partition(self.stream_entry));
+        }
+        let mut counts = EventCountByPartition::new();
+        for (key, lane) in summary.lanes {
+            *counts.entry(key.partition).or_default() += lane.event_count;
+        }
+        Ok(counts)
     }
 
     /// Returns the cursor just after the restored events. Returns `None` if this region's lanes do not start with all
@@ -153,7 +163,7 @@ impl RestoreTarget<'_> {
         on_progress: ProgressCallback<'_>,
     ) -> Result<Option<Cursor>, BackupError> {
         let (stream_end, backup_counts) =
-            (self.client.latest(self.stream_name).await?, events_by_partition(self.stream_entry));
+            (self.client.latest(self.stream_name).await?, self.count_events_in_cut().await?);
         let (local_origin, mut from) = (stream_end.confirmed, stream_end.cursor);
         let lane_retention = self.client.admin().retention(self.stream_name, None).await?.lanes;
         let lacks_events =

@@ -5,18 +5,25 @@ use std::time::Duration;
 
 use meridian_batch::Event as BatchEvent;
 use meridian_sdk::{Client, Event, PublisherOptions, v1};
+use meridian_types::{Offset, StreamId};
 
 use super::{RestorePlan, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream_settings};
 use crate::billing::BillingConfig;
 use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
-use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
+use crate::cut_reader::CutReader;
+use crate::dead_letters::ExactStream;
+use crate::exact_restore::{ExactRestore, PlacedLanes};
+use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups, wait_until_mirrored};
 use crate::key_order::KeyOrderedPublisher;
+use crate::manifest::StreamEntry;
 use crate::merge::{MergedBatches, decode_records};
 use crate::schema_restore::restore_contract;
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{BackupError, BackupProgress, ProgressCallback, StreamProblem, homes, kafka_defaults, survival};
+use crate::{
+    BackupError, BackupProgress, ProgressCallback, StreamProblem, homes, in_place, kafka_defaults, survival,
+};
 
 /// The outcome of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +41,8 @@ pub struct RestoreSummary {
     pub oversized_event_streams: Vec<StreamProblem>,
     /// One message for each billing resource, setting or contract that the cluster refused to restore.
     pub rejection_messages: Vec<String>,
+    /// Warnings that do not make the restore incomplete.
+    pub warnings: Vec<String>,
     /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
     /// The last used invoice numbers, from which the cluster continues numbering. `None` if the restore did not set
@@ -134,8 +143,10 @@ pub async fn execute_restore(
     let mut rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
     rejection_messages
         .extend(Box::pin(kafka_defaults::restore_kafka_defaults(&admin, &plan.manifest)).await?);
+    rejection_messages.extend_from_slice(&plan.skipped_tenant_messages);
     let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
     let mut streams_with_groups = Vec::new();
+    let (mut exact_streams, mut streams_to_open) = (Vec::new(), Vec::new());
     for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
         let new_finding = |reason: &String| StreamProblem {
             stream: format!("{}/{}", stream.tenant, stream.name),
@@ -145,6 +156,11 @@ pub async fn execute_restore(
         match &stream.state {
             StreamRestoreState::Conflict(reason) => summary.skipped_streams.push(new_finding(reason)),
             StreamRestoreState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
+            StreamRestoreState::Unsupported(reason) => {
+                summary
+                    .rejection_messages
+                    .push(format!("{}/{} is skipped: {reason}", stream.tenant, stream.name));
+            }
             StreamRestoreState::FullyRestored => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 Box::pin(resume_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
@@ -170,19 +186,36 @@ pub async fn execute_restore(
                 };
                 let mut size_limit_override =
                     SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
-                let may_have_contract = stream.state != StreamRestoreState::Missing && stream.event_count > 0;
+                let may_have_contract = stream.state != StreamRestoreState::Missing
+                    && stream.event_count > 0
+                    && stream.exact.is_none();
                 if may_have_contract {
                     Box::pin(suspend_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
                 }
-                let publish_result = Box::pin(publish_missing_events(
-                    &target,
-                    stream,
-                    &mut size_limit_override,
-                    &mut summary.rejection_messages,
-                    &mut progress,
-                    on_progress,
-                ))
-                .await;
+                let publish_result = match &stream.exact {
+                    Some(exact) => {
+                        Box::pin(place_missing_events(
+                            &target,
+                            stream,
+                            exact,
+                            &mut summary,
+                            &mut progress,
+                            on_progress,
+                        ))
+                        .await
+                    }
+                    None => {
+                        Box::pin(publish_missing_events(
+                            &target,
+                            stream,
+                            &mut size_limit_override,
+                            &mut summary,
+                            &mut progress,
+                            on_progress,
+                        ))
+                        .await
+                    }
+                };
                 // Restore the stream's original event size limit even after a failure. Otherwise the next run would
                 // mistake the temporarily raised limit for the original one.
                 Box::pin(size_limit_override.restore_original_limit()).await?;
@@ -210,12 +243,28 @@ pub async fn execute_restore(
                 .rejection_messages
                 .extend(Box::pin(restore_contract(&client, stream_entry, &stream.name)).await?);
         }
-        if summary.stream_count > stream_count_before && !stream_entry.groups.is_empty() {
-            let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
+        if summary.stream_count > stream_count_before {
+            let client = tenant_client(client, &stream.tenant, idle_timeout)?;
+            let mut end = client.latest(&stream.name).await?;
+            if let Some(exact) = &stream.exact {
+                let id = end.cursor.stream;
+                end.cursor = exact.end_cursor(id, stream_entry);
+                exact_streams.push(ExactStream { id, entry: stream_entry, plan: exact });
+                if stream.state.needs_events() && opens_after_groups(stream, stream_entry) {
+                    streams_to_open.push((
+                        client.admin(),
+                        &stream.name,
+                        end.cursor.clone(),
+                        exact.order.clone(),
+                    ));
+                }
+            }
             if let Some(cursor) = &stream.restored_end_cursor {
                 end.cursor = cursor.clone();
             }
-            streams_with_groups.push((stream, stream_entry, end));
+            if !stream_entry.groups.is_empty() {
+                streams_with_groups.push((stream, stream_entry, end));
+            }
         }
     }
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
@@ -240,10 +289,14 @@ pub async fn execute_restore(
             stream_name,
             client,
             region_clients: &clients,
+            exact_streams: &exact_streams,
             existing_group_policy,
             idle_timeout,
         };
         Box::pin(group_restore.run(end, &mut summary.groups)).await?;
+    }
+    for (admin, name, ends, order) in streams_to_open {
+        Box::pin(admin.end_stream_restore(name, &ends, order)).await?;
     }
     // Restore this setting after the streams, because only existing streams can be excluded from it.
     summary
@@ -273,13 +326,117 @@ pub async fn execute_restore(
     Ok(summary)
 }
 
+/// Whether an exact restore stays unfinished until the stream's groups are restored, so that the next run sets their
+/// positions if this one is killed. The groups of a home stream need its order, which only the end of the restore sets.
+fn opens_after_groups(stream: &StreamRestorePlan, entry: &StreamEntry) -> bool {
+    !entry.groups.is_empty() && stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.is_none()
+}
+
+async fn create_missing_stream(
+    client: &Client,
+    stream: &StreamRestorePlan,
+    summary: &mut RestoreSummary,
+) -> Result<Option<StreamFailure>, BackupError> {
+    if stream.state != StreamRestoreState::Missing {
+        return Ok(None);
+    }
+    let source = &stream.settings.dead_letters_of;
+    if !source.is_empty() && Box::pin(find_stream_settings(client, source)).await?.is_none() {
+        return Ok(Some(StreamFailure::BackupDamaged(format!(
+            "the stream follows the regions of stream {source}, which was not restored; restore {source} \
+             first, or restore this stream under another name with --stream and --as"
+        ))));
+    }
+    let (admin, name) = (client.admin(), stream.name.as_str());
+    let mut settings = stream.settings.clone();
+    if stream.exact.is_none() {
+        // The cluster suspends retention only for an exact restore. The operator sets the limits afterwards.
+        (settings.retention_ms, settings.retention_bytes) = (None, None);
+        settings.region_retention.clear();
+    }
+    loop {
+        let rejection =
+            match Box::pin(homes::create_stream(&admin, (&stream.tenant, name), settings.clone())).await {
+                Err(meridian_sdk::SdkError::Refused(error)) if homes::is_ordered_stream(&stream.settings) => {
+                    return Ok(Some(StreamFailure::BackupDamaged(format!(
+                        "cannot create the ordered stream: {error}"
+                    ))));
+                }
+                result => result?,
+            };
+        let created = Box::pin(admin.get_stream(name)).await?;
+        if stream.exact.as_ref().is_none_or(|exact| !exact.would_misread_cursors(StreamId(created.id)))
+            || Box::pin(client.latest(name)).await?.cursor.lanes().any(|(_, end)| end > Offset::ZERO)
+        {
+            summary.rejection_messages.extend(rejection);
+            return Ok(None);
+        }
+        // Create the empty stream again, which gives it another id.
+        let unprotected =
+            v1::StreamSettings { deletion_protection: Some(false), ..created.settings.unwrap_or_default() };
+        Box::pin(admin.update_stream(name, unprotected, created.version)).await?;
+        Box::pin(admin.delete_stream(name)).await?;
+    }
+}
+
+/// Stores the batches that the target stream does not have yet, at their original offsets.
+async fn place_missing_events(
+    target: &RestoreTarget<'_>,
+    stream: &StreamRestorePlan,
+    exact: &ExactRestore,
+    summary: &mut RestoreSummary,
+    progress: &mut BackupProgress,
+    on_progress: ProgressCallback<'_>,
+) -> Result<Option<StreamFailure>, BackupError> {
+    let RestoreTarget { archive, stream_entry, client, stream_name: name, idle_timeout } = *target;
+    let mut reader = CutReader::new(archive, stream_entry);
+    let first_pack = reader.next_pack().await?;
+    if let Some(reason) = &reader.damage {
+        // Fail before creating the stream, because an empty stream would look as if it had been restored.
+        return Ok(Some(StreamFailure::BackupDamaged(format!(
+            "{reason}; none of the stream's events were restored"
+        ))));
+    }
+    if let Some(failure) = Box::pin(create_missing_stream(client, stream, summary)).await? {
+        return Ok(Some(failure));
+    }
+    let (admin, events_before) = (client.admin(), progress.processed_events);
+    let PlacedLanes { starts, ends } = Box::pin(exact.place_lanes(
+        (&admin, name),
+        stream_entry,
+        &mut reader,
+        first_pack,
+        progress,
+        on_progress,
+    ))
+    .await?;
+    if starts.lanes().next().is_some() {
+        Box::pin(wait_until_mirrored(client, name, &starts, idle_timeout)).await?;
+        Box::pin(admin.trim_stream(name, &starts)).await?;
+    }
+    // The events before a damaged file become readable too. Another backup can still add the rest.
+    if reader.damage.is_some() || !opens_after_groups(stream, stream_entry) {
+        Box::pin(admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
+    }
+    let mut restored_count = progress.processed_events - events_before;
+    if let StreamRestoreState::PartlyRestored(count) = stream.state {
+        restored_count += count;
+    }
+    Ok(reader.damage.map(|reason| {
+        StreamFailure::BackupDamaged(format!(
+            "{reason}; only the first {restored_count} of {} events were restored",
+            stream.event_count
+        ))
+    }))
+}
+
 /// Publishes the backup's events that the target stream does not have yet. Returns `None` on success, or the reason why
 /// some events could not be restored.
 async fn publish_missing_events(
     target: &RestoreTarget<'_>,
     stream: &StreamRestorePlan,
     size_limit: &mut SizeLimitOverride<'_>,
-    rejection_messages: &mut Vec<String>,
+    summary: &mut RestoreSummary,
     progress: &mut BackupProgress,
     on_progress: ProgressCallback<'_>,
 ) -> Result<Option<StreamFailure>, BackupError> {
@@ -293,30 +450,8 @@ async fn publish_missing_events(
         ))));
     }
     let (admin, name) = (client.admin(), (stream.tenant.as_str(), stream.name.as_str()));
-    if stream.state == StreamRestoreState::Missing {
-        let source = &stream.settings.dead_letters_of;
-        if !source.is_empty() && Box::pin(find_stream_settings(client, source)).await?.is_none() {
-            return Ok(Some(StreamFailure::BackupDamaged(format!(
-                "the stream follows the regions of stream {source}, which was not restored; restore {source} \
-                 first, or restore this stream under another name with --stream and --as"
-            ))));
-        }
-        // Create the stream without retention limits, which could delete the restored events immediately. The operator
-        // sets the limits afterwards.
-        let settings = v1::StreamSettings {
-            retention_ms: None,
-            retention_bytes: None,
-            region_retention: BTreeMap::new(),
-            ..stream.settings.clone()
-        };
-        match Box::pin(homes::create_stream(&admin, name, settings)).await {
-            Err(meridian_sdk::SdkError::Refused(error)) if homes::is_ordered_stream(&stream.settings) => {
-                return Ok(Some(StreamFailure::BackupDamaged(format!(
-                    "cannot create the ordered stream: {error}"
-                ))));
-            }
-            result => rejection_messages.extend(result?),
-        }
+    if let Some(failure) = Box::pin(create_missing_stream(client, stream, summary)).await? {
+        return Ok(Some(failure));
     }
     let home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.as_ref();
     let term = Box::pin(homes::check_home_unchanged(&admin, name, home, None)).await?;
@@ -379,16 +514,26 @@ async fn publish_missing_events(
     let end_cursor = client.latest(&stream.name).await?.cursor;
     let stored_events = end_cursor
         .lanes()
-        .map(|(_, offset)| offset.0)
+        .map(|(_, offset)| offset.count_since(Offset::ZERO))
         .sum::<u64>()
         .saturating_sub(stream.existing_events.deleted_event_count);
-    if stored_events != stream.event_count {
+    if stored_events != restored_count {
         return Err(BackupError::InvalidInput(format!(
             "another client published to {}/{} during the restore: the stream has {stored_events} events, but the \
              backup has {}. Stop all publishers, then restore the stream under another name with \
              --stream and --as",
-            stream.tenant, stream.name, stream.event_count
+            stream.tenant, stream.name, restored_count
         )));
+    }
+    let deleted_event_count = stream.existing_events.deleted_event_count;
+    if deleted_event_count > 0
+        && let Err(error) = Box::pin(in_place::mark_restored(&admin, &stream.name, deleted_event_count)).await
+    {
+        summary.warnings.push(format!(
+            "cannot label {}/{} as restored: {error}. Run `meridian backup create --full`, because an incremental \
+             backup would contain its events twice",
+            stream.tenant, stream.name
+        ));
     }
     Ok(None)
 }

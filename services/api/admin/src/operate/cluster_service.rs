@@ -39,6 +39,7 @@ impl ClusterApi {
             replication: u32::try_from(self.0.region().placement().replication_factor()).unwrap_or(u32::MAX),
             deciders: placement_voters,
             supported_feature_level: supported_feature_level.unwrap_or_default(),
+            active_feature_level: self.0.catalog().state().feature_level(),
         }
     }
 

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{TestUser, first_node_endpoint};
 
-/// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
+/// A stream's events in order, by partition and origin, without the fields that a merging restore changes.
 type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
 
 pub(super) fn read_events(user: &TestUser, stream: &str, target_args: &str) -> EventsByLane {
@@ -67,7 +67,7 @@ pub(super) fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
-fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
+pub(super) fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
     let streams = std::fs::read_dir(backups.join("streams")).unwrap();
     let packs = streams.flat_map(|stream| std::fs::read_dir(stream.unwrap().path()).unwrap());
     let mut packs: Vec<_> = packs.map(|pack| pack.unwrap().path()).collect();
@@ -206,6 +206,8 @@ fn incremental_backup_verifies_and_restores() {
     create_later_backup();
     let second_backup = create_later_backup();
     assert!(second_backup["lacking"].as_array().unwrap().is_empty(), "{second_backup}");
+    let message = user.run_err(&format!("{restore_command} --keep-offsets"));
+    assert!(message.contains("default/again are not kept: the stream has already had events"), "{message}");
     assert_eq!(parse_json(&user.run_ok(&restore_command))["published"], 600);
     assert_eq!(parse_json(&user.run_ok(&restore_command))["published"], 0, "it is as in the backup");
 

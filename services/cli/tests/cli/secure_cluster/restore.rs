@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::backup::parse_json;
+use super::backup::{list_packs, parse_json};
 use super::groups::wait_until;
 use super::{DevCluster, TestUser};
 
@@ -53,6 +53,37 @@ fn restores_latest_values_across_regions_and_added_partitions() {
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
     assert_eq!(consume_latest_by_key("again"), original_values);
+}
+
+#[test]
+fn keeps_lanes_and_offsets_and_continues_after_a_damaged_file() {
+    let (user, _dev) = start_dev_cluster();
+    let read_sorted = |stream: &str| {
+        let output = user.run_ok(&format!("consume {stream} --json --until-latest {US_TARGET_ARGS}"));
+        let mut events: Vec<String> = output.lines().map(str::to_owned).collect();
+        events.sort();
+        events
+    };
+    user.run_ok(&format!("stream create orders --partitions 2 {US_TARGET_ARGS}"));
+    for target in [US_TARGET_ARGS, EU_TARGET_ARGS] {
+        publish_keys(&user, 0..10, "1", target);
+        user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
+    }
+    let last_pack = list_packs(&user.0.path().join("backups")).pop().unwrap();
+    let mut bytes = std::fs::read(&last_pack).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&last_pack, bytes).unwrap();
+
+    let restore =
+        format!("backup restore backups --stream orders --as again --keep-offsets --json {US_TARGET_ARGS}");
+    for command in [format!("{restore} --dry-run"), restore.clone()] {
+        let output = user.run(&command);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("the file has changed"), "{output:?}");
+    }
+    user.run_ok(&format!("backup create backups --full {US_TARGET_ARGS}"));
+    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 10);
+    assert_eq!(read_sorted("again"), read_sorted("orders"));
 }
 
 #[test]
@@ -150,7 +181,7 @@ fn restores_group_and_queue_positions_of_all_regions() {
 }
 
 #[test]
-fn repeated_restore_succeeds_after_queue_rewrites_dead_letters() {
+fn restored_queue_redrives_its_dead_letters_without_writing_them_again() {
     let (user, _dev) = start_dev_cluster();
     let dead_letter_count =
         || user.run_ok(&format!("consume orders.mails.dead --until-latest {US_TARGET_ARGS}")).lines().count();
@@ -172,11 +203,15 @@ fn repeated_restore_succeeds_after_queue_rewrites_dead_letters() {
 
     let restore_command = format!("backup restore backups --json {US_TARGET_ARGS}");
     assert_eq!(parse_json(&user.run_ok(&restore_command))["groups"], 2);
-    wait_until("the letters are written again", || dead_letter_count() == 4);
     user.run_ok(&format!("group delete orders.mails.dead audit --yes {US_TARGET_ARGS}"));
     assert_eq!(parse_json(&user.run_ok(&restore_command))["groups"], 1, "the missing group is restored");
-    assert_eq!(dead_letter_count(), 4);
-    assert_eq!(user.run_ok(&format!("{audit_consume_command} --until-caught-up")).lines().count(), 3);
+    assert_eq!(dead_letter_count(), 2);
+    assert_eq!(user.run_ok(&format!("{audit_consume_command} --until-caught-up")).lines().count(), 1);
+    let redrive = parse_json(&user.run_ok(&format!("queue redrive orders mails --json {US_TARGET_ARGS}")));
+    assert_eq!(redrive["redriven"], 2);
+    user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
+    wait_until("the events have failed again", || dead_letter_count() == 4);
+    assert_eq!(parse_json(&user.run_ok(&restore_command))["groups"], 0, "new letters are no conflict");
 }
 
 #[test]

@@ -1,0 +1,94 @@
+//! Reads the batches of a backed-up stream that belong to the backup's cut, one pack at a time.
+
+use std::collections::BTreeMap;
+
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use meridian_types::Offset;
+
+use crate::BackupError;
+use crate::archive::Archive;
+use crate::manifest::StreamEntry;
+use crate::pack::{LaneKey, Pack, PackedBatch};
+
+pub(crate) type LaneOffsets = BTreeMap<LaneKey, Offset>;
+
+pub(crate) struct CutReader<'a> {
+    entry: &'a StreamEntry,
+    packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
+    packed_event_count: u64,
+    /// Why the reader ended early.
+    pub damage: Option<String>,
+}
+
+impl<'a> CutReader<'a> {
+    pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
+        Self { entry, packs: archive.read_packs(entry).boxed(), packed_event_count: 0, damage: None }
+    }
+
+    /// Returns the batches of the next pack, which share its memory. `None` at the end and at a damaged pack.
+    pub async fn next_pack(&mut self) -> Result<Option<Vec<PackedBatch>>, BackupError> {
+        let batches: Result<Vec<PackedBatch>, String> = match self.packs.next().await {
+            Some(pack) => pack?.and_then(|pack| pack.batches().collect()),
+            None if self.packed_event_count >= self.entry.total_events() => return Ok(None),
+            None => {
+                Err("the backup is damaged: the stream's backup files contain fewer events than expected"
+                    .to_owned())
+            }
+        };
+        match batches {
+            Ok(mut batches) => {
+                self.packed_event_count +=
+                    batches.iter().map(|batch| u64::from(batch.event_count)).sum::<u64>();
+                batches.retain(|batch| self.entry.is_in_cut(batch.lane, &batch.bytes));
+                Ok(Some(batches))
+            }
+            Err(reason) => {
+                self.damage = Some(reason);
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// Identifies a set of batches of one lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LaneSummary {
+    pub first_offset: Offset,
+    pub event_count: u64,
+    base_offset_sum: u128,
+}
+
+/// The batches that a restore would store.
+#[derive(Debug, Default)]
+pub(crate) struct CutSummary {
+    pub event_count: u64,
+    /// The batches below the requested ends.
+    pub lanes: BTreeMap<LaneKey, LaneSummary>,
+    pub damage: Option<String>,
+}
+
+/// Reads and checks all packs of a stream. Without `ends`, the summary describes the whole lanes.
+pub(crate) async fn summarise_cut(
+    archive: &Archive,
+    entry: &StreamEntry,
+    ends: Option<&LaneOffsets>,
+) -> Result<CutSummary, BackupError> {
+    let (mut reader, mut summary) = (CutReader::new(archive, entry), CutSummary::default());
+    while let Some(batches) = reader.next_pack().await? {
+        for PackedBatch { lane, base_offset, event_count, .. } in batches {
+            summary.event_count += u64::from(event_count);
+            if ends.is_none_or(|ends| ends.get(&lane).is_some_and(|end| base_offset < *end)) {
+                let lane = summary.lanes.entry(lane).or_insert(LaneSummary {
+                    first_offset: base_offset,
+                    event_count: 0,
+                    base_offset_sum: 0,
+                });
+                lane.event_count += u64::from(event_count);
+                lane.base_offset_sum += u128::from(base_offset.0);
+            }
+        }
+    }
+    summary.damage = reader.damage;
+    Ok(summary)
+}

@@ -1,0 +1,124 @@
+//! Finds a queue's dead letters in its restored dead-letter stream, so that the queue need not write them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_batch::Header;
+use meridian_sdk::v1;
+use meridian_types::{Cursor, Incarnation, Offset, Partition, RegionId, StreamId};
+
+use crate::BackupError;
+use crate::archive::Archive;
+use crate::cut_reader::CutReader;
+use crate::exact_restore::ExactRestore;
+use crate::manifest::StreamEntry;
+use crate::merge::decode_records;
+use crate::pack::LaneKey;
+
+/// The lane and offset of an event in the backup.
+pub(crate) type SavedPosition = (LaneKey, u64);
+
+/// A stream that was restored with its offsets.
+#[derive(Clone, Copy)]
+pub(crate) struct ExactStream<'a> {
+    /// The stream's id in the cluster.
+    pub id: StreamId,
+    pub entry: &'a StreamEntry,
+    pub plan: &'a ExactRestore,
+}
+
+/// Returns the part of `dead_letter_stream` in which all letters of `queue` are those of `dead_events`, and the events
+/// whose letters it contains.
+pub(crate) async fn find_dead_letters(
+    archive: &Archive,
+    (stream, queue): (ExactStream<'_>, &str),
+    dead_letter_stream: ExactStream<'_>,
+    dead_events: &BTreeSet<SavedPosition>,
+) -> Result<(v1::RestoredLetters, BTreeSet<SavedPosition>), BackupError> {
+    let mut lanes: BTreeMap<LaneKey, PendingLetters> = BTreeMap::new();
+    let mut reader = CutReader::new(archive, dead_letter_stream.entry);
+    while let Some(batches) = reader.next_pack().await? {
+        for batch in batches {
+            let (lane, base_offset) = (batch.lane, batch.base_offset.0);
+            for (offset, record) in (base_offset..).zip(decode_records(batch)?) {
+                if let Some(event) = original_event(&record.event.headers, stream.entry.id, queue) {
+                    lanes.entry(lane).or_default().add(offset, event, dead_events.contains(&event));
+                }
+            }
+        }
+    }
+    let id = dead_letter_stream.id;
+    let (mut start, mut end, mut events) = (Cursor::start(id), Cursor::start(id), BTreeSet::new());
+    for (key, letters) in lanes {
+        let Some(lane) = dead_letter_stream.plan.target_lane(id, key) else { continue };
+        start.set(lane.origin, lane.partition, Offset(letters.start));
+        end.set(lane.origin, lane.partition, Offset(letters.end));
+        events.extend(letters.events());
+    }
+    let letters = v1::RestoredLetters {
+        start: start.to_bytes().into(),
+        end: end.to_bytes().into(),
+        count: events.len() as u64,
+        source_stream_id: stream.entry.id.0,
+        origins: stream
+            .plan
+            .origins
+            .iter()
+            .map(|(source, target)| (source.to_u32(), target.to_u32()))
+            .collect(),
+    };
+    Ok((letters, events))
+}
+
+/// The last letters of a queue in one lane, none of which was redriven.
+#[derive(Default)]
+struct PendingLetters {
+    start: u64,
+    end: u64,
+    offsets: BTreeMap<SavedPosition, u64>,
+}
+
+impl PendingLetters {
+    fn add(&mut self, offset: u64, event: SavedPosition, is_dead: bool) {
+        self.end = offset + 1;
+        let redriven_letter = if is_dead { self.offsets.insert(event, offset) } else { Some(offset) };
+        self.start = self.start.max(redriven_letter.map_or(0, |letter| letter + 1));
+    }
+
+    fn events(&self) -> impl Iterator<Item = SavedPosition> {
+        self.offsets.iter().filter(|(_, offset)| **offset >= self.start).map(|(event, _)| *event)
+    }
+}
+
+/// Returns the event to which a dead letter refers, if the letter belongs to `queue` of `stream`.
+fn original_event(headers: &[Header], stream: StreamId, queue: &str) -> Option<SavedPosition> {
+    let text = |key: &str| {
+        std::str::from_utf8(headers.iter().rfind(|header| header.key == key)?.value.as_deref()?).ok()
+    };
+    let mut parts = text("meridian-dead-lane")?.split('/');
+    if StreamId(parts.next()?.parse().ok()?) != stream || text("meridian-dead-group")? != queue {
+        return None;
+    }
+    let lane = LaneKey {
+        partition: Partition(parts.next()?.parse().ok()?),
+        region: RegionId(parts.next()?.parse().ok()?),
+        incarnation: Incarnation(parts.next()?.parse().ok()?),
+    };
+    Some((lane, text("meridian-dead-offset")?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_letters_start_after_the_last_redriven_one() {
+        let lane = LaneKey { partition: Partition(0), region: RegionId(1), incarnation: Incarnation(1) };
+        let mut letters = PendingLetters::default();
+        // Events 7 and 8 were redriven, and 8 failed again.
+        for (offset, event) in (0..).zip([7, 8, 9, 8]) {
+            letters.add(offset, (lane, event), event != 7);
+        }
+        assert_eq!((letters.start, letters.end), (2, 4));
+        assert_eq!(Vec::from_iter(letters.events()), [(lane, 8), (lane, 9)]);
+    }
+}

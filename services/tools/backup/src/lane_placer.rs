@@ -1,0 +1,150 @@
+//! Turns the backed-up batches of one lane into `PlaceBatches` calls. Performs no I/O.
+
+use bytes::Bytes;
+use meridian_batch::clear_transactional_flag;
+use meridian_sdk::v1;
+use meridian_types::Offset;
+
+use crate::pack::PackedBatch;
+
+const MAX_BYTES_PER_CALL: usize = 4 << 20;
+const MAX_BATCHES_PER_CALL: usize = 4096;
+/// The HLC of the marker that stands for deleted history. Latest-by-key hides the events that are older than a trimmed
+/// one, so it precedes all events.
+const HISTORY_MARKER_HLC: u64 = 1;
+
+pub(crate) struct PlaceCall {
+    pub previous_end: Offset,
+    pub batches: Vec<v1::PlacedBatch>,
+    pub end: Offset,
+    pub event_count: u64,
+    pub bytes: usize,
+}
+
+pub(crate) struct LanePlacer {
+    /// The lane's first offset according to the manifest. Release 0.2.0 and earlier did not record it.
+    recorded_start: Option<Offset>,
+    /// The offset before which events were deleted. Known from the first batch on.
+    pub start: Option<Offset>,
+    /// The end of the lane after all calls so far.
+    pub end: Offset,
+    last_hlc: u64,
+    pub pending_calls: Vec<PlaceCall>,
+}
+
+impl LanePlacer {
+    /// `stored_end` is the lane's end in the cluster. Batches below it are skipped.
+    pub fn new(recorded_start: Option<Offset>, stored_end: Offset) -> Self {
+        Self {
+            recorded_start,
+            start: None,
+            end: stored_end,
+            last_hlc: HISTORY_MARKER_HLC,
+            pending_calls: Vec::new(),
+        }
+    }
+
+    pub fn push(&mut self, batch: PackedBatch) {
+        self.start_at_or_before(batch.base_offset);
+        self.last_hlc = batch.hlc.0;
+        let (offset, hlc) = (batch.base_offset.0, batch.hlc.0);
+        self.place(
+            v1::PlacedBatch { offset, hlc, batch: clear_transactional_flag(batch.bytes) },
+            batch.event_count.into(),
+        );
+    }
+
+    /// Extends the lane to `end`, if its last offsets have no events.
+    pub fn finish(&mut self, end: Offset) {
+        self.start_at_or_before(end);
+        self.place_marker_before(end, self.last_hlc + 1);
+    }
+
+    fn start_at_or_before(&mut self, offset: Offset) {
+        if self.start.is_none() {
+            let start = self.recorded_start.map_or(offset, |start| start.min(offset));
+            self.start = Some(start);
+            // A trim moves a lane's start to the end of the last deleted frame, so it needs a frame to delete.
+            self.place_marker_before(start, HISTORY_MARKER_HLC);
+        }
+    }
+
+    fn place_marker_before(&mut self, end: Offset, hlc: u64) {
+        if let Some(offset) = end.0.checked_sub(1) {
+            self.place(v1::PlacedBatch { offset, hlc, batch: Bytes::new() }, 0);
+        }
+    }
+
+    fn place(&mut self, batch: v1::PlacedBatch, event_count: u64) {
+        if batch.offset < self.end.0 {
+            return;
+        }
+        let (previous_end, end, bytes) =
+            (self.end, Offset(batch.offset + event_count.max(1)), batch.batch.len());
+        match self.pending_calls.last_mut() {
+            Some(call)
+                if call.bytes + bytes <= MAX_BYTES_PER_CALL && call.batches.len() < MAX_BATCHES_PER_CALL =>
+            {
+                call.batches.push(batch);
+                call.end = end;
+                call.event_count += event_count;
+                call.bytes += bytes;
+            }
+            _ => self.pending_calls.push(PlaceCall {
+                previous_end,
+                batches: vec![batch],
+                end,
+                event_count,
+                bytes,
+            }),
+        }
+        self.end = end;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Hlc, Incarnation, Partition, RegionId};
+
+    use super::*;
+    use crate::pack::LaneKey;
+
+    /// Returns the previous end and the offsets of each call, for large batches of two events in a lane that ends at 30.
+    fn calls(start: Option<u64>, stored_end: u64, offsets: &[u64]) -> Vec<(u64, Vec<u64>)> {
+        let lane = LaneKey { partition: Partition(0), region: RegionId(1), incarnation: Incarnation(1) };
+        let mut placer = LanePlacer::new(start.map(Offset), Offset(stored_end));
+        for &offset in offsets {
+            let bytes = Bytes::from(vec![0; MAX_BYTES_PER_CALL]);
+            placer.push(PackedBatch {
+                lane,
+                hlc: Hlc(100 + offset),
+                base_offset: Offset(offset),
+                event_count: 2,
+                bytes,
+            });
+        }
+        placer.finish(Offset(30));
+        assert_eq!(placer.end, Offset(30));
+        assert!(
+            placer.pending_calls.iter().flat_map(|call| &call.batches).is_sorted_by(|a, b| a.hlc < b.hlc)
+        );
+        let describe = |call: &PlaceCall| {
+            (call.previous_end.0, call.batches.iter().map(|batch| batch.offset).collect::<Vec<_>>())
+        };
+        placer.pending_calls.iter().map(describe).collect()
+    }
+
+    #[test]
+    fn markers_stand_for_deleted_history_and_a_trailing_hole() {
+        assert_eq!(calls(Some(5), 0, &[10, 20]), [(0, vec![4, 10]), (12, vec![20, 29])]);
+        assert_eq!(calls(Some(0), 0, &[28]), [(0, vec![28])]);
+        assert_eq!(calls(None, 0, &[28]), [(0, vec![27, 28])]);
+        assert_eq!(calls(Some(30), 0, &[]), [(0, vec![29])]);
+    }
+
+    #[test]
+    fn resumes_at_the_stored_end() {
+        assert_eq!(calls(Some(5), 12, &[10, 20]), [(12, vec![20, 29])]);
+        assert!(calls(Some(5), 30, &[10, 20]).is_empty());
+    }
+}

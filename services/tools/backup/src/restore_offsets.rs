@@ -1,0 +1,269 @@
+//! Plans whether a stream keeps its offsets, and where such a restore continues.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use meridian_sdk::{Admin, v1};
+use meridian_types::feature_level::FeatureLevel;
+use meridian_types::{Lane, NodeId, Offset, Origin, StreamId};
+use meridian_wire::parse_origin;
+use tokio::time::timeout;
+
+use super::{ExistingEvents, RestoreTarget, StreamRestorePlan, StreamRestoreState};
+use crate::BackupError;
+use crate::cut_reader::{LaneOffsets, summarise_cut};
+use crate::exact_restore::ExactRestore;
+use crate::manifest::{Manifest, StreamEntry};
+use crate::origin_map::{OriginMap, OriginMapper};
+use crate::restored_order::restored_order;
+
+const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct ExactPlanner<'a> {
+    manifest: &'a Manifest,
+    topology: &'a v1::GetTopologyResponse,
+    pub unreachable_regions: BTreeSet<String>,
+}
+
+impl<'a> ExactPlanner<'a> {
+    pub async fn new(admin: &Admin, manifest: &'a Manifest, topology: &'a v1::GetTopologyResponse) -> Self {
+        let probes: Vec<_> = topology
+            .regions
+            .iter()
+            .map(|region| name_if_unreachable(admin, topology, &region.name))
+            .collect();
+        let unreachable_regions = join_all(probes).await.into_iter().flatten().collect();
+        Self { manifest, topology, unreachable_regions }
+    }
+
+    /// Plans to keep the offsets of a stream that has `settings` and is stored in `regions`. `earlier` is the source
+    /// that an earlier run recorded. The error is the reason why the offsets cannot be kept.
+    fn plan(
+        &self,
+        entry: &StreamEntry,
+        settings: &v1::StreamSettings,
+        regions: &[String],
+        earlier: Option<&v1::StreamSource>,
+    ) -> Result<ExactRestore, String> {
+        let Self { manifest, topology, unreachable_regions } = self;
+        if topology.active_feature_level < FeatureLevel::V0_4.number() {
+            return Err("the cluster's upgrade to release 0.4.0 is not finalised".to_owned());
+        }
+        let order = restored_order(entry, settings)?;
+        let mut writers = BTreeMap::new();
+        for region in &topology.regions {
+            if regions.contains(&region.name)
+                && region.state() != v1::RegionState::Draining
+                && settings.home.as_ref().is_none_or(|home| home.region == region.name)
+                && let Ok(origin) =
+                    parse_origin(Some(&v1::Origin { region: region.id, incarnation: region.incarnation }))
+            {
+                writers.insert(region.name.clone(), origin);
+            }
+        }
+        let lanes_with_events = entry.lanes.iter().filter(|lane| lane.end_position.event_count > 0);
+        let with_events: BTreeSet<Origin> = lanes_with_events.map(|lane| lane.lane.origin()).collect();
+        let mut others: BTreeSet<Origin> = entry.lanes.iter().map(|lane| lane.lane.origin()).collect();
+        let handled_ranges = entry.groups.iter().flat_map(|group| &group.state.handled);
+        others.extend(
+            handled_ranges.filter_map(|range| parse_origin(range.lane.as_ref()?.origin.as_ref()).ok()),
+        );
+        let mapper = OriginMapper {
+            backup_regions: &manifest.regions,
+            backup_region: &manifest.region,
+            local_region: &topology.region,
+            writers,
+            unreachable_regions,
+        };
+        let origins =
+            mapper.extend(earlier.map(recorded_origins).unwrap_or_default(), &with_events, &others)?;
+        let last_era =
+            entry.lanes.iter().map(|lane| lane.end_position.next_offset.era()).fold(entry.era, u32::max);
+        let mut earlier_sources = Vec::new();
+        if let Some(saved) = &entry.restored_from {
+            earlier_sources.push(v1::StreamSource { earlier: Vec::new(), ..saved.0.clone() });
+            earlier_sources.extend_from_slice(&saved.0.earlier);
+        }
+        let source = v1::StreamSource {
+            cluster_uuid: manifest.cluster_id.clone(),
+            stream_id: entry.id.0,
+            origins: origins
+                .iter()
+                .map(|(&source, &target)| v1::OriginMapping {
+                    source: Some(source.into()),
+                    target: Some(target.into()),
+                })
+                .collect(),
+            era: earlier.map_or(0, |earlier| earlier.era).max(last_era + 1),
+            past_partition_counts: entry.past_partition_counts.clone(),
+            backup: backup_id(manifest),
+            earlier: earlier_sources,
+        };
+        Ok(ExactRestore { source, origins, order, stored_ends: LaneOffsets::new() })
+    }
+
+    /// Plans the restore of a stream into which no lanes were placed. `Ok(None)` means that it needs no events.
+    pub async fn plan_first_run(
+        &self,
+        target: &RestoreTarget<'_>,
+        stream: &StreamRestorePlan,
+        existing_id: Option<StreamId>,
+        regions: &[String],
+    ) -> Result<Result<Option<ExactRestore>, String>, BackupError> {
+        let entry = target.stream_entry;
+        let is_original =
+            existing_id == Some(entry.id) && self.topology.cluster_uuid == self.manifest.cluster_id;
+        if is_original && (stream.event_count == 0 || stream.state == StreamRestoreState::FullyRestored) {
+            return Ok(Ok(None));
+        }
+        if stream.existing_events != ExistingEvents::default() {
+            return Ok(Err("the stream has already had events".to_owned()));
+        }
+        let settings = stream.existing_settings.as_ref().unwrap_or(&stream.settings);
+        let plan = self.plan(entry, settings, regions, None);
+        if let (Ok(exact), Some(id)) = (&plan, existing_id) {
+            if exact.would_misread_cursors(id) {
+                return Ok(Err("the stream has the same id as in the backup, but its regions do not; delete it, so that the restore creates it".to_owned()));
+            }
+            let resource = format!("{}/{}", stream.tenant, stream.name);
+            if !Box::pin(target.client.admin().check_access(None, "manage-streams", &resource)).await?.allowed
+            {
+                return Ok(Err("the credentials lack the manage-streams permission".to_owned()));
+            }
+        }
+        Ok(plan.map(Some))
+    }
+
+    /// Inspects a stream into which an earlier run placed lanes. Returns `None` for other streams, and for one that has
+    /// deleted restored events, which can only be restored in place.
+    pub async fn resume(
+        &self,
+        target: &RestoreTarget<'_>,
+        stream: &v1::Stream,
+        regions: &[String],
+        is_dead_letter_stream: bool,
+    ) -> Result<Option<(StreamRestoreState, ExactRestore)>, BackupError> {
+        let RestoreTarget { archive, stream_entry: entry, client, stream_name: name, .. } = *target;
+        let conflict = |reason: &str| {
+            Ok(Some((StreamRestoreState::Conflict(reason.to_owned()), ExactRestore::default())))
+        };
+        let (Some(earlier), Some(settings)) = (&stream.restored_from, &stream.settings) else {
+            return Ok(None);
+        };
+        if earlier.cluster_uuid != self.manifest.cluster_id || earlier.stream_id != entry.id.0 {
+            return if stream.restoring {
+                conflict("the stream is being restored from another stream's backup")
+            } else {
+                Ok(None)
+            };
+        }
+        if settings.partitions != entry.partitions || !regions.contains(&self.topology.region) {
+            return Ok(None);
+        }
+        let (admin, id) = (client.admin(), StreamId(stream.id));
+        let mut ends = Box::pin(client.latest(name)).await?.cursor;
+        let mut starts = BTreeMap::new();
+        for kept in Box::pin(admin.retention(name, None)).await?.lanes {
+            if let Some(Ok(lane)) = kept.lane.as_ref().map(Lane::try_from) {
+                starts.insert(lane, Offset(kept.kept_from));
+            }
+        }
+        let mut exact = match self.plan(entry, settings, regions, Some(earlier)) {
+            Ok(exact) => exact,
+            Err(reason) if stream.restoring => {
+                return conflict(&format!("the interrupted restore cannot continue: {reason}"));
+            }
+            Err(_) => return Ok(None),
+        };
+        let (cut_ends, placed_origins) = (exact.end_cursor(id, entry), recorded_origins(earlier));
+        for saved in &entry.lanes {
+            let Some(lane) = exact.target_lane(id, saved.lane) else { continue };
+            if ends.next(lane.origin, lane.partition) < entry.cut_end(saved.lane)
+                && placed_origins.contains_key(&saved.lane.origin())
+            {
+                // Ask the lane's region, because this region's mirror may lag.
+                let end = Box::pin(admin.place_batches(name, lane, Offset::ZERO, Vec::new())).await?;
+                ends.advance(lane.origin, lane.partition, end);
+            }
+            exact.stored_ends.insert(saved.lane, ends.next(lane.origin, lane.partition));
+        }
+        let summary = summarise_cut(archive, entry, Some(&exact.stored_ends)).await?;
+        let has_deleted_events = summary.lanes.iter().any(|(key, stored)| {
+            exact
+                .target_lane(id, *key)
+                .and_then(|lane| starts.get(&lane))
+                .is_some_and(|start| *start > stored.first_offset)
+        });
+        if has_deleted_events && !stream.restoring {
+            return Ok(None);
+        }
+        let is_complete = !stream.restoring && ends.has_reached(&cut_ends);
+        // Restored queues append to their dead-letter streams, which must not block a second run.
+        let may_have_more_events = is_complete && is_dead_letter_stream;
+        if !may_have_more_events && !cut_ends.has_reached(&ends) {
+            return conflict("the stream already contains other events");
+        }
+        if earlier.backup != exact.source.backup {
+            // A hole cannot be filled later, so both backups must have the same events up to the stored ends.
+            let is_prefix = match find_entry(target, &earlier.backup).await? {
+                Some(other) => {
+                    summarise_cut(archive, &other, Some(&exact.stored_ends)).await?.lanes == summary.lanes
+                }
+                None => false,
+            };
+            if !is_prefix {
+                return conflict(
+                    "the stream was restored from another backup, which this backup does not continue",
+                );
+            }
+        }
+        let state = match (is_complete, summary.damage) {
+            (true, None) => StreamRestoreState::FullyRestored,
+            (true, Some(reason)) => StreamRestoreState::Damaged(reason),
+            (false, _) => {
+                StreamRestoreState::PartlyRestored(summary.lanes.values().map(|lane| lane.event_count).sum())
+            }
+        };
+        Ok(Some((state, exact)))
+    }
+}
+
+async fn name_if_unreachable(
+    admin: &Admin,
+    topology: &v1::GetTopologyResponse,
+    region: &str,
+) -> Option<String> {
+    let nodes: Vec<NodeId> =
+        topology.nodes.iter().filter(|node| node.region == region).map(|node| NodeId(node.id)).collect();
+    if region == topology.region || nodes.is_empty() {
+        return None;
+    }
+    let admin = admin.at(nodes);
+    let response = timeout(REGION_RESPONSE_TIMEOUT, Box::pin(admin.topology())).await;
+    (!matches!(response, Ok(Ok(_)))).then(|| region.to_owned())
+}
+
+/// Identifies a backup among those of all locations.
+fn backup_id(manifest: &Manifest) -> String {
+    format!("{}/{}/{}", manifest.backup_number, manifest.region, manifest.begun_at_ms)
+}
+
+/// Returns the target's stream in the backup with this id, if the location still has that backup.
+async fn find_entry(target: &RestoreTarget<'_>, id: &str) -> Result<Option<StreamEntry>, BackupError> {
+    let number = id.split_once('/').and_then(|(number, _)| number.parse().ok());
+    match target.archive.require_backup(number).await {
+        Ok(manifest) if backup_id(&manifest) == id => {
+            Ok(manifest.streams.into_iter().find(|entry| entry.id == target.stream_entry.id))
+        }
+        Err(error @ BackupError::Store { .. }) => Err(error),
+        _ => Ok(None),
+    }
+}
+
+fn recorded_origins(source: &v1::StreamSource) -> OriginMap {
+    let parse = |pair: &v1::OriginMapping| {
+        parse_origin(pair.source.as_ref()).ok().zip(parse_origin(pair.target.as_ref()).ok())
+    };
+    source.origins.iter().filter_map(parse).collect()
+}

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::pending_requests::{PublishError, PublishReply};
 use crate::producer_lookups::{LaneProducerState, LookupContext};
 use crate::producers::ProducerKey;
+use crate::replica::{LogCopy, RefillError, RefillStep};
 use crate::{
     FenceResponse, FrameQuarantine, PublishAck, PublishRejection, ReplicaMessage, ReplicaProgress,
     ShardElectionResult, ShardPublishRequest,
@@ -46,6 +47,8 @@ pub(crate) enum ShardRequest {
     PeerConnected(NodeId),
     GetSeqFlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
     GetLogEnd(oneshot::Sender<Seq>),
+    DescribeLog(oneshot::Sender<LogCopy>),
+    Refill(LeaderEpoch, RefillStep, oneshot::Sender<Result<(), RefillError>>),
 }
 
 /// A handle for sending requests to a shard's task.
@@ -191,6 +194,24 @@ impl ShardHandle {
         let (reply, response) = oneshot::channel();
         self.requests.send(ShardRequest::GetLogEnd(reply)).await.ok()?;
         response.await.ok()
+    }
+
+    /// Describes the log, once the task has handled all earlier requests. `None` if the node is stopping.
+    pub async fn describe_log(&self) -> Option<LogCopy> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(ShardRequest::DescribeLog(reply)).await.ok()?;
+        response.await.ok()
+    }
+
+    /// Takes one step in refilling a replica that is fenced in `epoch`. No other replica may be electable.
+    ///
+    /// # Errors
+    /// [`RefillError`].
+    pub async fn refill(&self, epoch: LeaderEpoch, step: RefillStep) -> Result<(), RefillError> {
+        let (reply, response) = oneshot::channel();
+        let request = ShardRequest::Refill(epoch, step, reply);
+        self.requests.send(request).await.map_err(|_| RefillError::Interrupted)?;
+        response.await.map_err(|_| RefillError::Interrupted)?
     }
 
     /// Returns a snapshot of the shard's progress.

@@ -13,6 +13,7 @@ mod doubt;
 mod follower;
 mod leader;
 mod log;
+mod refill;
 mod removed;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ use doubt::{InDoubtState, UnsureState};
 use follower::Follower;
 use leader::Leader;
 use log::{LogMetadata, TimestampedLogPoint};
+pub use refill::{LogCopy, RefillError, RefillStep};
 
 /// Whether this region is the shard's origin or mirrors it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +104,8 @@ pub struct Replica {
     /// The highest epoch of the fence requests that await an answer. A replica that may have lost an earlier promise
     /// defers its answer until the placement group reports the latest epoch.
     deferred_fence_epoch: Option<LeaderEpoch>,
+    /// The last epoch in which a refill began.
+    refill_epoch: Option<LeaderEpoch>,
     is_faulted: bool,
 }
 
@@ -151,6 +155,7 @@ impl Replica {
             unsure_state: None,
             epoch_promise_maybe_lost: false,
             deferred_fence_epoch: None,
+            refill_epoch: None,
             is_faulted: false,
         };
         replica.restore_promise_from_log();
@@ -548,6 +553,7 @@ impl Replica {
     /// yet matched with the leader's.
     pub fn may_install_checkpoint(&self, epoch: LeaderEpoch) -> Option<bool> {
         let log_matches_leader = match &self.role {
+            ReplicaRole::Idle if self.is_refilling(epoch) => true,
             ReplicaRole::Leader(leader) if leader.epoch == epoch && self.kind == ShardKind::Mirror => true,
             ReplicaRole::Follower(follower) if follower.epoch == epoch => follower.has_matched_leader_log(),
             ReplicaRole::Leader(_) | ReplicaRole::Follower(_) | ReplicaRole::Idle => return Some(false),

@@ -127,6 +127,18 @@ impl ShardTaskState {
             ShardRequest::GetSeqFlushedBy(node, reply) => {
                 reply.send(self.task.replica.flushed_seq_of(node)).ok();
             }
+            ShardRequest::DescribeLog(reply) => {
+                let has_queued_frames = self.checkpoint_queue.must_queue_frames(&[]);
+                reply.send(self.task.replica.describe_log(has_queued_frames)).ok();
+            }
+            ShardRequest::Refill(epoch, step, reply) => {
+                let mut effects = Vec::new();
+                let result = self.task.replica.refill(epoch, step, &mut effects).map(|checkpoint| {
+                    self.checkpoint_queue.enqueue(epoch, FrameSource::Link, Vec::from_iter(checkpoint))
+                });
+                effects.into_iter().for_each(|effect| self.execute(effect));
+                reply.send(result).ok();
+            }
             ShardRequest::GetLogEnd(reply) => drop(reply.send(self.task.replica.log_end().seq)),
         }
     }

@@ -1,0 +1,196 @@
+//! Refills a fenced replica with frames from other copies of its log, before the replica leads.
+//!
+//! The caller must ensure that no other replica can be elected. Refilled frames count as committed, and replace the
+//! uncommitted frames that contradict them. A replica that is in doubt stays so until the refill is finished.
+
+use meridian_storage::{Frame, FrameKind};
+use meridian_types::{LeaderEpoch, LogEnd, Seq};
+
+use super::{Replica, ReplicaRole, ShardKind};
+use crate::ReplicaEffect;
+
+#[derive(Debug)]
+pub enum RefillStep {
+    /// Starts the refill. With `commits_log`, no frame of the present log can be replaced.
+    Begin { commits_log: bool },
+    /// Either consecutive frames or one checkpoint, from the frame after the last committed one.
+    Frames(Vec<Frame>),
+    /// Accepts the log as complete, which ends the replica's doubt.
+    Finish,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RefillError {
+    #[error("the replica has left the epoch, has stopped or has failed; if this repeats, restart its node")]
+    Interrupted,
+    #[error("the frames do not continue the replica's committed log")]
+    Diverged,
+}
+
+/// The extent and condition of one replica's log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogCopy {
+    /// The last frame that the origin is known to have committed.
+    pub committed_seq: Seq,
+    pub end: LogEnd,
+    pub is_in_doubt: bool,
+    pub is_unsure: bool,
+    /// Whether frames have arrived from another region that are not in the log yet.
+    pub has_queued_frames: bool,
+}
+
+impl Replica {
+    pub(crate) fn describe_log(&self, has_queued_frames: bool) -> LogCopy {
+        let end = self.log_end().to_log_end();
+        LogCopy {
+            committed_seq: match self.kind {
+                ShardKind::Origin => self.log_positions.committed_seq,
+                ShardKind::Mirror => end.seq,
+            },
+            end,
+            is_in_doubt: self.doubt_start_seq().is_some(),
+            is_unsure: self.is_unsure(),
+            has_queued_frames: has_queued_frames && self.leader_epoch().is_some(),
+        }
+    }
+
+    /// Takes one step of a refill in `epoch`. Returns the checkpoint that the caller must install, if there is one.
+    pub(crate) fn refill(
+        &mut self,
+        epoch: LeaderEpoch,
+        step: RefillStep,
+        out: &mut Vec<ReplicaEffect>,
+    ) -> Result<Option<Frame>, RefillError> {
+        if matches!(step, RefillStep::Begin { .. }) {
+            self.refill_epoch = self.refill_epoch.max(Some(epoch));
+        }
+        if !self.is_refilling(epoch) {
+            return Err(RefillError::Interrupted);
+        }
+        let mut result = Ok(None);
+        match step {
+            RefillStep::Begin { commits_log } => {
+                self.persist_doubt(out);
+                if commits_log || self.kind == ShardKind::Mirror {
+                    self.log_positions.committed_seq = self.log_positions.appended_seq;
+                }
+            }
+            RefillStep::Frames(frames) => {
+                result = frames.into_iter().try_fold(None, |_, frame| self.refill_frame(frame, out));
+            }
+            RefillStep::Finish => self.discard_frames_in_doubt(out),
+        }
+        self.commit_and_apply(out);
+        self.log_positions.assert_ordered();
+        result
+    }
+
+    pub(super) fn is_refilling(&self, epoch: LeaderEpoch) -> bool {
+        self.refill_epoch == Some(epoch)
+            && (self.promised_epoch, self.synced_promised_epoch) == (epoch, epoch)
+            && self.last_led_epoch < epoch
+            && matches!(self.role, ReplicaRole::Idle)
+            && !self.is_faulted
+    }
+
+    fn refill_frame(
+        &mut self,
+        frame: Frame,
+        out: &mut Vec<ReplicaEffect>,
+    ) -> Result<Option<Frame>, RefillError> {
+        let (header, last_seq) = (frame.header, frame.header.last_seq());
+        let committed =
+            self.log.point_at(self.log_positions.committed_seq).ok_or(RefillError::Interrupted)?;
+        if !(header.seq..=last_seq).contains(&committed.seq.next()) {
+            return Err(RefillError::Interrupted);
+        }
+        if !self.log.point_at(last_seq).is_some_and(|point| point.matches(last_seq, header.chain_hash)) {
+            let is_checkpoint = header.kind == FrameKind::Checkpoint;
+            let is_chained = is_checkpoint || frame.directly_follows(committed.chain_hash);
+            if !is_chained || header.log_epoch < committed.epoch {
+                return Err(RefillError::Diverged);
+            }
+            if committed.seq < self.log_positions.appended_seq {
+                self.log.truncate(committed.seq);
+                self.log_positions.appended_seq = committed.seq;
+                self.log_positions.flushed_seq = self.log_positions.flushed_seq.min(committed.seq);
+                out.push(ReplicaEffect::Truncate { last_kept_point: committed });
+            }
+            if is_checkpoint {
+                return Ok(Some(frame));
+            }
+            self.log.check_next_frame(&frame).map_err(|_| RefillError::Diverged)?;
+            self.append(frame, out);
+        }
+        self.log_positions.committed_seq = last_seq;
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_storage::{ChainHash, DroppedFrameRun, FrameHeader};
+    use meridian_types::{Boot, LogEpoch, NodeId, Timestamp};
+
+    use super::*;
+    use crate::tests_support::{TEST_SHARD, tick_frame};
+    use crate::{RecoveredReplicaState, ReplicaInput};
+
+    const EPOCH: LeaderEpoch = LeaderEpoch(9);
+
+    /// Builds a log with one frame in each of `epochs`.
+    fn log(epochs: &[u32]) -> Vec<Frame> {
+        let mut frames: Vec<Frame> = Vec::new();
+        for (seq, epoch) in (1..).zip(epochs) {
+            let tick = tick_frame(seq);
+            let previous = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
+            let header = FrameHeader { log_epoch: LogEpoch(*epoch), ..tick.header };
+            frames.push(Frame::build(header, previous, tick.payload));
+        }
+        frames
+    }
+
+    fn refilling_replica(epochs: &[u32], commits_log: bool) -> Replica {
+        let state = RecoveredReplicaState { promised_epoch: EPOCH, ..RecoveredReplicaState::default() };
+        let mut replica = Replica::recover(TEST_SHARD, NodeId(1), Boot(1), ShardKind::Origin, state, 1);
+        log(epochs).iter().for_each(|frame| replica.replay(frame).unwrap());
+        replica.mark_in_doubt_from(replica.log_end().seq.next());
+        replica.refill(EPOCH, RefillStep::Begin { commits_log }, &mut Vec::new()).unwrap();
+        replica
+    }
+
+    fn send(replica: &mut Replica, frames: &[Frame]) -> Result<Option<Frame>, RefillError> {
+        replica.refill(EPOCH, RefillStep::Frames(frames.to_vec()), &mut Vec::new())
+    }
+
+    #[test]
+    fn keeps_uncommitted_frames_unless_a_mirror_contradicts_them() {
+        let mut replica = refilling_replica(&[1, 1, 3, 3], false);
+        let mirror = log(&[1, 1, 2]);
+        send(&mut replica, &mirror[..2]).unwrap();
+        assert_eq!((replica.log_positions().committed_seq, replica.log_end().seq), (Seq(2), Seq(4)));
+        send(&mut replica, &mirror[2..]).unwrap();
+        assert_eq!(replica.chain_hash(), mirror[2].header.chain_hash);
+        assert!(replica.doubt_start_seq().is_some());
+        replica.refill(EPOCH, RefillStep::Finish, &mut Vec::new()).unwrap();
+        assert_eq!(replica.doubt_start_seq(), None);
+    }
+
+    #[test]
+    fn rejects_a_diverged_copy_and_an_old_epoch() {
+        let mut replica = refilling_replica(&[1, 2], true);
+        assert_eq!(send(&mut replica, &log(&[1, 1, 2])[2..]), Err(RefillError::Diverged));
+        replica.step(ReplicaInput::Fence { epoch: EPOCH.next() }, Timestamp(0), &mut Vec::new());
+        assert_eq!(send(&mut replica, &log(&[1, 2, 2])[2..]), Err(RefillError::Interrupted));
+        assert_eq!(replica.log_end().seq, Seq(2));
+    }
+
+    #[test]
+    fn installs_a_checkpoint_only_for_missing_frames() {
+        let checkpoint = [DroppedFrameRun::new(&log(&[1])[0].header, Timestamp(0)).to_checkpoint()];
+        assert_eq!(send(&mut refilling_replica(&[1], false), &checkpoint), Ok(None));
+        let mut empty = refilling_replica(&[], false);
+        assert!(send(&mut empty, &checkpoint).unwrap().is_some());
+        assert_eq!(empty.may_install_checkpoint(EPOCH), Some(true));
+    }
+}

@@ -16,7 +16,7 @@ pub enum FramesError {
 }
 
 /// Encodes frames back to back in one buffer.
-pub(crate) fn join_frames(frames: &[Frame]) -> Bytes {
+pub fn join_frames(frames: &[Frame]) -> Bytes {
     let mut out = BytesMut::with_capacity(frames.iter().map(Frame::encoded_len).sum());
     for frame in frames {
         out.put_slice(&frame.header.encode());

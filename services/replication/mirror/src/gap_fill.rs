@@ -105,6 +105,12 @@ impl GapFillWorkers {
         Self { filler, workers: HashMap::new() }
     }
 
+    /// Returns the shards whose frames wait for a search.
+    pub fn busy_shards(&self) -> Vec<ShardId> {
+        let busy = self.workers.iter().filter(|(_, worker)| Arc::strong_count(&worker.in_flight_token) > 1);
+        busy.map(|(shard, _)| *shard).collect()
+    }
+
     /// Stops filling a shard's gaps.
     pub fn remove(&mut self, shard: ShardId) {
         self.workers.remove(&shard);

@@ -252,6 +252,19 @@ impl Links {
         self.links.lock().get(region).map(|link| link.meter.clone())
     }
 
+    /// Waits until each link has handled its current message. Returns the shards that have not yet been given all the
+    /// frames that a link has accepted for them.
+    pub async fn shards_with_queued_frames(&self) -> BTreeSet<ShardId> {
+        let links: Vec<_> = self.links.lock().values().map(|link| link.mirror_updates.clone()).collect();
+        let mut shards = BTreeSet::new();
+        for link in links {
+            let (reply, response) = tokio::sync::oneshot::channel();
+            let _ = link.send(MirrorUpdate::ListQueued(reply)).await;
+            shards.extend(response.await.unwrap_or_default());
+        }
+        shards
+    }
+
     /// Returns the status of each link.
     pub fn statuses(&self) -> Vec<LinkStatus> {
         self.links

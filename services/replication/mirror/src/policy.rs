@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_types::{Priority, RegionName, Seq, ShardId, ShardNo};
+use meridian_types::{NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::v1;
 use tokio::sync::{mpsc, oneshot};
 
@@ -29,6 +29,9 @@ pub struct LinkSettings {
 /// Supplies the settings of this node's links. The links poll it, so the methods must be cheap.
 pub trait LinkPolicy: Send + Sync + 'static {
     fn settings(&self, origin: &RegionName) -> LinkSettings;
+
+    /// Whether the node was permanently removed, so that its frames must be rejected.
+    fn is_node_removed(&self, node: NodeId) -> bool;
 
     fn priority(&self, shard: ShardNo) -> Priority;
 

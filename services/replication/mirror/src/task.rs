@@ -59,6 +59,8 @@ type ExtraConnectionDial = BoxFuture<'static, (NodeId, u64, Result<LinkSession, 
 pub(crate) enum MirrorUpdate {
     Changed(ShardHandle, MirrorState),
     Removed(ShardId),
+    /// Asks for the shards with frames that the link has accepted but not yet passed on.
+    ListQueued(tokio::sync::oneshot::Sender<Vec<ShardId>>),
 }
 
 /// The request channel of a connection, and the node that it leads to.
@@ -298,6 +300,7 @@ impl LinkTask {
                 }
                 self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), now, effects);
             }
+            MirrorUpdate::ListQueued(reply) => drop(reply.send(self.gap_fill_workers.busy_shards())),
             MirrorUpdate::Removed(shard) => {
                 self.mirrors.remove(&shard);
                 self.takeover_shards.remove(&shard);
@@ -512,6 +515,9 @@ impl LinkTask {
             In::Frames(message) => {
                 let shard = parse_shard(message.shard.as_ref())?;
                 let Some(outbound) = self.senders.get_mut(&id) else { return Ok(()) };
+                if self.context.policy.is_node_removed(outbound.source.node) {
+                    return Err(format!("node {} was permanently removed", outbound.source.node));
+                }
                 let (count, received_bytes) = (message.count, wire_bytes(&message));
                 let frame_bytes = outbound
                     .decompressor

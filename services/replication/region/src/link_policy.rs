@@ -41,6 +41,10 @@ impl LinkPolicy for CatalogLinkPolicy {
         }
     }
 
+    fn is_node_removed(&self, node: meridian_types::NodeId) -> bool {
+        self.catalog.state().is_node_removed(node)
+    }
+
     fn priority(&self, shard: ShardNo) -> Priority {
         self.catalog.state().priority_of(shard)
     }

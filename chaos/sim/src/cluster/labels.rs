@@ -143,6 +143,7 @@ pub fn placement_change_label(change: &PlacementChange) -> &'static str {
         PlacementChange::SetLearner { node: None, .. } => "change: Learner dropped",
         PlacementChange::ChangeReplicaSet { .. } => "change: Change",
         PlacementChange::FinishReplicaSetChange { .. } => "change: Settle",
+        PlacementChange::RestoreShard { .. } => "change: RestoreShard",
         PlacementChange::CancelReplicaMove { .. } => "change: CancelMove",
         _ => "change: other",
     }

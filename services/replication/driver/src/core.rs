@@ -178,6 +178,10 @@ impl PlacementDriver {
         let ShardContext { placement, shard, row, now } = ctx;
         tracker.announcement = None;
         tracker.not_leading_since = None;
+        if row.restorer.is_some() {
+            // The restorer proposes its own election, once it has refilled its log.
+            return;
+        }
         if row.latest_epoch == LeaderEpoch(0) {
             // Start above every epoch of the region's past incarnations, because a replica that promised such an epoch
             // rejects leaders of lower ones.

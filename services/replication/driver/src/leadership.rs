@@ -68,7 +68,7 @@ impl PlacementDriver {
                 }
             }
         }
-        if self.must_transfer_leadership(ctx, elected, tracker) {
+        if row.restorer.is_none() && self.must_transfer_leadership(ctx, elected, tracker) {
             if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
                 tracker.last_leader_transfer_at = Some(now);
             }

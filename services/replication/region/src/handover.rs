@@ -220,6 +220,7 @@ mod tests {
                 boot_number: Boot(1),
             }),
             pending_move: None,
+            restorer: None,
         }
     }
 

@@ -42,7 +42,7 @@ pub enum CommandOutcome {
     ShareGroupStored(bool),
     /// A link's settings were updated. False if nothing changed.
     LinkUpdated(bool),
-    /// A `ShardSetChange` was applied. False if nothing changed.
+    /// A `ShardSetChange` was applied, or a shard's era was raised. False if nothing changed.
     ShardSetsChanged(bool),
     /// A `HomeChange` other than the creation of a stream was applied. False if nothing changed.
     HomesChanged(bool),

@@ -55,6 +55,9 @@ impl Placement {
             PlacementChange::FinishReplicaSetChange { shard, epoch } => {
                 self.finish_replica_set_change(shard, epoch)
             }
+            PlacementChange::RestoreShard { shard, latest_epoch, members, restorer } => {
+                self.restore_shard(shard, latest_epoch, members, restorer)
+            }
             PlacementChange::MoveReplica { shard, from_node, to_node } => {
                 self.begin_replica_move(shard, from_node, to_node)
             }

@@ -77,6 +77,14 @@ pub enum PlacementChange {
         /// The epoch of the leader that the new set elected, and that has committed a frame.
         epoch: LeaderEpoch,
     },
+    /// Replaces the whole replica set, and starts the next epoch. See [`super::ShardRow::restorer`].
+    RestoreShard {
+        shard: ShardId,
+        /// Must match the shard's latest epoch.
+        latest_epoch: LeaderEpoch,
+        members: Vec<NodeId>,
+        restorer: NodeId,
+    },
     /// An operator's request to move a replica.
     MoveReplica {
         shard: ShardId,

@@ -91,6 +91,14 @@ impl From<&PlacementChange> for v1::PlacementChange {
             PlacementChange::CancelReplicaMove { shard } => {
                 Wire::CancelMove(v1::PlacementCancelMove { shard: Some((*shard).into()) })
             }
+            PlacementChange::RestoreShard { shard, latest_epoch, members, restorer } => {
+                Wire::RestoreShard(v1::PlacementRestoreShard {
+                    shard: Some((*shard).into()),
+                    latest_epoch: latest_epoch.0,
+                    members: nodes_to_wire(members),
+                    restorer: restorer.0,
+                })
+            }
             PlacementChange::RemoveShard(shard) => Wire::RemoveShard((*shard).into()),
             PlacementChange::PutSkippedTransaction(skip) => Wire::PutSkip(skip.into()),
             PlacementChange::RemoveSkippedTransaction(skip) => Wire::ForgetSkip(skip.into()),
@@ -148,6 +156,12 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
                 to_node: NodeId(move_request.to),
             },
             Wire::CancelMove(cancel) => Self::CancelReplicaMove { shard: shard_from_wire_ref(cancel.shard)? },
+            Wire::RestoreShard(restore) => Self::RestoreShard {
+                shard: shard_from_wire_ref(restore.shard)?,
+                latest_epoch: LeaderEpoch(restore.latest_epoch),
+                members: nodes_from_wire(restore.members),
+                restorer: NodeId(restore.restorer),
+            },
             Wire::RemoveShard(shard) => Self::RemoveShard(shard_from_wire_ref(Some(shard))?),
             Wire::PutSkip(skip) => Self::PutSkippedTransaction(skip.try_into()?),
             Wire::ForgetSkip(skip) => Self::RemoveSkippedTransaction(skip.try_into()?),

@@ -52,6 +52,7 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
         learner: row.learner.map(|node| node.0),
         previous: row.previous_members.as_deref().map(nodes_to_wire).unwrap_or_default(),
         changed_in: row.replica_set_change_epoch.0,
+        restorer: row.restorer.map(|node| node.0),
         begun: row.latest_epoch.0,
         elected: row.last_elected_leader.map(|elected| v1::PlacementElected {
             epoch: elected.epoch.0,
@@ -88,6 +89,7 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
         learner: wire.learner.map(NodeId),
         previous_members: (!previous_members.is_empty()).then_some(previous_members),
         replica_set_change_epoch: LeaderEpoch(wire.changed_in),
+        restorer: wire.restorer.map(NodeId),
         latest_epoch: LeaderEpoch(wire.begun),
         last_elected_leader: wire.elected.map(|elected| ElectedLeader {
             epoch: LeaderEpoch(elected.epoch),

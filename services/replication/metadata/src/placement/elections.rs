@@ -43,6 +43,7 @@ impl Placement {
             latest_epoch: LeaderEpoch(0),
             last_elected_leader: None,
             pending_move: None,
+            restorer: None,
         };
         self.shards.insert(shard, row);
         Ok(())
@@ -102,6 +103,12 @@ impl Placement {
                 format!("node {node} has no replica of shard {shard} and cannot lead it; elect a member"),
             ));
         }
+        if let Some(restorer) = row.restorer.filter(|restorer| *restorer != node) {
+            return Err(placement_error(
+                Code::Busy,
+                format!("node {node} cannot lead shard {shard} until node {restorer} has restored it"),
+            ));
+        }
         row.last_elected_leader = Some(elected);
         Ok(())
     }
@@ -119,6 +126,7 @@ impl Placement {
             ));
         }
         row.previous_members = None;
+        row.restorer = None;
         Ok(())
     }
 }

@@ -74,6 +74,9 @@ pub struct ShardRow {
     pub last_elected_leader: Option<ElectedLeader>,
     /// A replica move that an operator requested and that has not finished.
     pub pending_move: Option<ReplicaMove>,
+    /// During a restore: the member that collects the surviving frames. No other node can be elected until a majority
+    /// of the members has its log.
+    pub restorer: Option<NodeId>,
 }
 
 impl ShardRow {

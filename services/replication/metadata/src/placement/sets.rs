@@ -1,4 +1,5 @@
 //! Changes a shard's replica set. Each change adds a caught-up learner or removes one member, and starts a new epoch.
+//! Only a restore replaces the whole set.
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
@@ -37,7 +38,9 @@ impl Placement {
         // While the shard has no leader, allow a revert to the previous replica set, because that set may be the only
         // one with an electable member. This is safe because an election needs a majority of both sets, before and
         // after the revert.
-        let is_revert = row.previous_members.as_ref() == Some(&members) && row.leader().is_none();
+        let is_revert = row.previous_members.as_ref() == Some(&members)
+            && row.leader().is_none()
+            && row.restorer.is_none();
         if row.previous_members.is_some() && !is_revert {
             return Err(placement_error(
                 Code::Busy,
@@ -91,6 +94,43 @@ impl Placement {
         row.learner = row.learner.filter(|learner| !added_members.contains(learner));
         row.pending_move =
             row.pending_move.filter(|requested_move| !removed_members.contains(&requested_move.from_node));
+        Ok(())
+    }
+
+    pub(super) fn restore_shard(
+        &mut self,
+        shard: ShardId,
+        latest_epoch: LeaderEpoch,
+        members: Vec<NodeId>,
+        restorer: NodeId,
+    ) -> ChangeOutcome {
+        let members = sorted_members(shard, members)?;
+        if let Some(node) = members.iter().find(|node| self.node(**node).is_none()) {
+            return Err(node_not_found_error(*node));
+        }
+        let row = self.shard_mut(shard)?;
+        if row.latest_epoch != latest_epoch {
+            return Err(placement_error(
+                Code::StaleEpoch,
+                format!("shard {shard} changed while its restore was planned; try again"),
+            ));
+        }
+        if !members.contains(&restorer) || latest_epoch.0 == u32::MAX || row.replica_set_version.0 == u32::MAX
+        {
+            return Err(malformed_error(format!(
+                "cannot restore shard {shard}: node {restorer} is not a member, or the shard has no epoch left"
+            )));
+        }
+        // Keep the old replicas involved, because a replica that has left truncates its unapplied frames.
+        let mut previous_members = row.voters();
+        previous_members.extend(row.learner.take());
+        previous_members.sort_unstable();
+        previous_members.dedup();
+        row.previous_members = Some(previous_members);
+        row.replica_set_version = row.replica_set_version.next();
+        row.latest_epoch = latest_epoch.next();
+        row.replica_set_change_epoch = row.latest_epoch;
+        (row.members, row.restorer, row.pending_move) = (members, Some(restorer), None);
         Ok(())
     }
 

@@ -123,6 +123,28 @@ fn recorded_boot_never_decreases() {
 }
 
 #[test]
+fn only_the_restorer_leads_until_the_new_set_has_its_log() {
+    let mut state = placement_with_shard();
+    let restore = PlacementChange::RestoreShard {
+        shard: shard(0),
+        latest_epoch: LeaderEpoch(0),
+        members: node_ids(&[4, 3]),
+        restorer: NodeId(3),
+    };
+    let wire = meridian_wire::v1::PlacementChange::from(&restore);
+    state.apply_change(wire.try_into().unwrap()).unwrap();
+    assert_eq!(Placement::from_bytes(&state.to_bytes()).unwrap(), state);
+    assert_eq!(assert_rejected(&mut state, restore), PlacementErrorCode::StaleEpoch);
+    assert_eq!(assert_rejected(&mut state, change_members(2, &[1, 2, 3])), PlacementErrorCode::Busy);
+    state.apply_change(election_change(1, 3, 1)).unwrap();
+    state.apply_change(begin_epoch(2)).unwrap();
+    assert_eq!(assert_rejected(&mut state, election_change(2, 4, 1)), PlacementErrorCode::Busy);
+    for change in [election_change(2, 3, 2), finish_set_change(2), begin_epoch(3), election_change(3, 4, 1)] {
+        state.apply_change(change).unwrap();
+    }
+}
+
+#[test]
 fn bootstrap_must_be_first_and_only_once() {
     let mut state = Placement::default();
     assert_eq!(

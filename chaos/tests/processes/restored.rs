@@ -9,6 +9,8 @@ use meridian_chaos::{ClusterSetup, TestCluster, consume, print_uncaptured_line, 
 use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOptions};
 use tokio::runtime::Runtime;
 
+use crate::damage::{find_in_volume, flip_bit};
+
 const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -139,16 +141,60 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
 /// but some shards do not. The restore must find the one remaining replica of those shards.
 #[test]
 fn restore_recovers_shards_from_last_replica() {
-    lose_two_of_five_nodes(false);
+    lose_two_of_five_nodes(false, RestoreTrigger::Command);
 }
 
 #[test]
 fn restore_recovers_shard_sets_from_last_replica() {
-    lose_two_of_five_nodes(true);
+    lose_two_of_five_nodes(true, RestoreTrigger::Command);
 }
 
-/// If `has_own_shards` is set, the stream is on a shard set.
-fn lose_two_of_five_nodes(has_own_shards: bool) {
+#[test]
+fn replacing_two_of_five_nodes_restores_only_their_shards() {
+    lose_two_of_five_nodes(true, RestoreTrigger::Replacements);
+}
+
+#[test]
+fn shard_restore_refills_a_damaged_sole_replica_from_its_mirror() {
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
+    let mut cluster = TestCluster::start(setup);
+    cluster.create_stream(STREAM, 1);
+    let values: Vec<String> = (0..4).map(|number| format!("sole-replica-event-{number}")).collect();
+    for value in values[..3].chunks(1) {
+        cluster.publish("us", STREAM, value, &["--codec", "none"]);
+    }
+    cluster.wait_converged(STREAM, WAIT_TIMEOUT);
+    cluster.terminate("eu");
+    cluster.terminate("us");
+    // Without the index, the log ends before the damaged frame.
+    std::fs::remove_dir_all(cluster.node_dir("us").join("index")).expect("the node has an index");
+    find_in_volume(cluster.node_dir("us"), values[1].as_bytes()).iter().for_each(flip_bit);
+    cluster.start_node("us");
+    cluster.start_node("eu");
+
+    let plan = || cluster.run_cli(&["shard", "restore", "us", "--dry-run"]).assert_success().stdout;
+    wait_until("the shard needs a restore", WAIT_TIMEOUT, || {
+        if plan().is_empty() { Err("the plan is empty".to_owned()) } else { Ok(()) }
+    });
+    let _ = cluster
+        .run_cli(&["shard", "restore", "us", "--lost", "99"])
+        .assert_failed_with(&["node 99 is not in this region"]);
+    let _ = cluster.run_cli(&["shard", "restore", "us"]).assert_success();
+    assert!(plan().is_empty());
+    cluster.publish("us", STREAM, &values[3..], &[]);
+    cluster.wait_converged(STREAM, WAIT_TIMEOUT);
+    for region in ["us", "eu"] {
+        let mut events = Vec::new();
+        consume(&cluster, region, STREAM, WAIT_TIMEOUT, |row| events.push((row.offset, row.value)));
+        let offsets = [0, 1, 2, meridian_types::Offset(3).advanced_to_era(1).0];
+        assert_eq!(events, offsets.into_iter().zip(values.clone()).collect::<Vec<_>>(), "{region}");
+    }
+}
+
+/// If `has_own_shards` is set, the stream is on a shard set. The command restores the whole region, while replacements
+/// restore only the affected shards.
+fn lose_two_of_five_nodes(has_own_shards: bool, trigger: RestoreTrigger) {
+    let expected_incarnation: u16 = if trigger == RestoreTrigger::Command { 2 } else { 1 };
     let runtime = new_runtime();
     let mut cluster = TestCluster::start_with_node_count(
         ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
@@ -186,7 +232,11 @@ fn lose_two_of_five_nodes(has_own_shards: bool) {
     for name in &lost_names {
         cluster.kill_with_sigkill(name);
     }
-    for old_node in lost_nodes {
+    if trigger == RestoreTrigger::Command {
+        let lost_ids = lost_nodes.map(|id| id.to_string()).join(",");
+        let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    }
+    for old_node in lost_nodes.into_iter().filter(|_| trigger == RestoreTrigger::Replacements) {
         let new_node = cluster.prepare_node("us");
         let _ = cluster.run_cli_with_node_config(&["format"], &new_node).assert_success();
         let _ = cluster
@@ -200,7 +250,7 @@ fn lose_two_of_five_nodes(has_own_shards: bool) {
         .find(|name| !lost_names.contains(name))
         .expect("three nodes remain");
     wait_until("the region is restored", WAIT_TIMEOUT, || match incarnation(&cluster, &runtime, &survivor) {
-        Some(2) => Ok(()),
+        Some(incarnation) if incarnation == u32::from(expected_incarnation) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let mut live_nodes = cluster.nodes_of("us");
@@ -208,8 +258,15 @@ fn lose_two_of_five_nodes(has_own_shards: bool) {
     for name in &live_nodes {
         cluster.wait_ready(name);
     }
-    assert!(publish_events(EVENTS_BEFORE_LOSS).iter().all(|incarnation| *incarnation == 2));
-    assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, 2 * EVENTS_BEFORE_LOSS);
+    assert!(
+        publish_events(EVENTS_BEFORE_LOSS).iter().all(|incarnation| *incarnation == expected_incarnation)
+    );
+    if trigger == RestoreTrigger::Command {
+        assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, 2 * EVENTS_BEFORE_LOSS);
+    } else {
+        let _ = cluster.wait_for_stable_shards("us");
+        assert_eq!(incarnation(&cluster, &runtime, &survivor), Some(1));
+    }
     let stored_counts = count_values(&cluster, "us");
     for event_number in 0..2 * EVENTS_BEFORE_LOSS {
         assert_eq!(

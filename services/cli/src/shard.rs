@@ -1,5 +1,7 @@
 //! Implements `meridian shard`, which lists each shard's leader, replicas and progress, and moves replicas.
 
+mod restore;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -34,6 +36,9 @@ pub enum Command {
     Move(MoveReplicaArgs),
     /// Spread new streams over more shards, in every region. Existing streams keep their shards. Safe to repeat.
     Grow(meridian_topology::shard_count::Args),
+    /// Restore the shards that have lost a majority of their replicas, or whose replicas are damaged. The region's other
+    /// shards keep running. Safe to repeat.
+    Restore(restore::RestoreShardsArgs),
 }
 
 /// Arguments for `shard list`.
@@ -110,6 +115,7 @@ pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::List(args) => list_shards(args).await,
         Command::Move(args) => move_replica(args).await,
+        Command::Restore(args) => restore::run(args).await,
         Command::Grow(args) => meridian_topology::shard_count::run(args).await,
     }
 }

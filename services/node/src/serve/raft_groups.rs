@@ -15,9 +15,10 @@ use meridian_metadata::{
 };
 use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
-    BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, Founder, RegionAgent, RegionConfig,
-    announce_cluster_to_founders, build_peer_validator, join_cluster, join_region, reconcile_catalog_members,
-    reconcile_nodes, report_feature_level, run_auto_restore, wait_until_removed_or_superseded,
+    BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, ClusterAccess, Founder, RegionAgent,
+    RegionConfig, announce_cluster_to_founders, build_peer_validator, join_cluster, join_region,
+    reconcile_catalog_members, reconcile_nodes, report_feature_level, run_auto_restore, run_shard_restores,
+    wait_until_removed_or_superseded,
 };
 use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_types::{Clock, DiskUuid, Origin};
@@ -160,6 +161,12 @@ impl RaftGroups {
         self.tasks.spawn(catalog.clone().renew_home_lease_loop());
         self.tasks.spawn(reconcile_catalog_members(catalog.clone()));
         self.tasks.spawn(reconcile_nodes(region.clone(), placement.clone(), catalog.clone(), clock.clone()));
+        node.region.set_cluster_access(ClusterAccess {
+            catalog: catalog.clone(),
+            peers: node.client_request_dialer.clone(),
+            clock: clock.clone(),
+        });
+        self.tasks.spawn(run_shard_restores(node.region.clone()));
         self.tasks.spawn(run_auto_restore(
             region.clone(),
             node.region.clone(),

@@ -1,5 +1,6 @@
 //! Restores a region automatically after it has lost a majority of its placement voters, or of a shard's replicas. A
-//! node counts as lost once an operator has replaced it.
+//! node counts as lost once an operator has replaced it. From feature level 14, the second case restores only the
+//! affected shards.
 //!
 //! An operator has already declared each disk lost by adding its replacement, so the automatic restore only does what
 //! `meridian region restore` would do. The automatic restore is more cautious than that command: it waits for every
@@ -14,7 +15,9 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
-use meridian_metadata::catalog::{Catalog, CatalogChange, Command, NodeRow, PastIncarnation, RestoreRegion};
+use meridian_metadata::catalog::{
+    Catalog, CatalogChange, Command, FeatureLevel, NodeRow, PastIncarnation, RestoreRegion,
+};
 use meridian_metadata::{CatalogHandle, PeerChannels, PlacementHandle, RaftRole};
 use meridian_types::{Clock, ClusterUuid, NodeId, RegionName, Seq, ShardId, listed};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
@@ -24,6 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::decision::{plan_restore_for_lost_replicas, plan_restore_for_lost_voters};
 use crate::region::Region;
+use crate::shard_restore::{ShardRestoreMode, may_need_shard_restore, restore_shards};
 
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the placement group must be leaderless before a restore (a few election timeouts). A group with a leader
@@ -52,7 +56,14 @@ pub async fn run_auto_restore(
         if group_status.is_none_or(|group_status| group_status.leader.is_some()) {
             last_led_at = Instant::now();
         }
-        let replaced_nodes = catalog.state().replaced_nodes(&region);
+        let mut replaced_nodes = catalog.state().replaced_nodes(&region);
+        let restores_shards = catalog.state().has_feature_level(FeatureLevel::V0_4);
+        if restores_shards && last_led_at.elapsed() < LEADERLESS_TIMEOUT {
+            // Resume a shard restore that was interrupted after it had banned the lost nodes.
+            let state = placement.state();
+            let nodes = state.nodes().map(|(node, _)| node);
+            replaced_nodes.extend(nodes.filter(|node| catalog.state().is_node_removed(*node)));
+        }
         down_since.retain(|node, _| replaced_nodes.contains(node));
         for node in &replaced_nodes {
             if region_handle.is_live(*node) {
@@ -68,8 +79,12 @@ pub async fn run_auto_restore(
         } else {
             let lost_nodes = down_since.iter().filter(|(_, since)| since.elapsed() >= LEADERLESS_TIMEOUT);
             let lost_nodes = lost_nodes.map(|(node, _)| *node).collect();
-            restore_region_if_replicas_lost(&region, &lost_nodes, &placement, &catalog, &*peers, &*clock)
-                .await
+            if restores_shards {
+                Box::pin(restore_shards_if_replicas_lost(&region_handle, lost_nodes, &catalog)).await
+            } else {
+                restore_region_if_replicas_lost(&region, &lost_nodes, &placement, &catalog, &*peers, &*clock)
+                    .await
+            }
         };
         if let Err(reason) = result
             && reason != last_logged_reason
@@ -79,6 +94,26 @@ pub async fn run_auto_restore(
             last_logged_reason = reason;
         }
     }
+}
+
+async fn restore_shards_if_replicas_lost(
+    region: &Region,
+    lost_nodes: BTreeSet<NodeId>,
+    catalog: &CatalogHandle,
+) -> Result<(), String> {
+    if lost_nodes.is_empty()
+        || region.0.placement.status().role != RaftRole::Leader
+        || !may_need_shard_restore(region, &lost_nodes)
+    {
+        return Ok(());
+    }
+    if let Some((node, _)) =
+        find_live_suspect_and_witness(catalog, lost_nodes.clone(), NODE_RESPONSE_TIMEOUT).await
+    {
+        return Err(format!("node {node} was replaced but is still running; stop it"));
+    }
+    let result = restore_shards(region, lost_nodes, ShardRestoreMode::OnLostNodes).await;
+    result.map(drop).map_err(|error| error.to_string())
 }
 
 async fn restore_region_if_voters_lost(

@@ -9,6 +9,7 @@ use meridian_shard::{FenceResponse as ShardFenceResponse, ShardElectionResult, S
 use meridian_types::{LeaderEpoch, ShardId};
 
 use crate::convert::to_replica_election;
+use crate::refill::refill_unsure_sole_replica;
 use crate::region::Region;
 
 /// How long a shard may take to respond to a fence request. The response needs one synced write of the promised epoch.
@@ -35,6 +36,10 @@ pub(crate) async fn fence_local_replicas(
             tokio::spawn(send_epoch_to_damaged_replica(region.clone(), handle.clone()));
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
+        if matches!(response, ShardFenceResponse::Promised { .. }) {
+            // A sole replica wins whichever log end it reports.
+            refill_unsure_sole_replica(region, &handle, epoch).await;
+        }
         let fence_outcome = match response {
             ShardFenceResponse::Promised { log_end, doubt_start_seq, is_unsure, .. } => {
                 FenceOutcome::Promised { log_end, damaged_from_seq: doubt_start_seq, is_unsure }

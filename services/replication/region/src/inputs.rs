@@ -2,10 +2,19 @@
 //! the trait through which it reads the catalog.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use meridian_driver::{FenceResponse, Heartbeat};
+use meridian_metadata::{CatalogHandle, PeerChannels};
 use meridian_mirror::HistoryLimit;
-use meridian_types::{Boot, NodeId, RegionName, Seq, ShardId};
+use meridian_types::{Boot, Clock, NodeId, RegionName, Seq, ShardId};
+
+/// The handles that a region needs to refill its replicas from the whole cluster.
+pub struct ClusterAccess {
+    pub catalog: CatalogHandle,
+    pub peers: Arc<dyn PeerChannels>,
+    pub clock: Arc<dyn Clock>,
+}
 
 /// An event sent to the region's agent.
 #[derive(Debug)]

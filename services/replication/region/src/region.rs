@@ -30,7 +30,7 @@ use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
 use crate::initial_members::MembersAtStartup;
-use crate::inputs::{AgentEvent, ShardCatalog};
+use crate::inputs::{AgentEvent, ClusterAccess, ShardCatalog};
 use crate::peer_connection::{PeerConnection, PeerConnector, PeerEvent};
 use crate::schemas::MirroredSchemas;
 use crate::stop_states::StopStates;
@@ -53,6 +53,9 @@ pub enum LeaderLocation {
 /// A handle to this node's view of its region. Cheap to clone.
 #[derive(Clone)]
 pub struct Region(pub(crate) Arc<RegionInner>);
+
+/// Set when a refill has ended.
+type RefillCompletion = Arc<tokio::sync::OnceCell<()>>;
 
 pub(crate) struct RegionInner {
     pub identity: NodeIdentity,
@@ -81,6 +84,8 @@ pub(crate) struct RegionInner {
     /// Shards with a damaged local replica for which a task is already reading the latest epoch from the placement
     /// group.
     pub shards_fetching_epoch: Mutex<BTreeSet<ShardId>>,
+    pub cluster: OnceLock<ClusterAccess>,
+    pub unsure_refills: Mutex<BTreeMap<(ShardId, LeaderEpoch), RefillCompletion>>,
     /// Cancelled once placement has confirmed that this node's disk was not rolled back.
     pub rollback_check_passed: CancellationToken,
 }
@@ -155,6 +160,8 @@ impl Region {
             inbound_grpc_stream_counts: OpenGrpcStreamCounts::default(),
             members_at_startup: Mutex::default(),
             shards_fetching_epoch: Mutex::default(),
+            cluster: OnceLock::new(),
+            unsure_refills: Mutex::default(),
             rollback_check_passed: CancellationToken::new(),
         }));
         let weak_inner = Arc::downgrade(&region.0);
@@ -177,6 +184,11 @@ impl Region {
         self.0.shutdown_token.cancel();
         self.0.connections.write().clear();
         self.0.follower_feeds.stop_all();
+    }
+
+    /// Enables refills and shard restores. Call it before the agent runs.
+    pub fn set_cluster_access(&self, cluster: ClusterAccess) {
+        let _ = self.0.cluster.set(cluster);
     }
 
     /// Registers the opened shards, which enables serving peers.

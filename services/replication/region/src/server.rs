@@ -18,6 +18,7 @@ use crate::convert::{self, DecodeError, forward_result_from_wire, forward_result
 use crate::elections;
 use crate::gaps;
 use crate::inputs::AgentEvent;
+use crate::log_copies::{describe_local_logs, read_local_log};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
 
@@ -44,6 +45,45 @@ impl RegionServer {
 #[tonic::async_trait]
 impl v1::region_service_server::RegionService for RegionServer {
     type SpeakStream = Pin<Box<dyn Stream<Item = Result<v1::Hello, Status>> + Send>>;
+
+    async fn describe_logs(
+        &self,
+        request: Request<v1::DescribeLogsRequest>,
+    ) -> Result<Response<v1::DescribeLogsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (region, hello) = (&self.0, request.hello.unwrap_or_default());
+        region.validate_cluster_peer(&hello, &extensions)?;
+        let host = region.0.shard_host.get().ok_or_else(|| Status::unavailable("this node is starting"))?;
+        let mut shards = Vec::new();
+        for fence in &request.shards {
+            let shard = convert::shard_from_wire(fence.shard.as_ref())
+                .map_err(|DecodeError(reason)| Status::invalid_argument(reason))?;
+            shards.push((shard, LeaderEpoch(fence.epoch)));
+        }
+        if hello.region == region.0.identity.region.as_str() {
+            region.validate_region_peer(&hello, &extensions)?;
+            let mut fences = shards.clone();
+            fences.retain(|(shard, epoch)| epoch.0 > 0 && host.get(*shard).is_some());
+            // A rejection is enough, because it shows that the replica has promised at least this epoch.
+            let fence_count = fences.len();
+            if elections::fence_local_replicas(region, fences).await.len() < fence_count {
+                return Err(Status::unavailable("a replica has not stored its promise yet"));
+            }
+        }
+        describe_local_logs(region, shards, request.catalog_revision).await.map(Response::new)
+    }
+
+    async fn read_log_frames(
+        &self,
+        request: Request<v1::ReadLogFramesRequest>,
+    ) -> Result<Response<v1::ReadLogFramesResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let hello = request.hello.unwrap_or_default();
+        self.0.validate_cluster_peer(&hello, &extensions)?;
+        let shard = convert::shard_from_wire(request.shard.as_ref())
+            .map_err(|DecodeError(reason)| Status::invalid_argument(reason))?;
+        read_local_log(&self.0, &hello.region, shard, Seq(request.from_seq.max(1))).await.map(Response::new)
+    }
 
     async fn speak(
         &self,

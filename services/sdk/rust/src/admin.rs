@@ -429,6 +429,18 @@ impl Admin {
         Ok(call!(self.call_cluster_service, restore_region, request)?.value.incarnation)
     }
 
+    /// Starts to restore this region's shards that have lost their majority or are damaged, and returns them. The call
+    /// is idempotent.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn restore_shards(
+        &self,
+        request: v1::RestoreShardsRequest,
+    ) -> Result<Vec<v1::RestoredShard>, SdkError> {
+        Ok(call!(self.call_cluster_service, restore_shards, request)?.value.shards)
+    }
+
     /// Returns the replication lag of this region's links.
     ///
     /// # Errors

@@ -161,7 +161,8 @@ fn dry_run_warning(plan: &RegionRestorePlan) -> Option<String> {
     (surviving_voters > plan.voters.len() / 2).then(|| {
         format!(
             "the region still has a majority of its voting nodes ({surviving_voters} of {}). In this \
-             state, a restore is allowed only if a shard has lost a majority of its replicas",
+             state, a restore is allowed only if a shard has lost a majority of its replicas. Prefer \
+             `meridian shard restore`, which leaves the other shards running",
             plan.voters.len()
         )
     })

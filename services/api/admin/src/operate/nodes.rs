@@ -289,7 +289,7 @@ impl Admin {
     }
 
     /// Fails if any node can still reach one of the nodes that are declared lost.
-    async fn reject_if_any_node_alive(
+    pub(super) async fn reject_if_any_node_alive(
         &self,
         lost_nodes: impl IntoIterator<Item = NodeId>,
         suggested_action: &str,

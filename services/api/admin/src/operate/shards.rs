@@ -1,9 +1,10 @@
-//! Lists shards, moves their replicas, and sets the replication factor.
+//! Lists and restores shards, moves their replicas, and sets the replication factor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use meridian_metadata::placement::{PlacementChange, ShardRow};
-use meridian_region::PlacementChangeError;
+use meridian_region::{PlacementChangeError, ShardRestoreError, ShardRestoreMode, restore_shards};
 use meridian_shard::{ReplicaProgress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
@@ -58,6 +59,35 @@ impl Admin {
         let (from_node, to_node) = (NodeId(request.from), NodeId(request.to));
         self.propose_placement_change(PlacementChange::MoveReplica { shard, from_node, to_node }).await?;
         Ok(v1::MoveShardResponse {})
+    }
+
+    /// Starts to restore the shards that cannot recover by themselves. The node need not be ready.
+    pub(crate) async fn restore_shards(
+        &self,
+        request: v1::RestoreShardsRequest,
+    ) -> Result<v1::RestoreShardsResponse, ApiError> {
+        let region = &self.local_node().region;
+        if request.region != region.as_str() {
+            let message = format!(
+                "this node is in region {region}; send the request to a node of region {:?}",
+                request.region
+            );
+            return Err(ApiError::new(Reason::InvalidArgument, message));
+        }
+        let lost: BTreeSet<NodeId> = request.lost.into_iter().map(NodeId).collect();
+        if !lost.is_empty() {
+            self.reject_if_any_node_alive(lost.clone(), "leave it out of --lost", Duration::MAX).await?;
+        }
+        let mode = if request.dry_run { ShardRestoreMode::DryRun } else { ShardRestoreMode::All };
+        match Box::pin(restore_shards(self.region(), lost, mode)).await {
+            Ok(shards) => Ok(v1::RestoreShardsResponse { shards }),
+            Err(ShardRestoreError::Catalog(error)) => Err(error.into()),
+            Err(ShardRestoreError::Placement(error)) => Err(self.placement_error(error)),
+            Err(error) => Err(ApiError::new(
+                Reason::PlacementRefused,
+                format!("cannot restore shards of region {region}: {error}"),
+            )),
+        }
     }
 
     /// Sets the number of replicas per shard in this region.

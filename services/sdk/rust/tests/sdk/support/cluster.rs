@@ -142,6 +142,13 @@ impl ClusterService for Node {
         Err(Status::unimplemented("FinalizeUpgrade"))
     }
 
+    async fn restore_shards(
+        &self,
+        _request: Request<v1::RestoreShardsRequest>,
+    ) -> Result<Response<v1::RestoreShardsResponse>, Status> {
+        Err(Status::unimplemented("RestoreShards"))
+    }
+
     async fn restore_region(
         &self,
         request: Request<v1::RestoreRegionRequest>,

@@ -1,0 +1,162 @@
+//! Describes and reads the copies of a shard's log on the nodes of any region, for a refill.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures::future::join_all;
+use meridian_mirror::{join_frames, split_frames};
+use meridian_shard::LogCopy;
+use meridian_storage::Frame;
+use meridian_types::{LeaderEpoch, LogEnd, LogEpoch, NodeId, RegionName, Seq, ShardId};
+use meridian_wire::v1;
+use meridian_wire::v1::region_service_client::RegionServiceClient;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::inputs::ClusterAccess;
+use crate::peer_connection::MAX_MESSAGE_BYTES;
+use crate::region::Region;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_BYTES_PER_READ: usize = 2 << 20;
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The copies that a set of nodes has reported.
+#[derive(Default)]
+pub(crate) struct Survey {
+    pub copies: BTreeMap<ShardId, BTreeMap<NodeId, LogCopy>>,
+    pub unreachable_nodes: Vec<NodeId>,
+}
+
+fn client(cluster: &ClusterAccess, node: NodeId) -> Option<RegionServiceClient<Channel>> {
+    let channel = cluster.peers.channel(node).ok()?;
+    Some(RegionServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// Asks `nodes` for their copies of `shards`, once they have applied `catalog_revision`. The replicas in this region
+/// are first fenced with a shard's epoch, unless that is 0.
+pub(crate) async fn survey_logs(
+    region: &Region,
+    cluster: &ClusterAccess,
+    nodes: Vec<NodeId>,
+    shards: &[(ShardId, LeaderEpoch)],
+    catalog_revision: u64,
+    timeout: Duration,
+) -> Survey {
+    let request = &v1::DescribeLogsRequest {
+        hello: Some(region.0.identity.to_hello()),
+        shards: shards
+            .iter()
+            .map(|(shard, epoch)| v1::FenceShard { shard: Some((*shard).into()), epoch: epoch.0 })
+            .collect(),
+        catalog_revision,
+    };
+    let ask = |node: NodeId| async move {
+        let mut client = client(cluster, node)?;
+        let response = tokio::time::timeout(timeout, client.describe_logs(request.clone()))
+            .await
+            .ok()?
+            .ok()?
+            .into_inner();
+        (response.node == node.0).then_some(response.logs)
+    };
+    let responses = join_all(nodes.clone().into_iter().map(ask)).await;
+    let mut survey = Survey::default();
+    for (node, logs) in nodes.into_iter().zip(responses) {
+        if logs.is_none() {
+            survey.unreachable_nodes.push(node);
+        }
+        for log in logs.unwrap_or_default() {
+            let Some(Ok(shard)) = log.shard.as_ref().map(ShardId::try_from) else { continue };
+            let copy = LogCopy {
+                committed_seq: Seq(log.committed_seq),
+                end: LogEnd { epoch: LogEpoch(log.end_epoch), seq: Seq(log.end_seq) },
+                is_in_doubt: log.is_in_doubt,
+                is_unsure: log.is_unsure,
+                has_queued_frames: log.has_queued_frames,
+            };
+            survey.copies.entry(shard).or_default().insert(node, copy);
+        }
+    }
+    survey
+}
+
+/// Reads at least one frame of a node's log, applied or not. Returns `None` if the node cannot supply frame `from_seq`.
+pub(crate) async fn read_remote_log(
+    region: &Region,
+    cluster: &ClusterAccess,
+    node: NodeId,
+    shard: ShardId,
+    from_seq: Seq,
+) -> Option<Vec<Frame>> {
+    let hello = Some(region.0.identity.to_hello());
+    let request = v1::ReadLogFramesRequest { hello, shard: Some(shard.into()), from_seq: from_seq.0 };
+    let mut client = client(cluster, node)?;
+    let response =
+        tokio::time::timeout(READ_TIMEOUT, client.read_log_frames(request)).await.ok()?.ok()?.into_inner();
+    let frames = split_frames(response.frames, response.count).ok()?;
+    let first = frames.first()?.header;
+    (first.seq..=first.last_seq()).contains(&from_seq).then_some(frames)
+}
+
+pub(crate) async fn describe_local_logs(
+    region: &Region,
+    shards: Vec<(ShardId, LeaderEpoch)>,
+    catalog_revision: u64,
+) -> Result<v1::DescribeLogsResponse, Status> {
+    let not_running = || Status::unavailable("this node is starting or stopping");
+    let host = region.0.shard_host.get().ok_or_else(not_running)?;
+    let links = region.0.links.get().and_then(Weak::upgrade).ok_or_else(not_running)?;
+    let deadline = tokio::time::Instant::now() + CATALOG_TIMEOUT;
+    while region.0.shard_catalog.revision() < catalog_revision {
+        if tokio::time::Instant::now() >= deadline {
+            return Err(Status::unavailable("this node's catalog is out of date"));
+        }
+        tokio::time::sleep(CATALOG_POLL_INTERVAL).await;
+    }
+    // The links now reject the frames of every node that was removed up to that revision.
+    let shards_with_queued_frames = links.shards_with_queued_frames().await;
+    let mut logs = Vec::new();
+    for (shard, _) in shards {
+        let may_store = region.0.shard_catalog.may_store(&region.0.identity.region, shard);
+        let Some(handle) = host.get(shard).filter(|_| may_store) else { continue };
+        let copy = handle.describe_log().await.ok_or_else(not_running)?;
+        logs.push(v1::LogDescription {
+            shard: Some(shard.into()),
+            committed_seq: copy.committed_seq.0,
+            end_seq: copy.end.seq.0,
+            end_epoch: copy.end.epoch.0,
+            is_in_doubt: copy.is_in_doubt,
+            is_unsure: copy.is_unsure,
+            has_queued_frames: copy.has_queued_frames || shards_with_queued_frames.contains(&shard),
+        });
+    }
+    Ok(v1::DescribeLogsResponse { node: region.0.identity.node.0, logs })
+}
+
+pub(crate) async fn read_local_log(
+    region: &Region,
+    peer_region: &str,
+    shard: ShardId,
+    from_seq: Seq,
+) -> Result<v1::ReadLogFramesResponse, Status> {
+    let peer_region = RegionName::new(peer_region)
+        .ok()
+        .filter(|name| region.0.shard_catalog.may_store(name, shard))
+        .ok_or_else(|| {
+            Status::permission_denied(format!("region {peer_region} may not store shard {shard}"))
+        })?;
+    let reader =
+        region.0.shard_host.get().ok_or_else(|| Status::unavailable("this node is starting"))?.reader();
+    let mut frames =
+        tokio::task::spawn_blocking(move || reader.read_log_frames(shard, from_seq, MAX_BYTES_PER_READ))
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?
+            .map_err(|error| Status::data_loss(error.to_string()))?;
+    if let Some(limit) = region.0.shard_catalog.history_limit(&peer_region) {
+        frames = limit.replace_excluded_frames(frames);
+    }
+    Ok(v1::ReadLogFramesResponse { frames: join_frames(&frames), count: frames.len() as u32 })
+}

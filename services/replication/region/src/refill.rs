@@ -1,0 +1,192 @@
+//! Copies frames from other nodes into a fenced local replica, which then leads its shard.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use meridian_mirror::DroppedFramesHandler as _;
+use meridian_shard::{LogCopy, RefillError, RefillStep, ShardHandle};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
+use meridian_types::{LeaderEpoch, NodeId, Seq};
+
+use crate::gap_recorder::GapRecorder;
+use crate::inputs::ClusterAccess;
+use crate::log_copies::{read_remote_log, survey_logs};
+use crate::region::Region;
+
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an unsure replica waits for the other regions. A region that is cut off must still restart by itself.
+const UNSURE_SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+pub enum RefillFailure {
+    #[error(transparent)]
+    Replica(#[from] RefillError),
+    #[error(
+        "node {0} cannot supply frame {1}, and no other node has it; start the node, or replace it to abandon its data"
+    )]
+    SourceFailed(NodeId, Seq),
+}
+
+/// A node that has the log up to `last_seq`, and the frames that were read from it but not used yet.
+struct Source {
+    node: NodeId,
+    last_seq: Seq,
+    frames: VecDeque<Frame>,
+}
+
+pub(crate) struct Refill<'a> {
+    pub region: &'a Region,
+    pub cluster: &'a ClusterAccess,
+    pub replica: &'a ShardHandle,
+    pub epoch: LeaderEpoch,
+}
+
+impl Refill<'_> {
+    /// Adds every committed frame of `copies`, and then the newest uncommitted frames of this region that continue
+    /// them. Those may have been acknowledged, because a follower learns of a commit only afterwards.
+    pub async fn run(
+        &self,
+        mut copies: BTreeMap<NodeId, LogCopy>,
+        commits_log: bool,
+    ) -> Result<(), RefillFailure> {
+        self.replica.refill(self.epoch, RefillStep::Begin { commits_log }).await?;
+        copies.remove(&self.region.0.identity.node);
+        let placement = self.region.placement();
+        let is_remote = |node: NodeId| placement.node(node).is_none();
+        let source = |node: NodeId, last_seq: Seq| Source { node, last_seq, frames: VecDeque::new() };
+        let mut copies: Vec<(NodeId, LogCopy)> = copies.into_iter().collect();
+        copies.sort_by_key(|(node, copy)| (is_remote(*node), Reverse(copy.end)));
+        let sources: Vec<Source> =
+            copies.iter().map(|(node, copy)| source(*node, copy.committed_seq)).collect();
+        self.copy_from(sources).await?;
+        for (node, copy) in copies {
+            if !is_remote(node) && copy.end > self.local_log().await?.end {
+                self.copy_from(vec![source(node, copy.end.seq)]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn local_log(&self) -> Result<LogCopy, RefillError> {
+        self.replica.describe_log().await.ok_or(RefillError::Interrupted)
+    }
+
+    async fn wait_until_applied(&self, seq: Seq) -> Result<(), RefillError> {
+        let mut progress = self.replica.watch_progress();
+        let applied = progress.wait_for(|progress| progress.applied_seq >= seq);
+        let is_applied = matches!(tokio::time::timeout(APPLY_TIMEOUT, applied).await, Ok(Ok(_)));
+        if is_applied { Ok(()) } else { Err(RefillError::Interrupted) }
+    }
+
+    async fn copy_from(&self, mut sources: Vec<Source>) -> Result<(), RefillFailure> {
+        let shard = self.replica.id;
+        let gaps =
+            GapRecorder::new(self.region.clone(), self.cluster.catalog.clone(), self.cluster.clock.clone());
+        loop {
+            let committed_seq = self.local_log().await?.committed_seq;
+            self.wait_until_applied(committed_seq).await?;
+            sources.retain(|source| source.last_seq > committed_seq);
+            let Some((node, frames)) = self.next_frames(&mut sources, committed_seq.next()).await? else {
+                return Ok(());
+            };
+            let Some(last_frame) = frames.last() else { return Ok(()) };
+            let last_seq = last_frame.header.last_seq();
+            if last_frame.header.kind == FrameKind::Checkpoint
+                && last_seq > self.local_log().await?.end.seq
+                && let Ok(run) = DroppedFrameRun::from_checkpoint(last_frame)
+                && !gaps.is_unwanted_history(shard, &run)
+            {
+                gaps.report_skipped_frames(shard, run, Vec::new()).await;
+            }
+            match self.replica.refill(self.epoch, RefillStep::Frames(frames)).await {
+                Ok(()) => self.wait_until_applied(last_seq).await?,
+                Err(RefillError::Diverged) => {
+                    tracing::warn!(%shard, %node, "ignoring a copy of the shard that contradicts its committed frames");
+                    sources.retain(|source| source.node != node);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Returns the frames from `next_seq` on, from the first source that retains them. If all sources have deleted that
+    /// frame, returns the checkpoint that skips the fewest frames.
+    async fn next_frames(
+        &self,
+        sources: &mut [Source],
+        next_seq: Seq,
+    ) -> Result<Option<(NodeId, Vec<Frame>)>, RefillFailure> {
+        let mut failed_node = None;
+        for index in 0..sources.len() {
+            let Source { node, last_seq, frames } = &mut sources[index];
+            let (node, last_seq) = (*node, *last_seq);
+            while frames.pop_front_if(|frame| frame.header.last_seq() < next_seq).is_some() {}
+            if frames.is_empty() {
+                match read_remote_log(self.region, self.cluster, node, self.replica.id, next_seq).await {
+                    Some(read) => frames.extend(read),
+                    None => failed_node = Some(node),
+                }
+            }
+            let retained: Vec<Frame> = frames
+                .iter()
+                .take_while(|frame| {
+                    frame.header.kind != FrameKind::Checkpoint && frame.header.seq <= last_seq
+                })
+                .cloned()
+                .collect();
+            if !retained.is_empty() {
+                if failed_node.is_some() {
+                    // Ask this source first from now on, so that each read does not wait for the failed one.
+                    sources.rotate_left(index);
+                }
+                return Ok(Some((node, retained)));
+            }
+        }
+        if let Some(node) = failed_node {
+            return Err(RefillFailure::SourceFailed(node, next_seq));
+        }
+        let checkpoints = sources.iter().filter_map(|source| Some((source.node, source.frames.front()?)));
+        Ok(checkpoints
+            .min_by_key(|(_, frame)| frame.header.last_seq())
+            .map(|(node, frame)| (node, vec![frame.clone()])))
+    }
+}
+
+/// If the fenced `replica` is its origin's only one and has discarded a write that may have been acknowledged, gives it
+/// the frames that the reachable regions have. Repeated calls for an epoch wait for the first one.
+pub(crate) async fn refill_unsure_sole_replica(region: &Region, replica: &ShardHandle, epoch: LeaderEpoch) {
+    let (shard, progress) = (replica.id, replica.progress());
+    let needs_refill = progress.is_unsure
+        && !progress.is_in_doubt
+        && region.0.local_origin() == Some(shard.origin)
+        && region
+            .placement()
+            .shard(shard)
+            .is_some_and(|row| row.restorer.is_none() && row.voters() == [region.0.identity.node]);
+    let Some(cluster) = region.0.cluster.get().filter(|_| needs_refill) else { return };
+    let once = region.0.unsure_refills.lock().entry((shard, epoch)).or_default().clone();
+    let refill = Box::pin(async {
+        let catalog = cluster.catalog.state();
+        let nodes: Vec<NodeId> = catalog
+            .nodes()
+            .filter(|node| {
+                node.region != shard.origin.region && catalog.may_store_shard(node.region, shard.no)
+            })
+            .map(|node| node.id)
+            .collect();
+        let mut survey =
+            survey_logs(region, cluster, nodes, &[(shard, epoch)], 0, UNSURE_SURVEY_TIMEOUT).await;
+        let mut copies = survey.copies.remove(&shard).unwrap_or_default();
+        copies.retain(|_, copy| copy.committed_seq > progress.appended_seq);
+        if copies.is_empty() {
+            return;
+        }
+        tracing::warn!(%shard, "another region has frames that this node's disk has lost; copying them back");
+        let refill = Refill { region, cluster, replica, epoch };
+        if let Err(error) = refill.run(copies, true).await {
+            tracing::error!(%shard, %error, "failed to copy the lost frames back; the other region's mirror will diverge");
+        }
+    });
+    once.get_or_init(|| refill).await;
+}

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
 use crate::plan::{Plan, WITNESS_REGION};
-use crate::report::{Circumstance, Failure, Report};
+use crate::report::{Failure, Report};
 use crate::violation::{Invariant, Violation};
 
 /// The host of all clients and commands.
@@ -35,7 +35,6 @@ pub struct Cluster {
     pub prepared: Barrier,
     pub healed_at: SetOnce<Instant>,
     pub write_confirmed: Notify,
-    pub is_last_block_damaged: Cell<bool>,
     pub possible_forced_failovers: Cell<u32>,
     /// The periods in which a whole region is cut off from all other nodes.
     pub isolations: RefCell<Vec<(String, Range<Instant>)>>,
@@ -74,7 +73,6 @@ impl Cluster {
             report: RefCell::default(),
             healed_at: SetOnce::new(),
             write_confirmed: Notify::new(),
-            is_last_block_damaged: Cell::default(),
             possible_forced_failovers: Cell::default(),
             isolations: RefCell::default(),
             surviving_since: Cell::default(),
@@ -150,10 +148,7 @@ impl Cluster {
         *self.report.borrow_mut().coverage.entry(what.into()).or_default() += 1;
     }
 
-    pub fn fail(&self, mut failure: Failure) {
-        failure
-            .circumstances
-            .extend(self.is_last_block_damaged.get().then_some(Circumstance::LastBlockDamaged));
+    pub fn fail(&self, failure: Failure) {
         self.log(&failure.violation);
         self.report.borrow_mut().failures.push(failure);
     }

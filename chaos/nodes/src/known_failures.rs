@@ -26,21 +26,6 @@ const FAILOVER: &[KnownFailure] = &[KnownFailure {
 
 const DISKS_AND_BACKUPS: &[KnownFailure] = &[
     KnownFailure {
-        name: "recovery discards a damaged last write, even if it was acknowledged",
-        invariants: &[
-            AcknowledgedEventsSurvive,
-            LossesAreReported,
-            ReadersAgree,
-            FinishedWorkStaysFinished,
-            OneOwnerAtATime,
-            Progress,
-        ],
-        trigger: |_, failure| {
-            failure.follows(LastBlockDamaged)
-                && (failure.violation.invariant != Progress || failure.follows(EventSkipped))
-        },
-    },
-    KnownFailure {
         name: "a backup that records an outdated partition count cannot be restored",
         invariants: &[Progress],
         trigger: |plan, failure| plan.has(AddPartitions) && failure.follows(RestoreLacksPartition),

@@ -34,9 +34,6 @@ pub enum Circumstance {
     ConsumersChangedRegion,
     /// Its group or queue passed over an event, for which the workload then waits in vain.
     EventSkipped,
-    LastBlockDamaged,
-    /// Its backup has events of a partition that the restored stream does not have.
-    RestoreLacksPartition,
 }
 
 impl Failure {

@@ -225,7 +225,6 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
             ["index", "catalog", "placement"][rand::random_range(0..3)]
         };
         let in_last_block = rand::random_bool(0.75);
-        cluster.is_last_block_damaged.update(|is_damaged| is_damaged || (in_last_block && store == "volume"));
         cluster.count(format!("step: Corrupt: {store}"));
         let place = nodes[nodes.len() / 2].corrupt(store, in_last_block).expect("the disk is accessible");
         cluster.add_to_timeline(format_args!("a bit flips in {place}"));

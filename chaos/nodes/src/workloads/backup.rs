@@ -11,7 +11,6 @@ use super::events::history::{ReadEvent, Reading};
 use super::events::{EVENTS_PER_SECOND, read_to};
 use super::writer::{SentEvent, Writer, acknowledged_events};
 use crate::context::Context;
-use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 
 const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,9 +101,6 @@ async fn restore_and_read(writer: &Writer<'_>, directory: &str, number: u64) -> 
     );
     // The same command in the same region continues an interrupted restore.
     while let Err(error) = context.command(region, &args).await {
-        if error.detail.contains("does not exist: the stream has") {
-            context.observe(Circumstance::RestoreLacksPartition);
-        }
         // A surviving tenant's stream can be restored only in its home.
         let is_advised =
             |name: &&str| error.detail.contains(&format!("restore the stream with --region {name},"));

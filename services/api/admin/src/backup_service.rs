@@ -6,6 +6,7 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use crate::admin::Admin;
+use crate::stream_restore::{begin::begin_restore, end::end_restore, place::place_in_lane};
 use meridian_groups::backup_cut::take_backup_cut;
 use meridian_groups::errors::invalid_argument;
 use meridian_groups::export::export_group;
@@ -80,6 +81,27 @@ impl v1::backup_service_server::BackupService for BackupApi {
         request: Request<v1::RestoreQueueRequest>,
     ) -> Result<Response<v1::RestoreQueueResponse>, Status> {
         self.0.gateway().to_grpc_response(self.restore_queue_state(request.into_inner()).await)
+    }
+
+    async fn begin_stream_restore(
+        &self,
+        request: Request<v1::BeginStreamRestoreRequest>,
+    ) -> Result<Response<v1::BeginStreamRestoreResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(begin_restore(&self.0, request.into_inner())).await)
+    }
+
+    async fn place_batches(
+        &self,
+        request: Request<v1::PlaceBatchesRequest>,
+    ) -> Result<Response<v1::PlaceBatchesResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(place_in_lane(&self.0, request.into_inner())).await)
+    }
+
+    async fn end_stream_restore(
+        &self,
+        request: Request<v1::EndStreamRestoreRequest>,
+    ) -> Result<Response<v1::EndStreamRestoreResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(end_restore(&self.0, request.into_inner())).await)
     }
 
     async fn restore_invoice_numbers(

@@ -106,12 +106,12 @@ pub enum ShardOpenError {
 }
 
 /// Resources shared by all shard tasks.
-struct SharedShardResources {
+pub(crate) struct SharedShardResources {
     config: ShardHostConfig,
     index: Arc<Index>,
     volume: VolumeReader,
-    writer: WriterHandle,
-    clock: Arc<dyn Clock>,
+    pub writer: WriterHandle,
+    pub clock: Arc<dyn Clock>,
     placement: Arc<dyn ShardPlacementView>,
     peers: Arc<dyn PeerTransport>,
     partition_count_lookup: PartitionCountLookup,
@@ -125,7 +125,7 @@ struct SharedShardResources {
 
 /// Owns all shards of a node.
 pub struct ShardHost {
-    shared: SharedShardResources,
+    pub(crate) shared: SharedShardResources,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<HashMap<ShardId, JoinHandle<()>>>,
     erased_shard_lookup: ErasedShardLookup,
@@ -133,7 +133,7 @@ pub struct ShardHost {
     /// replica may be in doubt.
     closed_shards_with_doubt_flag: Mutex<BTreeMap<ShardId, bool>>,
     /// Held during a cleaner pass, so that no compaction rewrites the frames of a shard while it is erased.
-    cleaner_lock: tokio::sync::Mutex<()>,
+    pub(crate) cleaner_lock: tokio::sync::Mutex<()>,
     promised_epochs: BTreeMap<ShardId, LeaderEpoch>,
     /// Whether the volume has a damaged area with unknown contents. Any shard may have lost frames in such an area,
     /// even a shard for which recovery found no data.

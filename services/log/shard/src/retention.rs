@@ -27,6 +27,10 @@ pub struct LaneRetention {
     pub trim_cursor: Option<Cursor>,
     /// Whether the stream is deleted, so that nothing is retained.
     pub is_deleted: bool,
+    /// When the stream's restore ended. The age of the restored events counts from then.
+    pub restored_at: Option<Timestamp>,
+    /// The size limit applies only once the events from this offset on exceed it.
+    pub size_counts_from: Offset,
 }
 
 /// Returns the retention settings of a stream. `None` means that everything is retained for now.
@@ -65,11 +69,17 @@ impl LaneRetention {
                 trim_cursor.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
         }
         let (trim_point, lane_key) = (start_offset, (lane, state.shard));
-        if let Some(retained_bytes) = self.max_retained_bytes {
-            start_offset =
-                start_offset.max(start_offset_for_size_limit(reader.index(), lane, state, retained_bytes)?);
+        if let Some(retained_bytes) =
+            self.max_retained_bytes.filter(|_| state.end_offset > self.size_counts_from)
+        {
+            let size_start = start_offset_for_size_limit(reader.index(), lane, state, retained_bytes)?;
+            if size_start >= self.size_counts_from {
+                start_offset = start_offset.max(size_start);
+            }
         }
-        if let Some(max_age) = self.max_age {
+        let since_restore =
+            self.restored_at.map_or(Duration::MAX, |at| Duration::from_millis(now.0.saturating_sub(at.0)));
+        if let Some(max_age) = self.max_age.filter(|max_age| *max_age <= since_restore) {
             let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
             let expired_end_offset = first_offset_after_time(
                 reader,

@@ -16,14 +16,14 @@ use meridian_metadata::catalog::{
 };
 use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
-    CleanerConfig, CleanupReport, EarlyDeletion, LaneEra, LaneRetention, RetentionLookup,
-    ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
+    CleanerConfig, CleanupReport, EarlyDeletion, FileRetirer, LaneEra, LaneRetention, RetentionLookup,
+    ScrubConfig, Scrubber, ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
 use meridian_storage::volume::VolumeMarkFile;
 use meridian_storage::{
-    RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig,
-    WriterHandle,
+    RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeDamage, VolumeReader, VolumeWriter,
+    WriterConfig, WriterHandle,
 };
 use meridian_types::{Lane, LeaderEpoch, LogEnd, Offset, Seq, ShardId, StreamId};
 use tokio::sync::Notify;
@@ -123,6 +123,7 @@ impl Storage {
             disk_syncs.record(round.sync_time);
         });
         log_recovery(&recovered);
+        let damage = recovered.damage.clone();
         let mark_file = volume.mark_file();
         let reader: VolumeReader = volume.reader();
         let (writer, writer_thread) = VolumeWriter::spawn(
@@ -171,6 +172,7 @@ impl Storage {
             .retention_holds()
             .set_policy(fully_mirrored_seq_of.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
+        spawn_scrub_tasks(&mut tasks, node, &shard_host, &writer, damage);
         tasks.spawn(run_mark_writer(mark_file.clone()));
         tasks.spawn(enable_overlapping_write_rounds(node.catalog.clone(), writer.clone()));
         tasks.spawn({
@@ -263,6 +265,39 @@ impl Storage {
             tracing::warn!(%error, "cannot write volume.mark");
         }
     }
+}
+
+/// Starts the tasks that find damaged volume files and retire them.
+fn spawn_scrub_tasks(
+    tasks: &mut JoinSet<()>,
+    node: &Node,
+    host: &Arc<ShardHost>,
+    writer: &WriterHandle,
+    damage: Vec<VolumeDamage>,
+) {
+    let storage = &node.config.storage;
+    let config = ScrubConfig {
+        max_bytes_per_second: storage.scrub_bytes_per_second.0,
+        interval: storage.scrub_every.get(),
+    };
+    let scrubber = Scrubber { config, host: host.clone(), writer: writer.clone(), clock: node.clock.clone() };
+    let (region, local_node) = (node.region.clone(), node.local_node.node);
+    let voting_shards = move || -> Vec<ShardId> {
+        let placement = region.placement();
+        placement.shards().filter(|(_, row)| row.is_voter(local_node)).map(|(shard, _)| shard).collect()
+    };
+    let retirer = FileRetirer {
+        host: host.clone(),
+        writer: writer.clone(),
+        clock: node.clock.clone(),
+        voting_shards: Arc::new(voting_shards),
+        file_removal_grace_period: CleanerConfig::default().file_removal_grace_period,
+    };
+    tasks.spawn(async move {
+        if let Err(error) = tokio::try_join!(scrubber.run(), retirer.run(damage)) {
+            log_and_abort(&format!("cannot use the index to scrub the volume: {error}"));
+        }
+    });
 }
 
 fn open_volume(

@@ -1,5 +1,8 @@
 //! The calls that backups use to save and restore groups, work queues and invoice numbers.
 
+use bytes::Bytes;
+use meridian_types::limits::{BATCH_BYTES, PLACED_BATCHES};
+use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::v1;
 use meridian_wire::v1::backup_service_client::BackupServiceClient;
 use meridian_wire::v1::group_service_client::GroupServiceClient;
@@ -111,6 +114,96 @@ impl Admin {
             call!(self.call_backup_service, restore_queue, request)?;
         }
         Ok(redelivered_count)
+    }
+
+    /// Prepares a stream for the lanes of a backup. It rejects publishes until [`Admin::end_stream_restore`].
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`](crate::Reason::CatalogRefused) if events were published to it.
+    pub async fn begin_stream_restore(&self, stream: &str, source: v1::StreamSource) -> Result<(), SdkError> {
+        let stream = Some(self.client().stream_ref(stream).await?);
+        let request = v1::BeginStreamRestoreRequest { stream, source: Some(source) };
+        call!(self.call_backup_service, begin_stream_restore, request)?;
+        Ok(())
+    }
+
+    /// Stores batches at their own offsets in a lane that ends at `previous_end`. Returns the end of the last batch or,
+    /// without batches, of the lane.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::OutOfSequence`](crate::Reason::OutOfSequence) if the lane ends elsewhere, or has
+    /// other events at those offsets.
+    pub async fn place_batches(
+        &self,
+        stream: &str,
+        lane: Lane,
+        previous_end: Offset,
+        batches: Vec<v1::PlacedBatch>,
+    ) -> Result<Offset, SdkError> {
+        let mut request = v1::PlaceBatchesRequest {
+            stream: Some(self.client().stream_ref(stream).await?),
+            lane: Some(lane.into()),
+            previous_end: previous_end.0,
+            batches: Vec::new(),
+        };
+        let mut request_bytes = 0;
+        for placed in batches {
+            if request.batches.len() == PLACED_BATCHES
+                || (request_bytes > 0 && request_bytes + placed.batch.len() > BATCH_BYTES)
+            {
+                let response = call!(self.call_backup_service, place_batches, request)?;
+                (request.previous_end, request_bytes) = (response.end, 0);
+                request.batches.clear();
+            }
+            request_bytes += placed.batch.len();
+            request.batches.push(placed);
+        }
+        let response = call!(self.call_backup_service, place_batches, request)?;
+        Ok(Offset(response.end))
+    }
+
+    /// Opens a restored stream for publishes. Waits for the other regions for as long as their mirrors make progress.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`](crate::Reason::CatalogRefused) if the lanes do not end at `ends`,
+    /// or mirroring has stalled.
+    pub async fn end_stream_restore(
+        &self,
+        stream: &str,
+        ends: &Cursor,
+        order: Bytes,
+    ) -> Result<(), SdkError> {
+        let stream = Some(self.client().stream_ref(stream).await?);
+        let request = v1::EndStreamRestoreRequest { stream, ends: ends.to_bytes().into(), order };
+        let mut previous_backlog = u64::MAX;
+        loop {
+            let result = call!(self.call_backup_service, end_stream_restore, request);
+            let Err(SdkError::Refused(error)) = &result else { return result.map(drop) };
+            match error.metadata.get("unmirrored_offsets").and_then(|count| count.parse::<u64>().ok()) {
+                Some(backlog) if backlog < previous_backlog => previous_backlog = backlog,
+                _ => return result.map(drop),
+            }
+        }
+    }
+
+    /// Gives a restored work queue the dead letters that its restored dead-letter stream already has.
+    ///
+    /// # Errors
+    /// The same errors as [`Admin::restore_queue`].
+    pub async fn restore_dead_letters(
+        &self,
+        stream: &str,
+        queue: &str,
+        letters: v1::RestoredLetters,
+    ) -> Result<(), SdkError> {
+        let request = v1::RestoreQueueRequest {
+            stream: Some(self.client().stream_ref(stream).await?),
+            group: queue.to_owned(),
+            letters: Some(letters),
+            ..Default::default()
+        };
+        call!(self.call_backup_service, restore_queue, request)?;
+        Ok(())
     }
 
     /// Continues the numbering of invoices and credit notes after the given counts. Returns `false` if the cluster has

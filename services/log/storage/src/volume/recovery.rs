@@ -28,7 +28,7 @@ use super::replay::{RecoveredShard, VolumeReplay};
 use super::replay_point::{LAST_FRAME_PLACEHOLDER, ReplayPoint};
 use crate::aligned::{BLOCK_BYTES, round_up_to_block};
 use crate::disk::{Disk, DiskFile};
-use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
+use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, MAX_FRAME_HEADER_BYTES};
 use crate::identity::VolumeCrcSecret;
 use crate::location::FrameLocation;
 use crate::record::{EpochPromise, MIN_RECORD_KIND_BYTE, RecordError, VOLUME_RECORD_BYTES, VolumeRecord};
@@ -703,7 +703,7 @@ impl<'a> VolumeRecovery<'a> {
 
 /// Re-reads a frame header from disk. Returns `None` if the header is unreadable.
 fn reread_frame_header(files: &VolumeFiles, location: FrameLocation) -> Option<FrameHeader> {
-    let mut bytes = [0u8; FRAME_HEADER_BYTES];
+    let mut bytes = vec![0u8; MAX_FRAME_HEADER_BYTES.min(location.len as usize)];
     files.get(location.file_number)?.read_at_uncached(&mut bytes, location.byte_offset).ok()?;
     FrameHeader::decode(&bytes).ok()
 }

@@ -103,6 +103,8 @@ pub fn scan_file(disk: &ReadOnlyDisk, secret: &VolumeCrcSecret, file_no: u64) ->
     let file = disk.open(&volume_file_name(file_no))?;
     let file_len = file.len()?;
     let mut bytes = AlignedBuf::zeroed((file_len - file_len % BLOCK_BYTES as u64) as usize);
-    file.read_at_uncached(bytes.bytes_mut(), 0)?;
+    crate::disk::read_around_bad_blocks(bytes.bytes_mut(), 0, &|part, start| {
+        file.read_at_uncached(part, start)
+    })?;
     Ok(ScannedFile::parse(bytes.bytes(), secret, file_no))
 }

@@ -404,6 +404,12 @@ impl TransactionTable {
             State::Open => {}
         }
         let sort_key = |lane: &v1::Lane| (lane.stream_id, lane.partition);
+        for (lane, era) in add.lanes.iter().zip(&add.eras) {
+            if *era > 0 && !stored.lanes.contains(lane) {
+                stored.lanes.push(*lane);
+                stored.era_sum += u64::from(*era);
+            }
+        }
         stored.lanes.extend(&add.lanes);
         stored.lanes.sort_by_key(sort_key);
         stored.lanes.dedup();
@@ -724,6 +730,7 @@ fn may_use_transactional_id(request: &TransactionRequest, stored: &StoredTransac
 fn begin_transaction(stored: &mut StoredTransaction, now: CurrentTime) {
     stored.set_state(State::Open);
     (stored.must_abort, stored.aborted_lanes) = (false, Vec::new());
+    stored.era_sum = 0;
     (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.wall_time.0);
 }
 

@@ -35,6 +35,17 @@ fn add_lane_request(partition: u32) -> Ask {
     Ask::Add(Add { lanes: vec![lane(partition)], ..Add::default() })
 }
 
+#[test]
+fn transaction_keeps_the_era_in_which_each_lane_was_first_added() {
+    let mut coordinator = TestCoordinator::new();
+    let producer = coordinator.init_producer(None).unwrap();
+    for (partition, era) in [(0, 0), (1, 2), (0, 1), (1, 3)] {
+        let add = Add { lanes: vec![lane(partition)], eras: vec![era], ..Add::default() };
+        assert_eq!(coordinator.request(producer, Ask::Add(add)), Refusal::Unspecified);
+    }
+    assert_eq!(coordinator.transactions.get(&transaction_key()).unwrap().era_sum, 2);
+}
+
 impl TestCoordinator {
     fn new() -> Self {
         let now = CurrentTime { instant: Instant::now(), wall_time: Timestamp(1_000) };

@@ -21,7 +21,7 @@ impl HistoryLimit {
 
     /// Replaces each run of excluded frames among the consecutive `frames` with a checkpoint. The state of groups and
     /// queues is never excluded.
-    pub(crate) fn replace_excluded_frames(&self, frames: Vec<Frame>) -> Vec<Frame> {
+    pub fn replace_excluded_frames(&self, frames: Vec<Frame>) -> Vec<Frame> {
         let is_excluded = |FrameHeader { kind, origin, tenant, hlc, .. }: FrameHeader| {
             kind == FrameKind::Events && self.excludes(origin, tenant, hlc)
         };

@@ -51,7 +51,9 @@ mod schemas;
 mod share_groups;
 mod size_limit;
 mod stream_copier;
+mod stream_cut;
 mod survival;
+mod tenant_cut;
 mod usage;
 mod verify;
 

@@ -274,6 +274,13 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         self.0.gateway().to_grpc_response(finalize_upgrade(&self.0, request.into_inner().dry_run).await)
     }
 
+    async fn restore_shards(
+        &self,
+        request: Request<v1::RestoreShardsRequest>,
+    ) -> Result<Response<v1::RestoreShardsResponse>, Status> {
+        self.0.gateway().to_grpc_response(self.0.restore_shards(request.into_inner()).await)
+    }
+
     async fn restore_region(
         &self,
         request: Request<v1::RestoreRegionRequest>,

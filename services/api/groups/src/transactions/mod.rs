@@ -54,6 +54,20 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HOLD_WAIT: Duration = Duration::from_secs(2);
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+fn lane_eras(catalog: &Catalog, lanes: &[v1::Lane]) -> Vec<u32> {
+    lanes
+        .iter()
+        .map(|lane| meridian_types::Lane::try_from(lane).map_or(0, |lane| catalog.era_of(lane)))
+        .collect()
+}
+
+/// Whether a shard has been restored since the transaction added one of its lanes. A failover domain that is in sync
+/// loses no acknowledged batch in a restore.
+fn may_have_lost_batches(catalog: &Catalog, tenant: TenantId, open: &v1::StoredTransaction) -> bool {
+    catalog.homes().domain(tenant).is_none_or(|domain| domain.guaranteed_copies < 2)
+        && lane_eras(catalog, &open.lanes).into_iter().map(u64::from).sum::<u64>() > open.era_sum
+}
+
 /// Returns the current terms of the home streams among `lanes`.
 fn home_terms(catalog: &Catalog, lanes: &[v1::Lane]) -> BTreeMap<u64, u32> {
     let term_of =
@@ -115,6 +129,7 @@ impl GroupManager {
                     add.lanes.iter_mut().for_each(|lane| lane.origin = local);
                 }
                 add.home_terms = home_terms(&catalog, &add.lanes);
+                add.eras = lane_eras(&catalog, &add.lanes);
             }
             Some(Operation::Hold(hold)) => hold.token = rand::random(),
             // Ignore the report of an earlier home, which ends its lanes' transactions itself.
@@ -167,6 +182,12 @@ impl GroupManager {
                 }
                 if decided.is_some() && table.are_commits_held(tenant, now.instant) {
                     return Err(ApiError::new(Reason::NotReady, "a backup is starting; repeat the commit"));
+                }
+                if decided.is_some_and(|open| may_have_lost_batches(&self.catalog().state(), tenant, open)) {
+                    return Ok(v1::TransactionResponse {
+                        refusal: Refusal::MustAbort.into(),
+                        ..Default::default()
+                    });
                 }
                 let record = decided.and(record.take());
                 let response = table.handle_request(tenant, &request, now);

@@ -79,6 +79,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::RemoveNode(_) | CatalogChange::RestoreRegion(_) => FeatureLevel::NodeMembershipChanges,
         CatalogChange::RecordDeletionProgress(_) => FeatureLevel::StreamDeletionTracking,
         CatalogChange::ChangeAccess(change) => change.required_feature_level(),
+        CatalogChange::RaiseShardEra(_) => FeatureLevel::V0_4,
         CatalogChange::Audit(_) => FeatureLevel::Audit,
         CatalogChange::Billing(command) => required_billing_feature_level(command),
     }
@@ -170,6 +171,9 @@ impl Catalog {
             CatalogChange::ShardSets(change) => self.change_shard_sets(change, at),
             CatalogChange::RecordDeletionProgress(settle) => record_deletion_progress(self, settle),
             CatalogChange::RegisterNode(node) => self.register_node(node),
+            CatalogChange::RaiseShardEra(shard) => {
+                super::eras::raise_shard_era(self, shard).map(|()| CommandOutcome::ShardSetsChanged(true))
+            }
             CatalogChange::RemoveNode(id) => self.remove_node(id),
             CatalogChange::RestoreRegion(restore) => self.restore_region(restore),
             CatalogChange::RemoveRegion(region, step) => remove_region(self, region, step),

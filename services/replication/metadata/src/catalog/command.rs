@@ -77,6 +77,8 @@ pub enum CatalogChange {
     RegisterNode(NodeRow),
     /// Removes a node that no shard needs any more. Its id and disk are rejected permanently.
     RemoveNode(NodeId),
+    /// Moves the lanes of a restored shard to their next era, so that lost offsets are not used again.
+    RaiseShardEra(meridian_types::ShardId),
     /// Starts the next incarnation of a region that lost a majority of its disks.
     RestoreRegion(RestoreRegion),
     /// Adds a region, or changes a region's state.

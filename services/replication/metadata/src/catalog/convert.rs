@@ -65,6 +65,7 @@ impl From<&Command> for v1::CatalogCommand {
             CatalogChange::RegisterNode(node) => {
                 WireChange::RegisterNode(v1::CatalogRegisterNode { node: Some(node.into()) })
             }
+            CatalogChange::RaiseShardEra(shard) => WireChange::RaiseShardEra((*shard).into()),
             CatalogChange::RemoveNode(id) => WireChange::RemoveNode(v1::CatalogRemoveNode { id: id.0 }),
             CatalogChange::RestoreRegion(restore) => WireChange::RestoreRegion(v1::CatalogRestoreRegion {
                 region: u32::from(restore.region.0),
@@ -143,6 +144,10 @@ impl TryFrom<v1::CatalogCommand> for Command {
                     .node
                     .ok_or_else(|| malformed_error("the registration contains no node"))?
                     .try_into()?,
+            ),
+            WireChange::RaiseShardEra(shard) => CatalogChange::RaiseShardEra(
+                meridian_types::ShardId::try_from(&shard)
+                    .map_err(|error| malformed_error(error.to_string()))?,
             ),
             WireChange::RemoveNode(remove) => CatalogChange::RemoveNode(NodeId(remove.id)),
             WireChange::RestoreRegion(restore) => {

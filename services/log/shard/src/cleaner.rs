@@ -3,7 +3,7 @@
 //! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner ignores sudden
 //! jumps of the system clock when it expires events. It does not compact or release a file until the index is durable.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,9 @@ use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion};
-use crate::lane_starts::{OldestEventTimeCache, trim_lane_before};
+use crate::lane_starts::{OldestEventTimeCache, record_lane_starts, trim_lane_before};
 use crate::retention_clock::{RetentionClock, add_duration};
+use crate::sparse_files::SparseFiles;
 use crate::{LogReader, ReadError, RetentionLookup};
 
 /// A volume file is compacted once its dead (no longer needed) frame bytes reach its total frame bytes divided by this
@@ -94,6 +95,9 @@ pub(crate) struct VolumeCleaner {
     compaction_retries_by_file: HashMap<u64, (Instant, Duration)>,
     retention_clock: RetentionClock,
     throttle: CompactionThrottle,
+    sparse_files: SparseFiles,
+    /// The time that this pass spent measuring padding.
+    measuring_time: Duration,
     pass_started_at: Timestamp,
     /// Whether there may be too little space for the pending writes.
     is_space_low: bool,
@@ -137,6 +141,8 @@ impl VolumeCleaner {
             compaction_retries_by_file,
             retention_clock,
             throttle,
+            sparse_files: SparseFiles::default(),
+            measuring_time: Duration::ZERO,
             pass_started_at,
             is_space_low,
             is_out_of_space,
@@ -151,6 +157,9 @@ impl VolumeCleaner {
     ) -> Result<(CleanupReport, Vec<u64>), CompactionError> {
         let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
         self.pass_started_at = now;
+        // A compacted file may since have been retired as damaged.
+        self.last_write_round_by_compacted_file
+            .retain(|file, _| crate::erase::volume_file_exists(self.reader.volume(), *file));
         let mut report = CleanupReport::default();
         // `is_disk_full` alone does not prove that the disk is full, because it is also true when the process has run
         // out of file descriptors. Check the free space too.
@@ -183,10 +192,38 @@ impl VolumeCleaner {
             }
             files_to_compact.retain(|file| *file != active_file);
         }
+        if self.reader.reclaims_padding() {
+            self.add_sparse_files(&mut files_to_compact);
+        }
         (self.files_to_compact, self.is_space_low, self.is_out_of_space) =
             (files_to_compact.clone(), shortfall_bytes > 0, false);
         self.update_throttle();
         Ok((report, files_to_compact))
+    }
+
+    /// Adds the files whose padding is worth reclaiming.
+    fn add_sparse_files(&mut self, files: &mut Vec<u64>) {
+        let start = Instant::now();
+        self.sparse_files.measure(self.reader.volume());
+        self.measuring_time = start.elapsed();
+        let selected: HashSet<u64> = files.iter().copied().collect();
+        let is_eligible = |file: u64| {
+            !(selected.contains(&file)
+                || self.last_write_round_by_compacted_file.contains_key(&file)
+                || self.is_awaiting_retry(file))
+        };
+        let [underfilled, padded] =
+            self.sparse_files.select(self.writer.file_bytes(), self.config.max_dead_data_age, is_eligible);
+        // Underfilled files go first, or a backlog of padded files would let them accumulate. On a full disk, they could
+        // keep compaction from using the reserve.
+        if !self.writer.is_disk_full() {
+            files.extend(underfilled);
+        }
+        files.extend(padded);
+    }
+
+    fn is_awaiting_retry(&self, file: u64) -> bool {
+        self.compaction_retries_by_file.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at)
     }
 
     /// Returns whether disk space is low or the disk is full.
@@ -209,7 +246,7 @@ impl VolumeCleaner {
         if self.is_urgent() {
             min_scan_interval
         } else {
-            (elapsed * SCAN_DELAY_TO_DURATION_RATIO)
+            (elapsed.saturating_sub(self.measuring_time) * SCAN_DELAY_TO_DURATION_RATIO)
                 .clamp(min_scan_interval, min_scan_interval * MAX_SCAN_DELAY_TO_INTERVAL_RATIO)
         }
     }
@@ -252,6 +289,7 @@ impl VolumeCleaner {
     /// Deletes expired events from all lanes. Returns the bytes that remain in them.
     fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
+        let mut new_starts = Vec::new();
         for (lane, state) in self.reader.index().all_lanes()? {
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
             if state.start_offset == state.end_offset {
@@ -284,13 +322,22 @@ impl VolumeCleaner {
                 }
                 Err(ReadError::Index(error)) => return Err(error.into()),
             };
-            let trim_result = trim_lane_before(&self.reader, lane, retained_start, now)?;
-            report.deleted_events += if is_order_lane { 0 } else { trim_result.removed_events };
+            if retained_start > state.start_offset {
+                new_starts.push((lane, retained_start));
+            }
+            if has_only_age_retention {
+                self.oldest_event_cache.load_receive_time(&self.reader, lane, retained_start)?;
+            }
+        }
+        if !record_lane_starts(&self.reader, &self.writer, new_starts.iter().copied())? {
+            return Ok(live_bytes);
+        }
+        for (lane, new_start) in new_starts {
+            let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
+            report.deleted_events +=
+                if lane.partition == ORDER_PARTITION { 0 } else { trim_result.removed_events };
             report.deleted_bytes += trim_result.removed_bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
-            if has_only_age_retention && let Some(state) = self.reader.index().lane_state(lane)? {
-                self.oldest_event_cache.load_receive_time(&self.reader, lane, state.start_offset)?;
-            }
         }
         Ok(live_bytes)
     }
@@ -305,9 +352,6 @@ impl VolumeCleaner {
         shortfall_bytes: u64,
     ) -> Vec<u64> {
         let blocking_files = self.writer.files_to_compact_for_header_space();
-        let is_awaiting_retry = |file| {
-            self.compaction_retries_by_file.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at)
-        };
         let mut dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         for (file, length) in self.reader.volume().file_numbers_and_lengths() {
             if blocking_files.as_ref().is_some_and(|files| files.contains(&file)) {
@@ -322,7 +366,8 @@ impl VolumeCleaner {
         let mut candidates: Vec<(u64, DeadBytes)> = dead_bytes_by_file.into_iter().collect();
         candidates.retain(|(file, dead)| {
             !self.last_write_round_by_compacted_file.contains_key(file)
-                && (dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP || !is_awaiting_retry(*file))
+                && (dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP
+                    || !self.is_awaiting_retry(*file))
         });
         candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
@@ -437,8 +482,16 @@ impl VolumeCleaner {
     /// file gains no space. A single file is therefore released only if it is overdue and the disk is not full.
     pub fn should_release_compacted_files(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
-        let is_overdue =
-            |file| dead_bytes_by_file.get(file).is_none_or(|dead| self.is_compaction_overdue(dead));
+        let is_overdue = |file: &u64| match dead_bytes_by_file.get(file) {
+            Some(dead) => self.is_compaction_overdue(dead),
+            None => {
+                !self.sparse_files.can_wait(*file, self.config.max_dead_data_age)
+                    || self
+                        .writer
+                        .files_to_compact_for_header_space()
+                        .is_some_and(|files| files.contains(file))
+            }
+        };
         self.last_write_round_by_compacted_file.len() > 1
             || (!self.writer.is_disk_full() && self.last_write_round_by_compacted_file.keys().any(is_overdue))
     }

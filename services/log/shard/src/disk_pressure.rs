@@ -6,12 +6,12 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use meridian_storage::WriterHandle;
 use meridian_storage::index::IndexError;
+use meridian_storage::{FRAME_HEADER_BYTES, WriterHandle};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
-use crate::lane_starts::{OldestEventTimeCache, trim_lane_before};
+use crate::lane_starts::{OldestEventTimeCache, record_lane_starts, trim_lane_before};
 use crate::{LogReader, MirroredSeqLookup, RetentionLookup};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
@@ -177,25 +177,33 @@ impl DiskPressureHandler {
             && let Some(Reverse((received_at, lane, start, shard))) = lanes.pop()
         {
             let mirrored_seq = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
-            let Some((new_start, last)) = self.next_deletion_chunk_end(lane, start, mirrored_seq)? else {
+            let Some((new_start, last, payload_bytes)) =
+                self.next_deletion_chunk_end(lane, start, mirrored_seq)?
+            else {
                 continue;
             };
             // An unreadable frame header must not prevent the deletion, so fall back to the current time.
             let last_event_received_at =
                 self.reader.frame_header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
-            let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
-            (bytes, events) = (bytes + trim_result.removed_bytes, events + trim_result.removed_events);
+            bytes += payload_bytes;
             early_drops.push(EarlyDeletion {
                 lane,
                 start_offset: start,
                 end_offset: new_start,
                 first_event_received_at: received_at,
                 last_event_received_at,
-                bytes: trim_result.removed_bytes,
+                bytes: payload_bytes,
             });
             if let Some(received_at) = oldest_event_cache.load_receive_time(&self.reader, lane, new_start)? {
                 lanes.push(Reverse((received_at, lane, new_start, shard)));
             }
+        }
+        let new_starts = early_drops.iter().map(|deletion| (deletion.lane, deletion.end_offset));
+        if !record_lane_starts(&self.reader, &self.writer, new_starts)? {
+            return Ok(Vec::new());
+        }
+        for deletion in &early_drops {
+            events += trim_lane_before(&self.reader, deletion.lane, deletion.end_offset, now)?.removed_events;
         }
         if events > 0 {
             tracing::warn!(
@@ -240,21 +248,22 @@ impl DiskPressureHandler {
     }
 
     /// Picks the next chunk of a lane to delete early, from the frames that other regions have mirrored. Returns the
-    /// lane's new start offset and the seq of the chunk's last frame, or `None` if no frame is mirrored.
+    /// lane's new start offset and the chunk's last seq and payload bytes, or `None` if no frame is mirrored.
     fn next_deletion_chunk_end(
         &self,
         lane: Lane,
         start: Offset,
         mirrored_seq: Seq,
-    ) -> Result<Option<(Offset, Seq)>, IndexError> {
+    ) -> Result<Option<(Offset, Seq, u64)>, IndexError> {
         let max_bytes = self.writer.file_bytes() / EARLY_DELETION_CHUNKS_PER_FILE;
-        let (mut chunk_end, mut bytes) = (None, 0);
+        let (mut chunk_end, mut bytes, mut payload_bytes) = (None, 0, 0);
         for frame in self.reader.index().read_lane(lane, start, MAX_FRAMES_PER_EARLY_DELETION)? {
             if frame.seq > mirrored_seq || bytes >= max_bytes {
                 break;
             }
-            (chunk_end, bytes) =
-                (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.location.len));
+            bytes += u64::from(frame.location.len);
+            payload_bytes += u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64);
+            chunk_end = Some((frame.next_offset(), frame.seq, payload_bytes));
         }
         Ok(chunk_end)
     }

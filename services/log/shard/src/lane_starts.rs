@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 
+use meridian_storage::WriterHandle;
 use meridian_storage::index::{IndexError, TrimResult};
 use meridian_types::{Lane, Offset, Timestamp};
 
@@ -41,6 +42,25 @@ impl OldestEventTimeCache {
         }
         Ok(received_at)
     }
+}
+
+/// Makes the new starts of lanes durable, which must precede [`trim_lane_before`]. Returns `false` if that is not
+/// possible now.
+pub(crate) fn record_lane_starts(
+    reader: &LogReader,
+    writer: &WriterHandle,
+    new_starts: impl Iterator<Item = (Lane, Offset)>,
+) -> Result<bool, IndexError> {
+    let mut deletions = Vec::new();
+    for (lane, new_start) in new_starts {
+        deletions.extend(reader.index().plan_deletion(lane, new_start)?);
+    }
+    let record = || reader.index().deletions().record(&deletions);
+    let result = record().or_else(|_| writer.with_reserve_if_full(record));
+    if let Err(error) = &result {
+        tracing::warn!(%error, "cannot write the deletion log; events are retained until the next retention check");
+    }
+    Ok(result.is_ok())
 }
 
 /// Deletes the frames of a lane that end at or before `new_start`. A frame is never partly deleted.

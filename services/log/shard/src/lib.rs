@@ -49,6 +49,7 @@ mod retention_holds;
 mod retire;
 pub mod retry_rows;
 mod scrub;
+mod sparse_files;
 mod tail;
 mod task;
 #[cfg(test)]

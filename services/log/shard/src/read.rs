@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use meridian_storage::index::{
-    BarrierCounts, Index, IndexError, IndexedFrame, LaneChanges, LaneState, OpenTransaction, ProducerState,
-    TransactionStatuses,
+    BarrierCounts, Index, IndexError, IndexedFrame, LaneChanges, LaneDeletion, LaneState, OpenTransaction,
+    ProducerState, TransactionStatuses,
 };
 use meridian_storage::volume::ReadPurpose;
 use meridian_storage::{
@@ -59,6 +60,7 @@ pub struct LogReader {
     quarantine: Arc<FrameQuarantine>,
     retention_holds: Arc<RetentionHolds>,
     digest_throttle: Arc<FairMutex<DigestThrottle>>,
+    reclaims_padding: Arc<AtomicBool>,
 }
 
 /// Consecutive frames of a lane.
@@ -119,7 +121,15 @@ impl LogReader {
     /// Creates a reader for an index and the volume that it points into.
     pub fn new(index: Arc<Index>, volume: VolumeReader) -> Self {
         let (tails, quarantine, retention_holds, digest_throttle) = Default::default();
-        Self { index, volume, tails, quarantine, retention_holds, digest_throttle }
+        Self {
+            reclaims_padding: Arc::default(),
+            index,
+            volume,
+            tails,
+            quarantine,
+            retention_holds,
+            digest_throttle,
+        }
     }
 
     /// Returns the set of damaged applied frames. Reads add any damage that they detect.
@@ -154,6 +164,28 @@ impl LogReader {
 
     fn tail(&self, shard: ShardId) -> Option<Arc<LogTail>> {
         self.tails.read().get(&shard).cloned()
+    }
+
+    /// Lets the cleaner compact files without deleted events. Call this once every node can read checkpoints.
+    pub fn enable_padding_compaction(&self) {
+        self.reclaims_padding.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn reclaims_padding(&self) -> bool {
+        self.reclaims_padding.load(Ordering::Relaxed)
+    }
+
+    /// Returns the deletion that includes the frame's events, if any.
+    pub fn deletion_of(&self, header: &FrameHeader) -> Option<LaneDeletion> {
+        self.index.deletions().covering(header)
+    }
+
+    /// See [`Index::adopt_deletions`]. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the deletions cannot be stored.
+    pub fn adopt_deletions(&self, deletions: &[LaneDeletion]) -> Result<(), ReadError> {
+        Ok(self.index.adopt_deletions(deletions)?)
     }
 
     /// Stops serving the frames before a lane's start offset from memory.

@@ -153,6 +153,13 @@ impl LogTail {
         self.cache.track_frames_and_evict(&self.weak_self, newly_applied_frames.into_iter());
     }
 
+    /// Like [`LogTail::mark_applied`], but empties the cache, so that no reader finds the frames in memory.
+    pub(crate) fn mark_applied_without_caching(&self, through: Seq) {
+        self.clear_applied_frames();
+        let mut state = self.state.write();
+        while state.unapplied_frames.pop_front_if(|frame| frame.seq() <= through).is_some() {}
+    }
+
     /// Clears the cached applied frames. Called after installing a checkpoint, which leaves a gap between those frames
     /// and the log end.
     pub(crate) fn clear_applied_frames(&self) {

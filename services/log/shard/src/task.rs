@@ -604,7 +604,11 @@ impl ShardTaskState {
             }
             self.applied_hlc = header.hlc;
         }
-        self.task.tail.mark_applied(through);
+        if effects.iter().any(|frame| self.task.index.deletions().covering(&frame.header).is_some()) {
+            self.task.tail.mark_applied_without_caching(through);
+        } else {
+            self.task.tail.mark_applied(through);
+        }
         self.step(ReplicaInput::Applied(through));
         count
     }

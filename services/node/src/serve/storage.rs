@@ -116,6 +116,7 @@ impl Storage {
             &rocks_config,
         )?))?);
         let (mut volume, recovered) = open_volume(&node.config, data_dir, &index)?;
+        index.open_deletion_log(data_dir.volume_disk.clone(), node.clock.now())?;
         let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_sync_latencies.clone());
         volume.set_round_observer(move |round| {
             metrics.volume_round_seconds.observe(round.total_time.as_secs_f64());
@@ -174,7 +175,7 @@ impl Storage {
         let mut tasks = JoinSet::new();
         spawn_scrub_tasks(&mut tasks, node, &shard_host, &writer, damage);
         tasks.spawn(run_mark_writer(mark_file.clone()));
-        tasks.spawn(enable_overlapping_write_rounds(node.catalog.clone(), writer.clone()));
+        tasks.spawn(enable_newer_volume_formats(node.catalog.clone(), writer.clone(), shard_host.clone()));
         tasks.spawn({
             let shard_host = shard_host.clone();
             async move { shard_host.run_index_flusher().await }
@@ -236,7 +237,7 @@ impl Storage {
             let (shard_host, catalog) = (shard_host.clone(), node.catalog.clone());
             async move {
                 // Apply trims promptly so that readers stop seeing trimmed events. Also apply them at startup, because
-                // a rebuilt index contains those events again.
+                // the node may have stopped before it applied one.
                 let (mut catalog_changes, mut previous_state) =
                     (catalog.watch_applied_entry_count(), catalog.state());
                 shard_host.trigger_cleanup();
@@ -347,9 +348,13 @@ fn log_recovery(recovered: &RecoveredVolume) {
     }
 }
 
-/// Lets the volume writer have two write rounds in flight, once the node can no longer be downgraded to a release that
+/// Enables overlapping rounds and the compaction of padding, once the node can no longer be downgraded to a release that
 /// cannot read such a volume.
-async fn enable_overlapping_write_rounds(catalog: CatalogHandle, writer: WriterHandle) {
+async fn enable_newer_volume_formats(
+    catalog: CatalogHandle,
+    writer: WriterHandle,
+    shard_host: Arc<ShardHost>,
+) {
     let mut catalog_changes = catalog.watch_applied_entry_count();
     while catalog.state().feature_level() < FeatureLevel::V0_3.number() {
         if catalog_changes.changed().await.is_err() {
@@ -357,6 +362,7 @@ async fn enable_overlapping_write_rounds(catalog: CatalogHandle, writer: WriterH
         }
     }
     writer.enable_overlapping_rounds();
+    shard_host.reader().enable_padding_compaction();
 }
 
 /// Spawns a task that performs small volume writes directly on the runtime's threads. See

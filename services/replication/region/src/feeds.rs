@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use meridian_shard::{LogReader, ReadError, ReplicaMessage, ShardHandle};
 use meridian_storage::Frame;
+use meridian_storage::index::LaneDeletion;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
+use meridian_wire::v1;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
@@ -64,6 +66,7 @@ impl FollowerFeed {
         let mut progress_rx = self.shard.watch_progress();
         let mut connection_generation = None;
         let mut sent_committed_seq = Seq::ZERO;
+        let mut sent_deletions = HashMap::new();
         loop {
             let progress = progress_rx.borrow_and_update().clone();
             if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch)
@@ -82,6 +85,20 @@ impl FollowerFeed {
                         continue;
                     }
                 };
+                // The follower needs deleted frames for the hash chain, but must not serve their events.
+                let deletions: Vec<LaneDeletion> = frames
+                    .iter()
+                    .filter_map(|frame| self.reader.deletion_of(&frame.header))
+                    .filter(|deletion| sent_deletions.insert(deletion.lane, *deletion) != Some(*deletion))
+                    .collect();
+                if !deletions.is_empty() {
+                    let word = Some(v1::word::Word::Deletions(LaneDeletion::encode_all(&deletions).into()));
+                    connection_generation =
+                        self.connection.send_bulk(v1::Word { word }, Vec::new(), connection_generation).await;
+                    if connection_generation.is_none() {
+                        return;
+                    }
+                }
                 match frames.last() {
                     Some(last_frame) => {
                         self.last_sent_seq = last_frame.header.last_seq();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::Stream;
 use meridian_mirror::DurableMark;
 use meridian_shard::{PublishError, PublishRejection, ShardHost, ShardPublishRequest, ShardTotals};
+use meridian_storage::index::LaneDeletion;
 use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -164,6 +165,15 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             if let Some(handle) = host.get(shard) {
                 handle.deliver_peer_message(node, message).await;
             }
+        }
+        Word::Deletions(records) => {
+            // Store the deletions before the next message, which has the deleted frames. After a failure, the leader
+            // reconnects and sends both again.
+            let reader = host.reader();
+            tokio::task::spawn_blocking(move || reader.adopt_deletions(&LaneDeletion::decode_all(&records)))
+                .await
+                .map_err(|error| DecodeError(error.to_string()))?
+                .map_err(|error| DecodeError(error.to_string()))?;
         }
         Word::Heartbeat(heartbeat) => {
             let catalog_revision = heartbeat.catalog;

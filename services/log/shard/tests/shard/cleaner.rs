@@ -1,6 +1,7 @@
 //! Tests that the disk space of expired events is freed, and that mirrors continue past the deleted events. Both must
 //! still hold after a restart, even if the index is lost.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -317,6 +318,34 @@ fn files_sealed_early_by_releases_do_not_accumulate() {
             };
             clean_with_config_until(&process, config, size_limit_retention(0), is_reclaimed).await;
         }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
+fn padding_is_reclaimed_and_compaction_then_stops() {
+    let mut node = SimNode::new(5);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("a shard");
+        for sequence in 0..BATCH_COUNT {
+            shard.publish(build_publish(partition_in_shard(0), sequence, 1, 0)).await.expect("an ack");
+        }
+        let (initial_bytes, contents) = (process.host.stored_bytes(), retained_lane_contents(&process));
+        process.host.reader().enable_padding_compaction();
+        let (written_bytes, idle_polls) = (Cell::new(0), Cell::new(0));
+        let is_dense_and_idle = |process: &NodeProcess| {
+            let usage = process.host.volume_usage();
+            let is_idle = written_bytes.replace(usage.written_bytes) == usage.written_bytes;
+            idle_polls.set(if is_idle { idle_polls.get() + 1 } else { 0 });
+            usage.total_bytes < initial_bytes / 3 && idle_polls.get() > 30
+        };
+        clean_until(&process, size_limit_retention(u64::MAX), is_dense_and_idle).await;
+        assert_eq!(retained_lane_contents(&process), contents);
         process
     });
     drop(runtime);

@@ -1,6 +1,6 @@
 //! Applies consecutive frames of a shard to the index, in one write batch.
 //!
-//! A frame's effect depends only on the frame and the existing rows, so a replay produces the same index.
+//! A frame's effect depends only on the frame, the existing rows and the deletion log.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +61,8 @@ pub(super) struct FrameApplier<'a> {
     usage: BTreeMap<(TenantId, StreamId), UsageRow>,
     pub(super) state_rows: StateRowUpdates,
     transactions: TransactionUpdates,
+    /// Locations of the frames whose events were deleted before they were applied.
+    deleted_frames: Vec<FrameLocation>,
     batch: KvBatch,
 }
 
@@ -98,12 +100,13 @@ impl<'a> FrameApplier<'a> {
             usage: BTreeMap::new(),
             state_rows: StateRowUpdates::default(),
             transactions: TransactionUpdates::default(),
+            deleted_frames: Vec::new(),
             batch: KvBatch::default(),
         })
     }
 
     /// Adds the next frame, or fails if it does not continue the log.
-    pub fn add_frame(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
+    pub fn add_frame(&mut self, frame: &FrameIndexUpdate, is_deleted: bool) -> Result<(), IndexError> {
         let header = &frame.header;
         let (shard, seq) = (self.shard, header.seq);
         if header.shard_id() != shard {
@@ -122,10 +125,12 @@ impl<'a> FrameApplier<'a> {
         }
         self.locations.push(frame.location);
         if header.kind == FrameKind::Events {
-            self.add_to_lane(frame)?;
+            let is_readable = self.add_to_lane(frame, is_deleted)?;
             self.update_producer_state(frame)?;
             self.add_to_usage(header)?;
-            if let Some(step) = frame.transaction {
+            if let Some(step) = frame.transaction
+                && is_readable
+            {
                 let batch_position = (header.lane(), header.base_offset, header.hlc);
                 self.transactions.add(self.kv, batch_position, step, &mut self.batch)?;
             }
@@ -142,7 +147,8 @@ impl<'a> FrameApplier<'a> {
         Ok(())
     }
 
-    fn add_to_lane(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
+    /// Returns whether the frame's events become readable.
+    fn add_to_lane(&mut self, frame: &FrameIndexUpdate, is_deleted: bool) -> Result<bool, IndexError> {
         let (header, lane) = (&frame.header, frame.header.lane());
         let (base, event_count, seq) = (header.base_offset, header.event_count, header.seq);
         if !self.lanes.contains_key(&lane) {
@@ -160,7 +166,7 @@ impl<'a> FrameApplier<'a> {
             });
             self.lanes.insert(lane, LaneUpdate { state, rows: Vec::new() });
         }
-        let Some(LaneUpdate { state, rows }) = self.lanes.get_mut(&lane) else { return Ok(()) };
+        let Some(LaneUpdate { state, rows }) = self.lanes.get_mut(&lane) else { return Ok(true) };
         if state.shard != self.shard {
             return Err(IndexError::LaneShardMismatch {
                 lane,
@@ -183,7 +189,14 @@ impl<'a> FrameApplier<'a> {
             _ => return Err(IndexError::InvalidEventCount { lane, seq, event_count }),
         };
         let entry = LaneFrameEntry { event_count, seq, location: frame.location };
+        // Only a prefix of a lane can be deleted.
+        let is_readable = !is_deleted || state.start_offset < state.end_offset;
         match rows.last_mut() {
+            _ if !is_readable => {
+                state.start_offset = end_offset;
+                state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_len));
+                self.deleted_frames.push(frame.location);
+            }
             Some((_, row)) if hole_len == 0 && row.frames.len() < MAX_FRAMES_PER_ROW => {
                 row.frames.push(entry)
             }
@@ -204,7 +217,7 @@ impl<'a> FrameApplier<'a> {
         state.last_batch_max_timestamp = frame.max_timestamp;
         state.total_bytes = state.total_bytes.saturating_add(u64::from(header.payload_len));
         state.total_events = state.total_events.saturating_add(u64::from(event_count));
-        Ok(())
+        Ok(is_readable)
     }
 
     fn update_producer_state(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
@@ -240,7 +253,7 @@ impl<'a> FrameApplier<'a> {
     }
 
     /// Writes all changed index entries and the shard's new applied position. Returns, per volume file, the bytes of
-    /// earlier frames that are now superseded.
+    /// frames that are deleted or now superseded.
     pub fn write(self) -> Result<BTreeMap<u64, u64>, IndexError> {
         let Self {
             kv,
@@ -254,10 +267,14 @@ impl<'a> FrameApplier<'a> {
             usage,
             state_rows,
             transactions,
+            deleted_frames,
             mut batch,
         } = self;
         transactions.write(&mut batch);
-        let dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), &mut batch)?;
+        let mut dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), &mut batch)?;
+        for location in deleted_frames {
+            *dead_bytes.entry(location.file_number).or_default() += u64::from(location.len);
+        }
         let mut seq = first_seq;
         for locations in locations.chunks(MAX_FRAMES_PER_ROW) {
             batch.put(

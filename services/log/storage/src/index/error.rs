@@ -2,6 +2,7 @@
 
 use meridian_types::{Lane, Offset, Seq, ShardId};
 
+use super::deletion_log::DELETION_LOG_FILE;
 use super::keys::Family;
 use super::{KvError, RowError};
 
@@ -11,6 +12,9 @@ pub enum IndexError {
     /// The key-value store failed.
     #[error(transparent)]
     Kv(#[from] KvError),
+    /// The deletion log cannot be read or written.
+    #[error("cannot access the file volume/{file}: {0}. Check the disk and its free space", file = DELETION_LOG_FILE)]
+    DeletionLog(String),
     /// A row cannot be decoded.
     #[error(
         "the index is damaged (a row of {}, key {}: {error}): run `meridian node rebuild-index` to \

@@ -3,10 +3,12 @@
 //! Also counts the dead bytes in each file. A lane's retained frames and its end offset are never dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
+use super::deletion_log::{DeletionLog, LaneDeletion};
 use super::keys::{self, FORMAT_VERSION_WITH_COMPACTION, Family};
 use super::rows::{FrameLocationsRow, IndexRow, LaneFramesRow, LaneRow, MAX_FRAMES_PER_ROW, TimeIndexRow};
 use super::typed::{frames_in_row, lock_stripe_index};
@@ -14,6 +16,7 @@ use super::{
     Index, IndexError, KeyRange, KvBatch, LaneState, LastAppliedFrame, ProducerState, ScanDirection,
 };
 use crate::checkpoint::DroppedFrameRunEnd;
+use crate::disk::Disk;
 use crate::{DroppedFrameRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
 
 /// Maximum number of rows that one trim step processes.
@@ -52,6 +55,67 @@ pub struct CompactionResult {
 }
 
 impl Index {
+    /// Loads the deletion log from the volume's directory, and repeats the trims that the index has lost. Call this
+    /// before any frame is applied or read.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be read, or if the index cannot be read or written.
+    pub fn open_deletion_log(&self, disk: Arc<dyn Disk>, now: Timestamp) -> Result<(), IndexError> {
+        self.deletions.load(disk).map_err(|error| IndexError::DeletionLog(error.to_string()))?;
+        let mut unrecorded = Vec::new();
+        for (lane, state) in self.all_lanes()? {
+            let deleted_before = self.deletions.deleted_before(lane);
+            while deleted_before > state.start_offset
+                && self.trim(lane, deleted_before, now)?.has_more_to_trim
+            {}
+            // The log lacks the deletions of earlier releases, and those whose records are corrupt.
+            if deleted_before < state.start_offset {
+                unrecorded.extend(self.plan_deletion(lane, state.start_offset)?);
+            }
+        }
+        if let Err(error) = self.deletions.record(&unrecorded) {
+            tracing::warn!(%error, "failed to add earlier deletions to the deletion log; will retry at the next start");
+        }
+        Ok(())
+    }
+
+    pub fn deletions(&self) -> &DeletionLog {
+        &self.deletions
+    }
+
+    /// Returns the deletion to [record](DeletionLog::record) before a trim, or `None` for an unknown lane.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn plan_deletion(
+        &self,
+        lane: Lane,
+        before_offset: Offset,
+    ) -> Result<Option<LaneDeletion>, IndexError> {
+        let Some(state) = self.lane_state(lane)? else { return Ok(None) };
+        let before_offset = before_offset.min(state.end_offset);
+        Ok(self.last_applied_frame(state.shard)?.map(|last| LaneDeletion {
+            lane,
+            before_offset,
+            shard_hlc: last.hlc,
+        }))
+    }
+
+    /// Records a leader's deletions before this replica copies the deleted frames. Lanes that have events here are left
+    /// to this node's own retention, so that one node's clock or full disk cannot delete every copy.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read, or if the log cannot be written.
+    pub fn adopt_deletions(&self, deletions: &[LaneDeletion]) -> Result<(), IndexError> {
+        let mut adopted = Vec::new();
+        for deletion in deletions {
+            if self.lane_state(deletion.lane)?.is_none_or(|state| state.start_offset == state.end_offset) {
+                adopted.push(*deletion);
+            }
+        }
+        self.deletions.record(&adopted).map_err(|error| IndexError::DeletionLog(error.to_string()))
+    }
+
     /// Returns, for each volume file, the bytes that are so far known to be no longer needed.
     pub fn dead_bytes_by_file(&self) -> BTreeMap<u64, DeadBytes> {
         self.dead_bytes.lock().clone()
@@ -344,6 +408,10 @@ impl Index {
                 let time_key = keys::time_index_key(lane, dropped.last_timestamp);
                 batch.put(TimeIndexRow::COLUMN_FAMILY, time_key, TimeIndexRow(dropped.end_offset).encode());
                 state.max_timestamp = dropped.last_timestamp;
+            }
+            if state.start_offset == state.end_offset {
+                state.start_offset =
+                    self.deletions.deleted_before(lane).clamp(state.start_offset, dropped.end_offset);
             }
             state.start_offset = dropped.start_offset.clamp(state.start_offset, dropped.end_offset);
             state.end_offset = dropped.end_offset;

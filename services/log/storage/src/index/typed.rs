@@ -12,6 +12,7 @@ use super::apply::{FrameApplier, FrameIndexUpdate};
 use super::barrier_counts::BarrierCounts;
 use super::changes::LaneChanges;
 use super::dead_bytes::{DeadBytes, DeadBytesByFile};
+use super::deletion_log::DeletionLog;
 use super::keys::{
     self, BASE_FORMAT_VERSION, FORMAT_VERSION_KEY, FORMAT_VERSION_WITH_COMPACTION, Family,
     LATEST_FORMAT_VERSION, StoredFormatStatus,
@@ -52,6 +53,7 @@ pub struct Index {
     format_version_and_upgrade_lock: (AtomicU32, Mutex<()>),
     lane_changes: LaneChanges,
     barrier_counts: BarrierCounts,
+    pub(super) deletions: DeletionLog,
 }
 
 /// A frame of a lane, with its offsets and location.
@@ -139,6 +141,7 @@ impl Index {
             format_version_and_upgrade_lock,
             lane_changes,
             barrier_counts: BarrierCounts::default(),
+            deletions: DeletionLog::default(),
         };
         let last_frames = index.last_applied_frames()?;
         for (shard, _) in &last_frames {
@@ -175,7 +178,14 @@ impl Index {
         let mut cache = self.row_cache_stripes[lock_stripe_index(shard)].lock();
         let mut run = FrameApplier::new(&*self.kv, &mut cache, shard)?;
         for frame in frames {
-            run.add_frame(frame)?;
+            let is_deleted = self
+                .deletions
+                .reconcile(&frame.header)
+                .map_err(|error| IndexError::DeletionLog(error.to_string()))?;
+            if is_deleted {
+                self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
+            }
+            run.add_frame(frame, is_deleted)?;
         }
         run.state_rows.barrier_keys().for_each(|key| self.barrier_counts.record_key(key));
         let dead_bytes = run.write()?;

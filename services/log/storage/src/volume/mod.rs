@@ -5,6 +5,7 @@
 //! synced, never rewrites a block with acknowledged bytes, and never continues after a failed sync.
 
 mod buffer_pool;
+mod density;
 mod error;
 mod extent;
 mod file_cache;
@@ -40,6 +41,7 @@ use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
 
+pub use density::FileDensity;
 pub use error::{ReadError, VolumeError, WriteError};
 pub use extent::BufferedFileRange;
 pub use file_group::FileGroup;

@@ -1,8 +1,10 @@
 //! Tests lanes with a gap: frames that the source dropped before this replica fetched them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use meridian_storage::index::{FrameIndexUpdate, Index, MemoryKeyValueStore};
-use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk};
 use meridian_types::{
     Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId,
     TenantId, Timestamp,
@@ -57,6 +59,60 @@ fn frame_effects(header: FrameHeader, time: u64) -> FrameIndexUpdate {
         max_timestamp: Timestamp(time),
         state_rows: None,
     }
+}
+
+fn open_with_deletion_log(kv: &Arc<MemoryKeyValueStore>, disk: &SimDisk) -> Index {
+    let index = Index::open(kv.clone()).unwrap();
+    index.open_deletion_log(Arc::new(disk.clone()), Timestamp(1)).unwrap();
+    index
+}
+
+fn readable_offsets(index: &Index) -> Vec<u64> {
+    index.read_lane(lane(), Offset::ZERO, 100).unwrap().iter().map(|frame| frame.base_offset.0).collect()
+}
+
+#[test]
+fn deleted_events_stay_deleted_after_a_crash_a_rebuild_and_a_copy() {
+    let frames: Vec<_> = build_headers(4).into_iter().map(|header| frame_effects(header, 1)).collect();
+    let new_store = || Arc::new(MemoryKeyValueStore::new());
+    let (kv, disk) = (new_store(), SimDisk::new(1));
+    let index = open_with_deletion_log(&kv, &disk);
+    index.apply(SHARD, &frames).unwrap();
+    index.flush().unwrap();
+    let deletion = index.plan_deletion(lane(), Offset(35)).unwrap().unwrap();
+    index.deletions().record(&[deletion]).unwrap();
+    kv.crash();
+    let restarted = open_with_deletion_log(&kv, &disk);
+    assert_eq!(readable_offsets(&restarted), [30]);
+
+    let new_replica = open_with_deletion_log(&new_store(), &SimDisk::new(2));
+    new_replica.adopt_deletions(&[deletion]).unwrap();
+    // A new log learns the deletions that only the index has, as after an upgrade.
+    let upgraded_disk = SimDisk::new(3);
+    open_with_deletion_log(&kv, &upgraded_disk);
+    let rebuilt = [&disk, &upgraded_disk].map(|disk| open_with_deletion_log(&new_store(), disk));
+    for index in rebuilt.into_iter().chain([new_replica]) {
+        for frame in frames.chunks(1) {
+            assert!(readable_offsets(&index).is_empty());
+            index.apply(SHARD, frame).unwrap();
+        }
+        assert_eq!(readable_offsets(&index), [30]);
+        assert_eq!(index.lane_state(lane()), restarted.lane_state(lane()));
+        assert_eq!(index.dead_bytes_by_file()[&1].bytes, 3 * 98);
+    }
+}
+
+#[test]
+fn deletion_spares_newer_events_that_reuse_its_offsets() {
+    let frames: Vec<_> = build_headers(3).into_iter().map(|header| frame_effects(header, 1)).collect();
+    let (kv, disk) = (Arc::new(MemoryKeyValueStore::new()), SimDisk::new(1));
+    let index = open_with_deletion_log(&kv, &disk);
+    index.apply(SHARD, &frames[..1]).unwrap();
+    let mut deletion = index.plan_deletion(lane(), Offset(10)).unwrap().unwrap();
+    deletion.before_offset = Offset(30);
+    index.deletions().record(&[deletion]).unwrap();
+    index.apply(SHARD, &frames[1..]).unwrap();
+    assert_eq!(readable_offsets(&open_with_deletion_log(&kv, &disk)), [10, 20]);
 }
 
 /// Builds an index with frames 1 to 3, a checkpoint frame that replaces the deleted frames 4 to 6, and `extra_frames`

@@ -225,7 +225,7 @@ ON_DEMAND = [
     ),
     # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
     model("ordered-3"),
-    kafka_clients("connect"),
+    kafka_clients("connect", "services/tools/import/*"),
     simulation("mutants"),
     Step("sim:random", "make sim sim-mutants", [*SIMULATED_FILES, *NODE_SIMULATION_FILES]),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),

@@ -168,10 +168,10 @@ go_test() {
 test_python() {
     local tests=(-k 'not secure')
     [[ "$1" == plain ]] || tests=(-k secure)
-    pytest "${tests[@]}" --ignore test_connect.py --ignore test_mirror_maker.py --ignore-glob 'test_failover*'
+    pytest "${tests[@]}" --ignore test_connect.py --ignore test_import.py --ignore test_mirror_maker.py --ignore-glob 'test_failover*'
 }
 test_connect() {
-    [[ "$1" != plain ]] || pytest test_connect.py test_mirror_maker.py
+    [[ "$1" != plain ]] || pytest test_connect.py test_import.py test_mirror_maker.py
 }
 pytest() {
     (cd python && "$venv/bin/python" -B -m pytest -q "$@")

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use meridian_connect::target::ConnectionFlags;
 use meridian_import::{
-    ImportError, ImportPlan, ImportSelection, KafkaSettings, NamePattern, RegistrySettings, RunningImport,
-    SkipOptions,
+    ImportError, ImportPlan, ImportSelection, KafkaSettings, NamePattern, OffsetMode, RegistrySettings,
+    RunningImport, SkipOptions,
 };
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::signals::TerminationSignals;
@@ -75,6 +75,10 @@ pub struct Args {
     /// region that the import connects to, because Kafka Streams and Kafka Connect need the offsets of what they produce.
     #[arg(long, value_name = "ORDER")]
     order: Option<crate::stream_home::StreamOrderArg>,
+    /// Give every event the offset that it has in Kafka, so that offsets stored outside Kafka stay valid. No other client
+    /// may publish to the streams until Kafka is drained. Ordered streams cannot keep offsets.
+    #[arg(long)]
+    keep_offsets: bool,
     /// Skip events that exceed the stream's size limit, and report each one.
     #[arg(long)]
     skip_too_large: bool,
@@ -170,6 +174,7 @@ async fn run_import(
         global_group_patterns: args.global_groups,
         home_region: args.home,
         creates_ordered_streams: args.order.is_some(),
+        offset_mode: if args.keep_offsets { OffsetMode::Keep } else { OffsetMode::Renumber },
     };
     let skip_options = SkipOptions {
         skip_oversized_events: args.skip_too_large,

@@ -251,7 +251,8 @@ fn import_progress_to_json(progress: &ImportProgress) -> Value {
                              copied_events,
                              uncopied_offset_count,
                              offsets_blocked_by_transaction,
-                         }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offset_count, "undecided": offsets_blocked_by_transaction });
+                             dropped_settings,
+                         }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offset_count, "undecided": offsets_blocked_by_transaction, "dropped_settings": dropped_settings });
     let group = |row: &GroupStatus| json!({ "group": row.kafka_group_id, "state": group_state_name_and_message(row.state).0 });
     json!({
         "phase": phase_name_and_message(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offset_count),
@@ -284,7 +285,7 @@ pub fn print_import_plan(plan: &ImportPlan, as_json: bool) -> CommandOutcome {
     if as_json {
         let topics = plan.topics.iter().map(|topic_plan| {
             let (state, action) = describe_action(topic_plan);
-            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partition_count, "offsets": topic_plan.offset_count, "state": state, "what": action })
+            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partition_count, "offsets": topic_plan.offset_count, "state": state, "what": action, "dropped_settings": topic_plan.dropped_settings })
         });
         output::print_json(
             &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups, "schemas": plan.schema_versions_to_copy }),
@@ -305,6 +306,10 @@ pub fn print_import_plan(plan: &ImportPlan, as_json: bool) -> CommandOutcome {
                 describe_action(topic_plan).1
             ))?;
         }
+        plan.topics
+            .iter()
+            .filter_map(TopicPlan::dropped_settings_message)
+            .try_for_each(output::print_line)?;
         let group_list_text = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
         output::print_line(format_args!("groups: {group_list_text}"))?;
         if let Some(count) = plan.schema_versions_to_copy {

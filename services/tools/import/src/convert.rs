@@ -3,6 +3,7 @@
 //! Transaction markers and aborted transactions are dropped. A batch's records are reused byte for byte, unless the
 //! batch has offset gaps, uses log append time or is too large. Consecutive small batches are merged, because each
 //! separate batch would wait for its own disk write.
+//! If offsets are kept, a batch ends at every offset gap.
 
 use std::collections::HashSet;
 
@@ -14,7 +15,7 @@ use meridian_batch::{
 use meridian_types::ProducerId;
 use meridian_types::limits::EVENT_BYTES;
 
-use crate::offset_map::{KafkaOffset, KafkaOffsetRun};
+use crate::offset_map::{KafkaOffset, KafkaOffsetRun, OffsetMode};
 
 /// Consecutive batches smaller than this are merged.
 const MERGE_BATCHES_BELOW_BYTES: usize = 4 * 1024;
@@ -82,12 +83,14 @@ pub(crate) fn convert_fetched_records(
     start_offset: KafkaOffset,
     max_event_bytes: usize,
     skip_oversized: bool,
+    offset_mode: OffsetMode,
 ) -> ConvertedFetch {
     let (output, stream_limits) = (
         ConvertedFetch { next_offset: start_offset, ..ConvertedFetch::default() },
         BatchLimits { max_event_bytes, ..BatchLimits::DEFAULT },
     );
-    let mut converter = FetchConverter { output, open_batch: None, stream_limits, skip_oversized };
+    let mut converter =
+        FetchConverter { output, open_batch: None, stream_limits, skip_oversized, offset_mode };
     let convert_error = converter.convert_all(fetched).err();
     match converter.finish_open_batch() {
         Ok(()) => ConvertedFetch { error: convert_error, ..converter.output },
@@ -106,6 +109,7 @@ struct FetchConverter {
     /// The destination stream's limits.
     stream_limits: BatchLimits,
     skip_oversized: bool,
+    offset_mode: OffsetMode,
 }
 
 impl FetchConverter {
@@ -183,8 +187,12 @@ impl FetchConverter {
             }
             self.output.skipped_offsets.push(offset);
         } else {
-            if event_bytes > EVENT_BYTES {
-                // Finish the open batch first, because a large event may need a batch of its own.
+            let follows_kept_hole = self.offset_mode == OffsetMode::Keep
+                && self.open_batch.as_ref().is_some_and(|(builder, runs)| {
+                    runs.last().is_some_and(|run| run.kafka_offset_of(builder.event_count().into()) != offset)
+                });
+            // A large event may need a batch of its own.
+            if follows_kept_hole || event_bytes > EVENT_BYTES {
                 self.finish_open_batch()?;
             }
             let new_open_batch = || (BatchBuilder::new(codec).with_limits(self.stream_limits), Vec::new());

@@ -60,6 +60,7 @@ fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> ConvertedFetch {
         KafkaOffset(start_offset),
         EVENT_BYTES,
         false,
+        OffsetMode::Renumber,
     )
 }
 
@@ -124,12 +125,29 @@ fn copies_only_committed_events() {
         KafkaOffset(10),
         EVENT_BYTES,
         false,
+        OffsetMode::Renumber,
     );
     assert_eq!(
         (checked_kafka_offsets(&conversion), conversion.next_offset),
         (vec![12, 13, 15], KafkaOffset(20))
     );
     assert_eq!(conversion.batches.len(), 1, "tiny batches are joined");
+}
+
+#[test]
+fn splits_batches_into_dense_runs_to_keep_offsets() {
+    let kafka_batches = [
+        plain_batch(&[5, 6, 9]),
+        transactional_batch(1, &[10], false),
+        transactional_batch(1, &[11], true),
+        encode_batch(&[12, 20, 21], Compression::Lz4, |_| {}),
+        transactional_batch(2, &[22], true),
+    ];
+    let fetched = FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() };
+    let conversion = convert_fetched_records(fetched, KafkaOffset(6), EVENT_BYTES, false, OffsetMode::Keep);
+    assert_eq!(checked_kafka_offsets(&conversion), [6, 9, 10, 12, 20, 21]);
+    assert!(conversion.batches.iter().all(|batch| batch.offset_runs.len() == 1));
+    assert_eq!((conversion.batches.len(), conversion.next_offset), (4, KafkaOffset(23)));
 }
 
 #[test]
@@ -182,6 +200,7 @@ fn stops_at_or_skips_oversized_event() {
         KafkaOffset(0),
         EVENT_BYTES,
         true,
+        OffsetMode::Renumber,
     );
     assert_eq!(
         (checked_kafka_offsets(&conversion_with_skip), conversion_with_skip.skipped_offsets),
@@ -205,7 +224,8 @@ fn copies_large_events_within_raised_limit() {
         batch_with_key_size(&[4], LARGE_EVENT_BYTES),
     ];
     let fetched = FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() };
-    let conversion = convert_fetched_records(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
+    let conversion =
+        convert_fetched_records(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false, OffsetMode::Renumber);
     assert_eq!(checked_kafka_offsets(&conversion), [0, 1, 3]);
     assert_eq!(
         conversion.error,

@@ -59,11 +59,14 @@ pub struct TopicProgress {
     pub uncopied_offset_count: u64,
     /// The number of uncopied offsets that wait for an open Kafka transaction to end.
     pub offsets_blocked_by_transaction: u64,
+    /// The topic's settings that the stream does not apply, with their values in Kafka.
+    pub dropped_settings: BTreeMap<String, String>,
 }
 
 /// A topic that is being imported.
 struct ImportedTopic {
     source: SourceTopic,
+    dropped_settings: BTreeMap<String, String>,
     partition_copiers: PartitionCopiers,
 }
 
@@ -465,6 +468,7 @@ async fn prepare_stream_and_copiers(
     let id = planner.prepare_stream(plan).await?;
     if existing_topic.is_none() {
         context.journal.append((&plan.stream, id), JournalRecord::ClaimStream(source.clone())).await?;
+        context.warnings.lock().extend(plan.dropped_settings_message());
     }
     let stream_end = context.client.latest(&plan.stream).await?;
     let mut partition_copiers =
@@ -483,7 +487,7 @@ async fn prepare_stream_and_copiers(
     let new_copiers: PartitionCopiers =
         stream::iter(new_copiers).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
     partition_copiers.extend(new_copiers);
-    Ok(ImportedTopic { source, partition_copiers })
+    Ok(ImportedTopic { source, dropped_settings: plan.dropped_settings.clone(), partition_copiers })
 }
 
 fn topic_progress(
@@ -492,7 +496,11 @@ fn topic_progress(
     stable_offsets: &EndOffsets,
     end_offsets: &EndOffsets,
 ) -> TopicProgress {
-    let mut progress = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
+    let mut progress = TopicProgress {
+        topic: topic.to_owned(),
+        dropped_settings: imported.dropped_settings.clone(),
+        ..TopicProgress::default()
+    };
     for copier in &imported.partition_copiers {
         let copier_state = copier.state();
         progress.stream.clone_from(&copier.stream);

@@ -6,7 +6,7 @@ use meridian_types::{Offset, Partition, StreamId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::offset_map::{KafkaOffsetMap, KafkaOffsetRun};
+use crate::offset_map::{KafkaOffsetMap, KafkaOffsetRun, OffsetMode};
 
 /// One event of the journal stream, stored as JSON. Later releases must be able to read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ pub(crate) enum JournalRecord {
         partition: Partition,
         #[serde(rename = "copied")]
         copied_events: u64,
+        /// Set if offsets are kept. It is not a record of its own, because earlier releases reject unknown records.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        kept_offsets: Option<KeptOffsets>,
     },
     /// More events are about to be stored, so the count in the last `Checkpoint` is no longer exact.
     #[serde(rename = "stores")]
@@ -54,6 +57,15 @@ pub(crate) enum JournalRecord {
         #[serde(rename = "is")]
         record: JournalledGroupState,
     },
+}
+
+/// The progress of a partition that keeps Kafka's offsets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeptOffsets {
+    /// The lane contains only the import's batches up to this offset.
+    pub lane_end: Offset,
+    /// There is nothing to copy from `lane_end` to this offset. If they differ, a marker is about to be stored.
+    pub complete_until: Offset,
 }
 
 /// The number of events copied from a partition, as recorded in the import journal.
@@ -113,6 +125,7 @@ pub(crate) struct JournalStreamState {
     pub source: SourceTopic,
     pub offset_maps: HashMap<Partition, KafkaOffsetMap>,
     pub copied_counts: HashMap<Partition, CopiedEventCount>,
+    pub kept_offsets: HashMap<Partition, KeptOffsets>,
     pub groups: HashMap<String, JournalledGroupState>,
 }
 
@@ -138,18 +151,45 @@ impl JournalState {
         self.stream(stream).and_then(|state| state.copied_counts.get(&partition)).copied().unwrap_or_default()
     }
 
+    /// Returns the last checkpoint of a partition that keeps its offsets, and the number of events copied by then.
+    pub fn kept_offsets(&self, stream: StreamId, partition: Partition) -> Option<(KeptOffsets, u64)> {
+        let offsets = *self.stream(stream)?.kept_offsets.get(&partition)?;
+        Some((offsets, self.copied_count(stream, partition).copied_events))
+    }
+
+    /// Returns the reason why an import cannot resume in `mode`. Both modes write to the journal before they store a batch.
+    pub fn mode_conflict(&self, (name, stream): (&str, StreamId), mode: OffsetMode) -> Option<String> {
+        let state = self.stream(stream)?;
+        let (started, remedy) = match mode {
+            OffsetMode::Keep if !state.offset_maps.is_empty() => ("without", "omit"),
+            OffsetMode::Renumber if !state.kept_offsets.is_empty() => ("with", "add"),
+            _ => return None,
+        };
+        Some(format!(
+            "the import into stream {name} was started {started} --keep-offsets: {remedy} that option to resume, or \
+             choose another stream with --rename"
+        ))
+    }
+
     pub fn apply(&mut self, JournalEntry { run_id: owner_run_id, stream, record }: JournalEntry) {
         let owned_stream = self.0.get_mut(&stream).filter(|state| state.owner_run_id == owner_run_id);
         match (record, owned_stream) {
             (JournalRecord::ClaimStream(source), _) => {
                 let previous_state =
                     self.0.remove(&stream).filter(|state| state.source.mismatch_reason(&source).is_none());
-                let (offset_maps, copied_counts, groups) = previous_state
-                    .map(|state| (state.offset_maps, state.copied_counts, state.groups))
+                let (offset_maps, copied_counts, kept_offsets, groups) = previous_state
+                    .map(|state| (state.offset_maps, state.copied_counts, state.kept_offsets, state.groups))
                     .unwrap_or_default();
                 self.0.insert(
                     stream,
-                    JournalStreamState { owner_run_id, source, offset_maps, copied_counts, groups },
+                    JournalStreamState {
+                        owner_run_id,
+                        source,
+                        offset_maps,
+                        copied_counts,
+                        kept_offsets,
+                        groups,
+                    },
                 );
             }
             (JournalRecord::KafkaOffsets { partition, offset_runs }, Some(owned_stream)) => {
@@ -158,7 +198,8 @@ impl JournalState {
             (JournalRecord::UndoKafkaOffsets { partition }, Some(owned_stream)) => {
                 owned_stream.offset_maps.entry(partition).or_default().undo_last_apply()
             }
-            (JournalRecord::Checkpoint { partition, copied_events }, Some(owned_stream)) => {
+            (JournalRecord::Checkpoint { partition, copied_events, kept_offsets }, Some(owned_stream)) => {
+                owned_stream.kept_offsets.extend(kept_offsets.map(|offsets| (partition, offsets)));
                 owned_stream
                     .copied_counts
                     .insert(partition, CopiedEventCount { copied_events, is_exact: true });
@@ -238,6 +279,22 @@ mod tests {
     }
 
     #[test]
+    fn resumed_import_cannot_change_offset_mode() {
+        let kept = r#"{"rests":{"partition":0,"copied":0,"kept_offsets":{"lane_end":0,"complete_until":5}}}"#;
+        let renumbered = r#"{"offsets":{"partition":0,"steps":[[0,5]]}}"#;
+        for (text, started_mode) in [(kept, OffsetMode::Keep), (renumbered, OffsetMode::Renumber)] {
+            let (mut journal, stream) = (JournalState::default(), StreamId(9));
+            let claim = JournalRecord::ClaimStream(source_topic(1));
+            for (run, record) in [(1, claim.clone()), (1, serde_json::from_str(text).unwrap()), (2, claim)] {
+                journal.apply(JournalEntry { run_id: Uuid::from_u128(run), stream, record });
+            }
+            for mode in [OffsetMode::Keep, OffsetMode::Renumber] {
+                assert_eq!(journal.mode_conflict(("s", stream), mode).is_none(), mode == started_mode);
+            }
+        }
+    }
+
+    #[test]
     fn counts_and_groups_survive_takeover() {
         let (mut journal, stream, partition) = (JournalState::default(), StreamId(9), Partition(0));
         let group_record = JournalledGroupState {
@@ -249,7 +306,7 @@ mod tests {
         let ownership_claim = JournalRecord::ClaimStream(source_topic(1));
         for (run, record) in [
             (1, ownership_claim.clone()),
-            (1, JournalRecord::Checkpoint { partition, copied_events: 10 }),
+            (1, JournalRecord::Checkpoint { partition, copied_events: 10, kept_offsets: None }),
             (1, group),
             (2, ownership_claim),
         ] {

@@ -16,6 +16,7 @@
 //!
 //! Events are numbered in each partition as they are copied, and every run sends a given number with the same producer
 //! and sequence. The cluster therefore stores it only once, even if a killed run still has requests in flight.
+//! With [`OffsetMode::Keep`], each batch is placed at its Kafka offset instead, and the journal holds no offset map.
 
 mod convert;
 mod copier;
@@ -25,6 +26,7 @@ mod import;
 mod journal;
 mod journal_entry;
 mod kafka;
+mod kept_offsets;
 mod offset_map;
 mod partition;
 mod plan;
@@ -39,6 +41,7 @@ pub use error::ImportError;
 pub use groups::{GroupMigrationState, GroupStatus};
 pub use import::{ImportProgress, RunningImport, TopicProgress};
 pub use journal::JOURNAL_STREAM;
+pub use offset_map::OffsetMode;
 pub use partition::SkipOptions;
 pub use plan::{DestinationState, ImportPlan, TopicPlan};
 pub use readiness::ImportPhase;

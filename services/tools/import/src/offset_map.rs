@@ -8,6 +8,16 @@
 
 use serde::{Deserialize, Serialize};
 
+/// How an import assigns offsets in the destination stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OffsetMode {
+    /// Offsets start at 0 and are contiguous.
+    #[default]
+    Renumber,
+    /// Every event has its Kafka offset.
+    Keep,
+}
+
 /// An offset of a partition in Kafka.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct KafkaOffset(pub u64);
@@ -34,7 +44,7 @@ impl KafkaOffset {
 pub(crate) struct KafkaOffsetRun(pub u64, pub KafkaOffset);
 
 impl KafkaOffsetRun {
-    fn kafka_offset_of(self, event_number: u64) -> KafkaOffset {
+    pub fn kafka_offset_of(self, event_number: u64) -> KafkaOffset {
         self.1.plus(event_number.saturating_sub(self.0))
     }
 

@@ -1,5 +1,6 @@
 //! Copies one partition: records the Kafka offsets of fetched events in the journal, and then publishes their batches.
 //! Each event is always published with the sequence number that the journal assigns it, so retries cannot duplicate it.
+//! If offsets are kept, batches are placed at their Kafka offsets instead, and the lane ends at the next offset to fetch.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,20 +8,24 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kafka_protocol::messages::BrokerId;
 use meridian_batch::rewrite_batch_producer;
-use meridian_sdk::{Client, Latest, Reason, SdkError};
+use meridian_sdk::{Client, Latest, Reason, SdkError, v1};
 use meridian_types::limits::{LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
-use meridian_types::{Lane, Offset, StreamId};
+use meridian_types::{Lane, Offset, Partition, StreamId};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::ImportError;
 use crate::convert::{ConvertError, ConvertedBatch, FetchedRecords, convert_fetched_records};
 use crate::journal::ImportJournal;
-use crate::journal_entry::{CopiedEventCount, JournalRecord};
+use crate::journal_entry::{CopiedEventCount, JournalRecord, KeptOffsets};
 use crate::kafka::{FetchResult, KafkaClient, ListOffsetsTarget, TopicPartition};
-use crate::offset_map::{KafkaOffset, KafkaOffsetRun};
+use crate::kept_offsets::verify_imported_lane;
+use crate::offset_map::{KafkaOffset, KafkaOffsetRun, OffsetMode};
 use crate::resume_point::{self, CopyPosition, ImportProducerSession};
 use crate::schemas::SchemaCopier;
+
+/// How often a busy partition that keeps its offsets records its progress. A resumed import reads what was stored since.
+const KEPT_OFFSETS_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,6 +47,7 @@ pub(crate) struct ImportContext {
     pub schema_copier: Option<Arc<SchemaCopier>>,
     pub timeout: Duration,
     pub skip_options: SkipOptions,
+    pub offset_mode: OffsetMode,
     /// Messages that have not been shown to the user yet.
     pub warnings: Mutex<Vec<String>>,
 }
@@ -49,6 +55,31 @@ pub(crate) struct ImportContext {
 impl ImportContext {
     pub fn warn(&self, text: String) {
         self.warnings.lock().push(text);
+    }
+
+    pub fn keeps_offsets(&self) -> bool {
+        self.offset_mode == OffsetMode::Keep
+    }
+
+    /// Checks that a partition that keeps its offsets can resume at its end, and returns the number of copied events.
+    pub async fn verify_kept_offsets(
+        &self,
+        stream: &str,
+        partition: Partition,
+        latest: &Latest,
+    ) -> Result<u64, ImportError> {
+        let checkpoint =
+            self.journal.state().kept_offsets(latest.cursor.stream, partition).unwrap_or_default();
+        let assume_import_only = self.skip_options.assume_deleted_events_were_imported;
+        Box::pin(verify_imported_lane(
+            &self.client,
+            (stream, partition),
+            latest,
+            checkpoint,
+            assume_import_only,
+            self.timeout,
+        ))
+        .await
     }
 }
 
@@ -81,6 +112,8 @@ pub(crate) struct PartitionCopyState {
     /// Whether the journal may hold an exact count of copied events. That count must be invalidated before more events
     /// are stored.
     is_checkpointed: bool,
+    /// When this run last wrote a checkpoint with kept offsets.
+    kept_offsets_recorded_at: Option<Instant>,
     is_stopped: bool,
 }
 
@@ -108,6 +141,19 @@ impl PartitionCopier {
             state: Mutex::default(),
             has_stored_batch: false.into(),
         };
+        // Another run may have started between this run's plan and its claim.
+        let mode_conflict = copier
+            .context
+            .journal
+            .state()
+            .mode_conflict(copier.destination_stream(), copier.context.offset_mode);
+        if let Some(reason) = mode_conflict {
+            return Err(ImportError::InvalidInput(reason));
+        }
+        if copier.context.keeps_offsets() {
+            copier.resume_at_lane_end(latest).await?;
+            return Ok(Arc::new(copier));
+        }
         let recorded_count = copier.copied_count_in_journal();
         copier.state.lock().is_checkpointed = recorded_count.is_exact;
         copier.load_copy_position(latest, recorded_count).await?;
@@ -125,6 +171,9 @@ impl PartitionCopier {
     /// Returns whether the journal records the Kafka offset at which copying starts. Once that offset is recorded, any
     /// later event that Kafka deletes before it is copied counts as lost.
     pub fn has_start_offset(&self) -> bool {
+        if self.context.keeps_offsets() {
+            return self.kept_offsets_in_journal().is_some();
+        }
         let copied_events = self.state().copy_position.copied_events;
         self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
             map.offset_of(copied_events).is_some()
@@ -163,10 +212,19 @@ impl PartitionCopier {
             return Ok(());
         }
         self.context.journal.check_ownership(self.destination_stream())?;
+        if self.context.keeps_offsets() {
+            // A checkpoint must not pass for the start offset, which is not known yet.
+            return if self.has_start_offset() {
+                self.record_kept_offsets(state.next_kafka_offset).await
+            } else {
+                Ok(())
+            };
+        }
         self.state.lock().is_checkpointed = true;
         let record = JournalRecord::Checkpoint {
             partition: self.lane.partition,
             copied_events: state.copy_position.copied_events,
+            kept_offsets: None,
         };
         self.context.journal.append(self.destination_stream(), record).await
     }
@@ -179,6 +237,9 @@ impl PartitionCopier {
     /// and at the first event from a publisher other than the import. The consumer may therefore get duplicates, but
     /// misses no event.
     pub fn kafka_to_stream_offset(&self, next_offset: KafkaOffset) -> Offset {
+        if self.context.keeps_offsets() {
+            return Offset(next_offset.min(self.state().next_kafka_offset).0);
+        }
         let CopyPosition { copied_events, first_interleaved_offset, .. } = self.state().copy_position;
         let event_number =
             self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
@@ -198,8 +259,11 @@ impl PartitionCopier {
         fetch_result: FetchResult,
     ) -> Result<bool, ImportError> {
         let mut has_stored_batch = self.has_stored_batch.lock().await;
+        let complete_until = KafkaOffset(self.kept_offsets_in_journal().unwrap_or_default().complete_until.0);
         let store_result = match fetch_result {
             _ if self.state().next_kafka_offset != fetch_offset || self.state().is_stopped => Ok(()),
+            // A marker was journalled, but not stored.
+            _ if fetch_offset < complete_until => self.skip_to(complete_until).await,
             FetchResult::Records(fetched) => {
                 self.store_fetched(fetch_offset, fetched, &mut has_stored_batch).await
             }
@@ -264,6 +328,7 @@ impl PartitionCopier {
             fetch_offset,
             self.max_event_bytes,
             self.context.skip_options.skip_oversized_events,
+            self.context.offset_mode,
         );
         if let Some(schemas) = &self.context.schema_copier {
             schemas.copy_schemas_used_by(&self.topic_partition.topic, &conversion.batches).await?;
@@ -278,6 +343,10 @@ impl PartitionCopier {
             self.skip_to(conversion.next_offset).await?;
         }
         let mut remaining_batches = &conversion.batches[..];
+        if self.context.keeps_offsets() && !remaining_batches.is_empty() {
+            Box::pin(self.place_events(remaining_batches, conversion.next_offset)).await?;
+            remaining_batches = &[];
+        }
         while !remaining_batches.is_empty() {
             // Publish this run's first batch in a request of its own. The previous import run may still have batches
             // in flight, and a single-batch request cannot end up partly stored.
@@ -305,6 +374,9 @@ impl PartitionCopier {
     /// Advances to a later Kafka offset and records the skip in the journal. Without that record, a later run would
     /// report lost events once Kafka deletes the skipped range.
     async fn skip_to(&self, next_offset: KafkaOffset) -> Result<(), ImportError> {
+        if self.context.keeps_offsets() {
+            return Box::pin(self.extend_lane_to(next_offset)).await;
+        }
         let copied_events = self.state().copy_position.copied_events;
         self.record_offsets_in_journal(vec![KafkaOffsetRun(copied_events, next_offset)], copied_events)
             .await?;
@@ -447,6 +519,118 @@ impl PartitionCopier {
         );
         state.copied_count_unchanged_since = Some(Instant::now());
         Ok(true)
+    }
+
+    fn kept_offsets_in_journal(&self) -> Option<KeptOffsets> {
+        self.context
+            .journal
+            .state()
+            .kept_offsets(self.lane.stream, self.lane.partition)
+            .map(|(offsets, _)| offsets)
+    }
+
+    async fn resume_at_lane_end(&self, latest: &Latest) -> Result<(), ImportError> {
+        let lane_end = latest.cursor.next(self.lane.origin, self.lane.partition);
+        if latest.confirmed != self.lane.origin
+            || lane_end < self.kept_offsets_in_journal().unwrap_or_default().lane_end
+        {
+            return Err(ImportError::Rejected(format!(
+                "cannot continue the import: the destination region was restored, or has lost imported events; delete \
+                 stream {} and import the topic again",
+                self.stream
+            )));
+        }
+        let copied_events =
+            self.context.verify_kept_offsets(&self.stream, self.lane.partition, latest).await?;
+        self.set_lane_end(lane_end, copied_events);
+        Ok(())
+    }
+
+    fn set_lane_end(&self, lane_end: Offset, copied_events: u64) {
+        let mut state = self.state.lock();
+        (state.next_kafka_offset, state.copy_position.copied_events) =
+            (KafkaOffset(lane_end.0), copied_events);
+        state.copied_count_unchanged_since = Some(Instant::now());
+    }
+
+    /// Records the lane's end, and that there is nothing to copy from there to `next_offset`.
+    async fn record_kept_offsets(&self, next_offset: KafkaOffset) -> Result<(), ImportError> {
+        let (state, recorded) = (self.state(), self.kept_offsets_in_journal().unwrap_or_default());
+        let record = JournalRecord::Checkpoint {
+            partition: self.lane.partition,
+            copied_events: state.copy_position.copied_events,
+            kept_offsets: Some(KeptOffsets {
+                lane_end: Offset(state.next_kafka_offset.0),
+                complete_until: recorded.complete_until.max(Offset(next_offset.0)),
+            }),
+        };
+        self.context.journal.append(self.destination_stream(), record).await?;
+        self.state.lock().kept_offsets_recorded_at = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Stores dense batches at their Kafka offsets, and makes the lane end at `next_offset`.
+    async fn place_events(
+        &self,
+        batches: &[ConvertedBatch],
+        next_offset: KafkaOffset,
+    ) -> Result<(), ImportError> {
+        let state = self.state();
+        if state.kept_offsets_recorded_at.is_none_or(|at| at.elapsed() >= KEPT_OFFSETS_CHECKPOINT_INTERVAL) {
+            self.record_kept_offsets(state.next_kafka_offset).await?;
+        }
+        let (mut event_number, mut placed) = (state.copy_position.copied_events, Vec::new());
+        for converted in batches {
+            let offset = converted.offset_runs[0].1;
+            let producer =
+                ImportProducerSession::for_placed_batch(event_number).producer_for_batch_at(event_number);
+            let batch = rewrite_batch_producer(&converted.batch, producer)
+                .map_err(|error| self.to_import_error(&error.into(), offset))?;
+            placed.push(v1::PlacedBatch { offset: offset.0, hlc: 0, batch });
+            event_number += u64::from(converted.event_count);
+        }
+        self.place_batches(placed, event_number).await?;
+        if self.state().next_kafka_offset < next_offset {
+            self.extend_lane_to(next_offset).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a hole with a marker, so that new events do not reuse Kafka's offsets below `next_offset`.
+    async fn extend_lane_to(&self, next_offset: KafkaOffset) -> Result<(), ImportError> {
+        self.record_kept_offsets(next_offset).await?;
+        let state = self.state();
+        if next_offset <= state.next_kafka_offset {
+            return Ok(());
+        }
+        let marker = v1::PlacedBatch { offset: next_offset.0 - 1, ..Default::default() };
+        self.place_batches(vec![marker], state.copy_position.copied_events).await
+    }
+
+    /// Appends `batches` to the lane. `copied_events` includes their events.
+    async fn place_batches(
+        &self,
+        batches: Vec<v1::PlacedBatch>,
+        copied_events: u64,
+    ) -> Result<(), ImportError> {
+        let ImportContext { client, journal, .. } = &*self.context;
+        journal.check_ownership(self.destination_stream())?;
+        let (admin, previous_end) = (client.admin(), Offset(self.state().next_kafka_offset.0));
+        match Box::pin(admin.place_batches(&self.stream, self.lane, previous_end, batches)).await {
+            Ok(lane_end) => {
+                self.set_lane_end(lane_end, copied_events);
+                Ok(())
+            }
+            // If the lane only received batches that an earlier run had in flight, fetch again from its new end.
+            Err(SdkError::Refused(error)) if error.reason == Reason::OutOfSequence => {
+                let latest = client.latest(&self.stream).await?;
+                journal.refresh().await?;
+                journal.check_ownership(self.destination_stream())?;
+                self.resume_at_lane_end(&latest).await?;
+                Err(ImportError::Unreachable(SdkError::Refused(error).to_string()))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Handles an out-of-range offset by checking whether Kafka deleted or lost events.

@@ -1,19 +1,23 @@
 //! Plans the import of each topic, without changing anything.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use meridian_sdk::{Client, Reason, v1};
+use meridian_sdk::{Client, Latest, Reason, v1};
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::settings::{CleanupPolicy, Setting};
 use meridian_types::{Offset, Partition, StreamId};
 
+use crate::MAX_CONCURRENT_CALLS;
 use crate::error::{ImportError, none_if_not_found};
 use crate::journal::{ImportJournal, JOURNAL_STREAM};
 use crate::journal_entry::SourceTopic;
 use crate::kafka::{KafkaClient, KafkaGroup, KafkaTopic, ListOffsetsTarget, TopicConfig, TopicPartition};
+use crate::kept_offsets::stream_kind_conflict;
+use crate::offset_map::OffsetMode;
 use crate::partition::{ImportContext, SkipOptions};
 use crate::schemas::{RegistrySettings, SchemaCopier};
 use crate::selection::ImportSelection;
@@ -57,12 +61,22 @@ pub struct TopicPlan {
     pub destination_state: DestinationState,
     /// The settings that the stream has, or will be created with.
     pub settings: v1::StreamSettings,
+    /// The topic's settings that the stream does not apply, with their values in Kafka.
+    pub dropped_settings: BTreeMap<String, String>,
     pub(crate) source: SourceTopic,
     /// The version of the destination stream's settings, or 0 if the stream does not exist.
     settings_version: u64,
 }
 
 impl TopicPlan {
+    /// Returns a line that lists the dropped settings, if there are any.
+    pub fn dropped_settings_message(&self) -> Option<String> {
+        let settings: Vec<_> =
+            self.dropped_settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        (!settings.is_empty())
+            .then(|| format!("dropped settings of topic {}: {}", self.topic, settings.join(", ")))
+    }
+
     /// Lists the topic settings other than retention that the stream inherits, under Kafka's setting names, and the
     /// stream's home.
     pub fn config_summary(&self) -> Vec<String> {
@@ -144,6 +158,13 @@ impl ImportPlan {
                 topology.region
             )));
         }
+        let required_level = FeatureLevel::V0_4.number();
+        if selection.offset_mode == OffsetMode::Keep && topology.active_feature_level < required_level {
+            return Err(ImportError::Rejected(format!(
+                "--keep-offsets requires feature level {required_level}: upgrade all nodes to 0.4.0 or later, then run \
+                 `meridian upgrade finalize`. Nothing was changed"
+            )));
+        }
         let journal = ImportJournal::open(&client, timeout).await?;
         let (mut schema_copier, mut schema_versions_to_copy) = (None, None);
         if let Some(registry) = registry {
@@ -157,6 +178,7 @@ impl ImportPlan {
             schema_copier,
             timeout,
             skip_options,
+            offset_mode: selection.offset_mode,
             warnings: Default::default(),
         });
         let planner = ImportPlanner {
@@ -230,6 +252,18 @@ impl ImportPlanner {
         topics.iter_mut().for_each(|plan| {
             plan.offset_count = offset_counts.get(&*plan.topic).copied().unwrap_or_default()
         });
+        for (partition, end) in &end_offsets {
+            if self.context.keeps_offsets()
+                && end.0 >= Offset::ERA_LENGTH
+                && let Some(plan) = topics.iter_mut().find(|plan| plan.topic == partition.topic)
+            {
+                plan.destination_state = DestinationState::Conflict(format!(
+                    "{partition} ends at offset {}, but only offsets below {} can be kept: omit --keep-offsets",
+                    end.0,
+                    Offset::ERA_LENGTH
+                ));
+            }
+        }
         let mut groups = match self.selection.skip_groups {
             true => Vec::new(),
             false => kafka.fetch_groups(|name| self.selection.includes_group(name)).await?,
@@ -265,6 +299,7 @@ impl ImportPlanner {
             offset_count: 0,
             destination_state: DestinationState::New,
             settings: v1::StreamSettings::default(),
+            dropped_settings: BTreeMap::new(),
             source: topic.source.clone(),
             settings_version: 0,
         };
@@ -277,27 +312,72 @@ impl ImportPlanner {
         let Some(row) =
             none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
-            plan.settings = stream_settings_from_topic_config(
-                plan.partition_count,
-                &kafka.fetch_topic_config(name).await?,
-            );
+            let (configs, overridden) = kafka.fetch_topic_config(name).await?;
+            plan.settings = stream_settings_from_topic_config(plan.partition_count, &configs);
+            plan.dropped_settings = dropped_topic_settings(configs, &overridden, &plan.settings);
             plan.settings.home = requested_home_settings(&self.selection, &self.region, &plan);
+            let new_stream = v1::Stream { settings: Some(plan.settings.clone()), ..Default::default() };
+            if let Some(reason) = self.kept_offsets_conflict(&plan, &new_stream) {
+                plan.destination_state = DestinationState::Conflict(reason);
+            }
             return self.check_not_imported_elsewhere(plan).await;
         };
         (plan.settings, plan.settings_version) = (row.settings.clone().unwrap_or_default(), row.version);
         let requested_home = requested_home_settings(&self.selection, &self.region, &plan);
-        if let Some(reason) = home_region_conflict(&row, &self.region, requested_home.as_ref()) {
+        if let Some(reason) = home_region_conflict(&row, &self.region, requested_home.as_ref())
+            .or_else(|| self.kept_offsets_conflict(&plan, &row))
+        {
             return Ok(TopicPlan { destination_state: DestinationState::Conflict(reason), ..plan });
         }
-        let has_events =
-            client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
+        match kafka.fetch_topic_config(name).await {
+            Ok((configs, overridden)) => {
+                plan.dropped_settings = dropped_topic_settings(configs, &overridden, &plan.settings)
+            }
+            Err(error @ ImportError::Unreachable(_)) => return Err(error),
+            // An import into an existing stream works without the permission DescribeConfigs.
+            Err(error) => {
+                self.context.warn(format!("cannot list the dropped settings of topic {name}: {error}"))
+            }
+        }
+        let latest = client.latest(&plan.stream).await?;
+        let has_events = latest.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
         // Reread the journal, because another import run may have started meanwhile.
         journal.refresh().await?;
         let recorded_source =
             journal.state().stream(StreamId(row.id)).map(|stream_state| stream_state.source.clone());
         plan.destination_state =
             classify_destination_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
+        if plan.destination_state == DestinationState::Resumable
+            && let Some(reason) = self.resume_conflict(&plan, &latest).await?
+        {
+            plan.destination_state = DestinationState::Conflict(reason);
+        }
         self.check_not_imported_elsewhere(plan).await
+    }
+
+    fn kept_offsets_conflict(&self, plan: &TopicPlan, stream: &v1::Stream) -> Option<String> {
+        stream_kind_conflict(&plan.stream, stream).filter(|_| self.context.keeps_offsets())
+    }
+
+    /// Returns the reason why an earlier import cannot be resumed in this run's offset mode.
+    async fn resume_conflict(
+        &self,
+        plan: &TopicPlan,
+        latest: &Latest,
+    ) -> Result<Option<String>, ImportError> {
+        let (context, stream) = (&self.context, plan.stream.as_str());
+        let mode_conflict =
+            context.journal.state().mode_conflict((stream, latest.cursor.stream), context.offset_mode);
+        if mode_conflict.is_some() || !context.keeps_offsets() {
+            return Ok(mode_conflict);
+        }
+        let checks: Vec<_> = (0..plan.partition_count)
+            .map(|index| context.verify_kept_offsets(stream, Partition(index), latest))
+            .collect();
+        match stream::iter(checks).buffered(MAX_CONCURRENT_CALLS).try_collect::<Vec<u64>>().await {
+            Err(ImportError::InvalidInput(reason)) => Ok(Some(reason)),
+            result => result.map(|_| None),
+        }
     }
 
     /// Checks that a topic with a new or empty destination stream was not already imported into another stream.
@@ -384,7 +464,9 @@ impl ImportPlanner {
             _ => admin.update_stream(&plan.stream, settings, plan.settings_version).await?,
         };
         let requested_home = requested_home_settings(&self.selection, &self.region, plan);
-        if let Some(reason) = home_region_conflict(&stream_info, &self.region, requested_home.as_ref()) {
+        if let Some(reason) = home_region_conflict(&stream_info, &self.region, requested_home.as_ref())
+            .or_else(|| self.kept_offsets_conflict(plan, &stream_info))
+        {
             return Err(ImportError::Rejected(reason));
         }
         Ok(StreamId(stream_info.id))
@@ -560,197 +642,34 @@ fn stream_settings_from_topic_config(partitions: u32, configs: &TopicConfig) -> 
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use uuid::Uuid;
-
-    use super::*;
-
-    fn source_topic(id: u128) -> SourceTopic {
-        SourceTopic { kafka_cluster_id: "c".into(), topic: "t".into(), topic_id: Uuid::from_u128(id) }
-    }
-
-    fn new_topic_plan(settings: v1::StreamSettings) -> TopicPlan {
-        let (topic, stream, destination_state) = ("t".to_owned(), "t".to_owned(), DestinationState::New);
-        TopicPlan {
-            topic,
-            stream,
-            partition_count: 4,
-            offset_count: 0,
-            destination_state,
-            settings,
-            source: source_topic(1),
-            settings_version: 1,
+/// Returns the settings of a topic that `stream` does not apply. Kafka's defaults are listed only if they would have
+/// been copied to a new stream.
+fn dropped_topic_settings(
+    mut configs: TopicConfig,
+    overridden: &BTreeSet<String>,
+    stream: &v1::StreamSettings,
+) -> TopicConfig {
+    let derived = stream_settings_from_topic_config(stream.partitions, &configs);
+    let is_compacted = derived.labels.contains_key(CleanupPolicy::LABEL);
+    configs.retain(|name, value| {
+        let is_limit_dropped = |actual: Option<u64>, copied: Option<u64>| {
+            let in_kafka = value.parse::<u64>().ok().filter(|limit| *limit < i64::MAX.cast_unsigned());
+            actual != in_kafka
+                && (actual != copied || (overridden.contains(name) && actual != value.parse::<u64>().ok()))
+        };
+        match name.as_str() {
+            "cleanup.policy" => is_compacted,
+            "retention.ms" => is_limit_dropped(stream.retention_ms, derived.retention_ms),
+            "retention.bytes" => is_limit_dropped(stream.retention_bytes, derived.retention_bytes),
+            "max.message.bytes" => {
+                stream.labels.get(MESSAGE_BYTES_LABEL) != derived.labels.get(MESSAGE_BYTES_LABEL)
+            }
+            _ => overridden.contains(name),
         }
-    }
-
-    #[test]
-    fn omitting_rename_option_does_not_import_topic_twice() {
-        let plan_reimport = |earlier_stream_id, is_renamed| {
-            let name = Some(v1::StreamRef { stream: "first".into(), ..Default::default() });
-            let streams = vec![v1::Stream { id: 7, name, ..Default::default() }];
-            check_duplicate_import(
-                &new_topic_plan(v1::StreamSettings::default()),
-                &[StreamId(earlier_stream_id)],
-                streams,
-                is_renamed,
-            )
-        };
-        let reason = plan_reimport(7, false).unwrap_err();
-        assert!(reason.contains("--rename t=first") && reason.contains("--rename t=t"), "{reason}");
-        assert!(plan_reimport(7, true).unwrap().unwrap().contains("importing it again into stream t"));
-        assert_eq!(plan_reimport(6, false), Ok(None), "the first copy was deleted");
-    }
-
-    #[test]
-    fn reports_share_groups_with_or_without_members() {
-        let groups = [("billing", false, true), ("idle", true, false), ("workers", true, true)].map(
-            |(name, is_share_group, has_members)| KafkaGroup {
-                name: name.into(),
-                is_share_group,
-                has_members,
-                positions: BTreeMap::new(),
-            },
-        );
-        assert!(share_group_warning(&groups).unwrap().contains("not imported (idle, workers)"));
-        assert_eq!(share_group_warning(&groups[..1]), None);
-    }
-
-    #[test]
-    fn stream_inherits_topic_retention() {
-        let retention_from_config = |policy: &str, ms: &str, bytes: &str| {
-            let configs = [("cleanup.policy", policy), ("retention.ms", ms), ("retention.bytes", bytes)];
-            let settings = stream_settings_from_topic_config(
-                1,
-                &configs.map(|(name, value)| (name.into(), value.into())).into(),
-            );
-            (settings.retention_ms, settings.retention_bytes, settings.labels.len())
-        };
-        assert_eq!(retention_from_config("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
-        assert_eq!(retention_from_config("delete", "9223372036854775807", "-1"), (None, None, 0));
-        assert_eq!(
-            retention_from_config("compact,delete", "5", "1000"),
-            (Some(MIN_RETENTION_MS), Some(1000), 1)
-        );
-        assert_eq!(retention_from_config("compact", "604800000", "1000"), (None, None, 1));
-    }
-
-    #[test]
-    fn stream_inherits_topic_size_limit() {
-        let size_label_for = |bytes: &str| {
-            let configs = [("max.message.bytes".to_owned(), bytes.to_owned())].into();
-            stream_settings_from_topic_config(1, &configs).labels.remove(MESSAGE_BYTES_LABEL)
-        };
-        assert_eq!(size_label_for("10485760").as_deref(), Some("10485760"));
-        assert_eq!(size_label_for("1048588"), None);
-    }
-
-    #[test]
-    fn summarises_config_other_than_retention() {
-        let summarise_config = |policy: &str, bytes: &str| {
-            let configs = [("cleanup.policy", policy), ("max.message.bytes", bytes)];
-            new_topic_plan(stream_settings_from_topic_config(
-                1,
-                &configs.map(|(name, value)| (name.into(), value.into())).into(),
-            ))
-            .config_summary()
-        };
-        assert!(summarise_config("delete", "1048588").is_empty());
-        let joined_summary = summarise_config("compact", "3000000").join(" and ");
-        assert!(
-            joined_summary.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("),
-            "{joined_summary}"
-        );
-    }
-
-    #[test]
-    fn home_stream_must_have_only_the_importing_home() {
-        use v1::home_segment::Kind;
-        let conflict = |home: &str, (region, kind, events): (&str, Kind, u64)| {
-            let home = Some(v1::HomeSettings { region: home.to_owned(), ..Default::default() });
-            let segment = v1::HomeSegment {
-                region: region.to_owned(),
-                kind: kind.into(),
-                events,
-                ..Default::default()
-            };
-            let stream = v1::Stream {
-                settings: Some(v1::StreamSettings { home, ..Default::default() }),
-                home: Some(v1::HomeStatus { segments: vec![segment], ..Default::default() }),
-                ..Default::default()
-            };
-            home_region_conflict(&stream, "us", None)
-        };
-        assert_eq!(conflict("us", ("eu", Kind::Planned, 0)), None);
-        assert_eq!(conflict("us", ("us", Kind::Forced, 9)), None);
-        assert!(conflict("eu", ("us", Kind::Planned, 9)).unwrap().contains("--to us"));
-        assert!(
-            conflict("us", ("eu", Kind::Planned, 1)).is_some()
-                && conflict("us", ("us", Kind::Late, 1)).is_some()
-        );
-        assert_eq!(home_region_conflict(&v1::Stream::default(), "us", None), None);
-        assert!(
-            home_region_conflict(&v1::Stream::default(), "us", Some(&v1::HomeSettings::default()))
-                .unwrap()
-                .contains("not a home stream")
-        );
-    }
-
-    #[test]
-    fn ordered_stream_may_have_any_home_but_is_not_used_for_compacted_topics() {
-        let selection = ImportSelection {
-            home_region: Some("eu".to_owned()),
-            creates_ordered_streams: true,
-            ..Default::default()
-        };
-        let mut plan = new_topic_plan(v1::StreamSettings::default());
-        let ordered = requested_home_settings(&selection, "us", &plan).unwrap();
-        assert!(ordered.global_order && ordered.region == "eu");
-        plan.settings.labels.insert(CleanupPolicy::LABEL.to_owned(), "compact".to_owned());
-        let home = requested_home_settings(&selection, "us", &plan).unwrap();
-        assert!(!home.global_order && home.region == "us");
-        let conflict = |existing: &v1::HomeSettings| {
-            let settings = Some(v1::StreamSettings { home: Some(existing.clone()), ..Default::default() });
-            home_region_conflict(&v1::Stream { settings, ..Default::default() }, "us", Some(&ordered))
-        };
-        assert_eq!(conflict(&ordered), None);
-        assert!(conflict(&home).unwrap().contains("not an ordered stream"));
-    }
-
-    #[test]
-    fn detects_conflicting_streams() {
-        let classify_test_stream = |partitions, recorded_source: Option<u128>, has_events, region: &str| {
-            // In this test, an empty `region` builds a stream without the label that an import would have set.
-            let labels = (!region.is_empty())
-                .then(|| (IMPORT_REGION_LABEL.to_owned(), "us".to_owned()))
-                .into_iter()
-                .collect();
-            let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
-            classify_destination_stream(
-                &new_topic_plan(settings),
-                recorded_source.map(source_topic).as_ref(),
-                has_events,
-                region,
-            )
-        };
-        assert_eq!(classify_test_stream(4, None, false, "us"), DestinationState::Empty);
-        assert_eq!(classify_test_stream(4, Some(2), false, "us"), DestinationState::Empty);
-        assert_eq!(
-            classify_test_stream(2, Some(1), true, "us"),
-            DestinationState::Resumable,
-            "the topic has grown"
-        );
-        for (state, expected) in [
-            (classify_test_stream(4, None, true, ""), "other events"),
-            (classify_test_stream(4, None, true, "us"), "state is missing"),
-            (classify_test_stream(2, None, false, "us"), "--partitions 4"),
-            (classify_test_stream(4, Some(2), true, "us"), "recreated"),
-            (classify_test_stream(4, None, false, "eu"), "--region us"),
-        ] {
-            assert!(
-                matches!(&state, DestinationState::Conflict(reason) if reason.contains(expected)),
-                "{state:?}"
-            );
-        }
-    }
+    });
+    configs
 }
+
+#[cfg(test)]
+#[path = "plan_tests.rs"]
+mod tests;

@@ -20,6 +20,11 @@ const FIRST_IMPORT_PRODUCER_ID: u64 = 1 << 47;
 pub(crate) struct ImportProducerSession(pub u64);
 
 impl ImportProducerSession {
+    /// Returns a session that depends only on `event_number`, so that every run places the same bytes.
+    pub fn for_placed_batch(event_number: u64) -> Self {
+        Self(event_number - event_number % (1 << 30))
+    }
+
     /// Returns the producer and sequence of a batch that starts at `event_number`, or `None` if the sequence would
     /// overflow.
     pub fn producer_for_batch_at(self, event_number: u64) -> Option<IdempotentProducer> {
@@ -33,7 +38,7 @@ impl ImportProducerSession {
 
     /// Returns the producer session that sent `batch`, and the index of the batch's first event among the partition's
     /// copied events. Returns `None` if the batch was not sent by an import.
-    fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
+    pub fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
         let batch_view = BatchView::new(batch).ok()?;
         let session_start = u64::try_from(batch_view.producer_id().0)
             .ok()?

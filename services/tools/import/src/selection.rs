@@ -6,6 +6,8 @@ use std::str::FromStr;
 use meridian_types::StreamName;
 use regex_lite::Regex;
 
+use crate::offset_map::OffsetMode;
+
 /// A regular expression that must match a whole name, as in Kafka's tools.
 #[derive(Clone, Debug)]
 pub struct NamePattern(Regex, String);
@@ -43,6 +45,7 @@ pub struct ImportSelection {
     pub home_region: Option<String>,
     /// If true, the streams are ordered streams, except those whose producers need offsets, which are home streams.
     pub creates_ordered_streams: bool,
+    pub offset_mode: OffsetMode,
 }
 
 impl ImportSelection {

@@ -160,6 +160,33 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         String::from_utf8(idle_import.wait_with_output().unwrap().stderr).unwrap().contains("was deleted")
     );
 
+    // With --keep-offsets, a topic that starts above 0 keeps its offsets, also when the import is resumed.
+    let publish_to = |stream: &str| {
+        user.run_ok(&format!("publish {stream} --file events.ndjson --key-field key {us_target_args}"))
+    };
+    let read_offsets = |stream: &str| {
+        let events =
+            user.run_ok(&format!("consume {stream} --until-caught-up --with-metadata {us_target_args}"));
+        events.lines().map(|line| parse_json(line)["offset"].as_u64().unwrap()).collect::<Vec<_>>()
+    };
+    user.run_ok(&format!("stream create trimmed --partitions 1 {us_target_args}"));
+    publish_to("trimmed");
+    user.run_ok(&format!("stream trim trimmed --before now --yes {us_target_args}"));
+    wait_until("the topic is empty", || read_offsets("trimmed").is_empty());
+    let renumber = format!(
+        "{base_import_command} --command-config good --topic trimmed --rename trimmed=kept --until-caught-up"
+    );
+    let keep = format!("{renumber} --keep-offsets");
+    user.run_ok(&keep);
+    publish_to("trimmed");
+    user.run_ok(&keep);
+    assert_eq!(read_offsets("kept"), read_offsets("trimmed"));
+    publish_to("kept");
+    for (command, expected) in [(renumber, "started with --keep-offsets"), (keep, "other events")] {
+        let stderr = String::from_utf8(user.run(&command).stderr).unwrap();
+        assert!(stderr.contains(expected) && stderr.contains("nothing was changed"), "{stderr}");
+    }
+
     // The import reports events that the source deleted before they were copied, even if the partition was empty at
     // the previous import.
     user.run_ok(&format!("stream create late {us_target_args}"));

@@ -1,6 +1,6 @@
 //! Lists Kafka's topics with their partition leaders and configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::{BrokerId, DescribeConfigsRequest, MetadataRequest};
@@ -11,6 +11,8 @@ use crate::journal_entry::SourceTopic;
 use crate::settings::BrokerAddress;
 
 const TOPIC_RESOURCE_TYPE: i8 = 2;
+/// The `config_source` of a setting that neither the topic nor the brokers override.
+const CONFIG_SOURCE_DEFAULT: i8 = 5;
 
 #[derive(Clone, Debug)]
 pub(crate) struct KafkaTopic {
@@ -59,20 +61,27 @@ impl KafkaClient {
         Ok(topics.collect())
     }
 
-    pub async fn fetch_topic_config(&self, topic: &str) -> Result<TopicConfig, ImportError> {
+    /// Returns a topic's configuration, and the names of the settings that override Kafka's defaults.
+    pub async fn fetch_topic_config(
+        &self,
+        topic: &str,
+    ) -> Result<(TopicConfig, BTreeSet<String>), ImportError> {
         let resource = DescribeConfigsResource::default()
             .with_resource_type(TOPIC_RESOURCE_TYPE)
             .with_resource_name(topic.to_owned().into())
             .with_configuration_keys(None);
         let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
-        let mut configs = TopicConfig::new();
+        let (mut configs, mut overridden) = (TopicConfig::new(), BTreeSet::new());
         for result in self.call_any_broker(1..=4, request).await?.results {
             check_error_code(result.error_code, || format!("the configuration of topic {topic}"))?;
+            let overrides =
+                result.configs.iter().filter(|entry| entry.config_source != CONFIG_SOURCE_DEFAULT);
+            overridden.extend(overrides.map(|entry| entry.name.to_string()));
             let config_entries = result.configs.into_iter();
             configs.extend(
                 config_entries.filter_map(|entry| Some((entry.name.to_string(), entry.value?.to_string()))),
             );
         }
-        Ok(configs)
+        Ok((configs, overridden))
     }
 }

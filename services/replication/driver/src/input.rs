@@ -41,6 +41,7 @@ pub struct Heartbeat {
     pub is_stopping: bool,
     pub led_shards: Vec<LeaderReport>,
     /// The last seq of each shard that the node stores but that has no replica set, as after a restore.
+    /// For a shard of the region's past incarnations, the last applied seq, even if the shard has a replica set.
     pub unplaced_shard_end_seqs: BTreeMap<ShardId, Seq>,
 }
 

@@ -133,7 +133,7 @@ impl NodeLiveness {
         self.nodes.get(&node)?.led_shards.get(&shard)
     }
 
-    /// Returns the nodes that reported storing `shard` while it had no replica set, each with its last seq.
+    /// Returns the nodes that list `shard` in [`Heartbeat::unplaced_shard_end_seqs`], each with its last seq.
     pub(super) fn unplaced_shard_end_seqs(&self, shard: ShardId) -> impl Iterator<Item = (NodeId, Seq)> {
         self.nodes
             .iter()

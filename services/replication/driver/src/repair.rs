@@ -207,6 +207,9 @@ impl PlacementDriver {
         if let Some(node) = self.node_lacking_past_shard_replica(ctx, current_shard) {
             return RepairAction::AddReplica(Some(node));
         }
+        if let Some(node) = self.non_member_with_longer_log(ctx, report) {
+            return RepairAction::AddReplica(Some(node));
+        }
         let removable_members = self.removable_past_incarnation_members(ctx, current_shard, report);
         // When looking for a surplus replica, ignore members that must be replaced but cannot be removed yet.
         // Otherwise their replacements would look surplus, and be removed and added again forever.
@@ -254,6 +257,19 @@ impl PlacementDriver {
         candidates.find(lacks_replica)
     }
 
+    /// Returns a node outside the replica set that has more of a past incarnation's shard, because it was unreachable
+    /// during the restore. Once it is a member, it is elected and replicates its frames.
+    fn non_member_with_longer_log(&self, ctx: ShardContext<'_>, report: LeaderReport) -> Option<NodeId> {
+        let ShardContext { placement, shard, row, now } = ctx;
+        let longer_logs = self.liveness.unplaced_shard_end_seqs(shard).filter(|(node, seq)| {
+            report.has_committed_in_epoch
+                && *seq > report.durable_seq
+                && self.can_take_replica(placement, *node, now)
+        });
+        let (node, _) = longer_logs.max_by_key(|(node, seq)| (*seq, row.members.contains(node)))?;
+        (!row.members.contains(&node)).then_some(node)
+    }
+
     /// Whether `node` had frames of this shard at the region's restore that a majority of the replicas still lacks.
     /// Such a node stays in the replica set, because it may have the only copy. Returns false for a node that is
     /// draining and has long been dead.
@@ -261,7 +277,9 @@ impl PlacementDriver {
         let stored_seq =
             self.config.past_shard_seqs_by_node.get(&ctx.shard).and_then(|stored| stored.get(&node));
         let is_dead = self.liveness.is_dead_for(node, self.config.dead_member_replacement_delay, ctx.now);
-        stored_seq.is_some_and(|stored| *stored > report.durable_seq)
+        let reported = self.liveness.unplaced_shard_end_seqs(ctx.shard).find(|(holder, _)| *holder == node);
+        let reported_seq = self.current_incarnation_shard(ctx.shard).and(reported).map(|(_, seq)| seq);
+        stored_seq.copied().max(reported_seq).is_some_and(|stored| stored > report.durable_seq)
             && (!is_dead || ctx.placement.is_node_active(node))
     }
 

@@ -210,7 +210,9 @@ impl RegionAgent {
             let state = inner.placement.state();
             for handle in host.all_shards() {
                 let progress = handle.progress();
-                if progress.appended_seq > Seq::ZERO && state.shard(handle.id).is_none() {
+                if progress.applied_seq > Seq::ZERO && handle.id.origin.is_past(host.local_origin()) {
+                    unplaced_shard_end_seqs.insert(handle.id, progress.applied_seq);
+                } else if progress.appended_seq > Seq::ZERO && state.shard(handle.id).is_none() {
                     unplaced_shard_end_seqs.insert(handle.id, progress.appended_seq);
                 }
                 let Some(epoch) = progress.leader_epoch else { continue };

@@ -78,6 +78,8 @@ pub(super) struct Harness {
     /// Whether leaders report, in their heartbeats, that they have committed a frame in their epoch.
     pub reports_commit_in_epoch: bool,
     pub reported_durable_seq: u64,
+    /// A node that reports its log of shard 0, and the log's last seq.
+    pub reported_log: Option<(u32, u64)>,
     pub caught_up_learner: Option<u32>,
     /// Nodes whose heartbeats omit the shards that they were elected to lead.
     pub non_leading_nodes: Vec<u32>,
@@ -98,6 +100,7 @@ impl Harness {
             stopping_nodes: Vec::new(),
             reports_commit_in_epoch: true,
             reported_durable_seq: 0,
+            reported_log: None,
             caught_up_learner: None,
             non_leading_nodes: Vec::new(),
             boot_numbers: (1..=nodes).map(|node| (node, 1)).collect(),
@@ -182,13 +185,14 @@ impl Harness {
             })
             .collect();
         let is_disk_full = self.disk_full_nodes.contains(&node);
+        let log = self.reported_log.filter(|(holder, _)| *holder == node);
         self.step(DriverInput::Heartbeat(Heartbeat {
             node: NodeId(node),
             boot_number,
             is_disk_full,
             is_stopping: self.stopping_nodes.contains(&node),
             led_shards,
-            unplaced_shard_end_seqs: Default::default(),
+            unplaced_shard_end_seqs: log.into_iter().map(|(_, seq)| (shard(0), Seq(seq))).collect(),
         }));
     }
 

@@ -304,6 +304,18 @@ fn keeps_replica_with_longest_log_until_majority_catches_up() {
 }
 
 #[test]
+fn returning_survivor_is_a_replica_until_its_frames_are_replicated() {
+    let mut harness = past_shard_harness(4, &[1, 2, 3]);
+    for (stored, durable, members) in
+        [(10, 10, [1, 2, 3].as_slice()), (12, 10, &[1, 2, 3, 4]), (12, 12, &[1, 2, 3])]
+    {
+        (harness.reported_log, harness.reported_durable_seq) = (Some((4, stored)), durable);
+        harness.run_until_stable(&[1, 2, 3, 4]);
+        assert_eq!(harness.shard_row().members, node_ids(members), "{durable} of {stored} frames");
+    }
+}
+
+#[test]
 fn keeps_only_holder_of_another_regions_ended_shard() {
     for (durable, members) in [(9, [1, 2, 3].as_slice()), (10, &[2, 3])] {
         let mut harness = Harness::with_leader(3, &[1, 2, 3], 2);

@@ -9,7 +9,7 @@ use meridian_driver::{DriverInput, Heartbeat, LeaderReport};
 use meridian_metadata::placement::Placement;
 use meridian_metadata::{RaftGroupHandle, RaftRole};
 use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};
-use meridian_types::{NodeId, Seq, ShardId, Timestamp};
+use meridian_types::{NodeId, Origin, Seq, ShardId, Timestamp};
 use meridian_wire::v1::StopPhase;
 use meridian_wire::v1::word::Word;
 use tokio::sync::mpsc;
@@ -149,6 +149,7 @@ impl RegionAgent {
             AgentEvent::Heartbeat(heartbeat) => {
                 let now = self.now();
                 self.last_heartbeats.insert(heartbeat.node, (heartbeat.clone(), now));
+                self.record_replicated_past_shards(&heartbeat);
                 self.step(DriverInput::Heartbeat(heartbeat));
             }
             AgentEvent::Fenced { node, boot, responses } => {
@@ -167,6 +168,29 @@ impl RegionAgent {
                 }
             }
         }
+    }
+
+    fn record_replicated_past_shards(&self, heartbeat: &Heartbeat) {
+        let Some(origin) = self.region.0.shard_host.get().map(|host| host.local_origin()) else { return };
+        for report in &heartbeat.led_shards {
+            self.region.0.past_shards.record(origin, *report, || self.surviving_seq(report.shard, origin));
+        }
+    }
+
+    /// Returns the last frame of a past shard that the restore entry lists, or that a live replica has applied.
+    fn surviving_seq(&self, shard: ShardId, local_origin: Origin) -> Seq {
+        let placement = self.region.placement();
+        // Until this node knows the replica set, any node may be in it.
+        let is_member = |node: NodeId| placement.shard(shard).is_none_or(|row| row.members.contains(&node));
+        let reported = self
+            .last_heartbeats
+            .values()
+            .filter(|(heartbeat, _)| is_member(heartbeat.node) && self.region.is_live(heartbeat.node))
+            .filter_map(|(heartbeat, _)| heartbeat.unplaced_shard_end_seqs.get(&shard).copied());
+        let targets =
+            self.region.0.shard_catalog.recovery_target_seqs(ShardId { origin: local_origin, ..shard });
+        let listed = targets.into_iter().filter(|(past, _)| *past == shard).map(|(_, seq)| seq);
+        reported.chain(listed).max().unwrap_or_default()
     }
 
     /// Tells the placement driver if the set of shards that the region should have has changed, as happens when a

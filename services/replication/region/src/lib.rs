@@ -30,6 +30,7 @@ mod log_copies;
 mod membership;
 mod mirror_floor;
 mod operator_changes;
+mod past_shards;
 mod peer_connection;
 mod presence;
 mod readiness;

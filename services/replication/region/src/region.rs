@@ -31,6 +31,7 @@ use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
 use crate::initial_members::MembersAtStartup;
 use crate::inputs::{AgentEvent, ClusterAccess, ShardCatalog};
+use crate::past_shards::ReplicatedPastShards;
 use crate::peer_connection::{PeerConnection, PeerConnector, PeerEvent};
 use crate::schemas::MirroredSchemas;
 use crate::stop_states::StopStates;
@@ -73,6 +74,7 @@ pub(crate) struct RegionInner {
     mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
+    pub past_shards: ReplicatedPastShards,
     pub agent_events: mpsc::UnboundedSender<AgentEvent>,
     pub shutdown_token: CancellationToken,
     connector: OnceLock<PeerConnector>,
@@ -151,6 +153,7 @@ impl Region {
             mirrored_schemas: OnceLock::new(),
             pending_forwards: PendingForwards::new(identity.boot_number),
             stop_states: StopStates::default(),
+            past_shards: ReplicatedPastShards::default(),
             agent_events: sender,
             shutdown_token: CancellationToken::new(),
             connector: OnceLock::new(),
@@ -288,9 +291,14 @@ impl Region {
     }
 
     /// Whether this node has applied all of the shard's frames from earlier region incarnations that are known to have
-    /// survived the restore.
+    /// survived the restore. In the restored region, a majority must have them too.
     pub(crate) fn has_recovered_past_incarnations(&self, shard: ShardId) -> bool {
-        let applied_seq = |past_shard| Some(self.0.shard_host.get()?.get(past_shard)?.progress().applied_seq);
+        let applied_seq = |past_shard| {
+            let host = self.0.shard_host.get()?;
+            let seq = host.get(past_shard)?.progress().applied_seq;
+            (shard.origin != host.local_origin() || self.0.past_shards.is_recovered(past_shard, seq))
+                .then_some(seq)
+        };
         has_applied_recovery_targets(&self.0.shard_catalog.recovery_target_seqs(shard), applied_seq)
     }
 

@@ -500,6 +500,10 @@ pub struct PlacementSection {
     /// per node. A shard needs a majority of its replicas, so prefer an odd number: 4 replicas tolerate no more
     /// failures than 3.
     pub replication: u8,
+    /// Whether replacing lost nodes waits for `meridian region restore` or `meridian shard restore`, which can preview
+    /// the loss, instead of starting the restore automatically.
+    #[serde(skip_serializing_if = "is_default")]
+    pub manual_restore: bool,
 }
 
 impl Default for PlacementSection {
@@ -511,6 +515,7 @@ impl Default for PlacementSection {
             dead_after: ConfigDuration::from_millis(1000),
             grace: ConfigDuration::from_millis(300_000),
             replication: 3,
+            manual_restore: false,
         }
     }
 }

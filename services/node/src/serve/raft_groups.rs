@@ -168,6 +168,7 @@ impl RaftGroups {
         });
         self.tasks.spawn(run_shard_restores(node.region.clone()));
         self.tasks.spawn(run_auto_restore(
+            node.config.placement.manual_restore,
             region.clone(),
             node.region.clone(),
             placement.clone(),

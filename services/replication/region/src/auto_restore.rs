@@ -36,8 +36,10 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Restores the region whenever that becomes necessary. Never returns.
+/// Restores the region whenever that becomes necessary. If `is_manual`, only resumes the shard restores that an
+/// operator has started. Never returns.
 pub async fn run_auto_restore(
+    is_manual: bool,
     region: RegionName,
     region_handle: Region,
     placement: PlacementHandle,
@@ -50,6 +52,7 @@ pub async fn run_auto_restore(
     let mut last_led_at = Instant::now();
     let mut down_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
     let mut last_logged_reason = String::new();
+    let mut last_logged_nodes = BTreeSet::new();
     loop {
         ticks.tick().await;
         let group_status = placement.quorum_status_of(placement.status().node, NODE_RESPONSE_TIMEOUT).await;
@@ -57,6 +60,17 @@ pub async fn run_auto_restore(
             last_led_at = Instant::now();
         }
         let mut replaced_nodes = catalog.state().replaced_nodes(&region);
+        if is_manual {
+            if !replaced_nodes.is_subset(&last_logged_nodes) {
+                tracing::warn!(
+                    %region,
+                    nodes = listed(&replaced_nodes),
+                    "nodes were replaced, and placement.manual_restore is set; if shards stay without a leader, \
+                     run `meridian shard restore` or `meridian region restore`, first with --dry-run"
+                );
+            }
+            last_logged_nodes = std::mem::take(&mut replaced_nodes);
+        }
         let restores_shards = catalog.state().has_feature_level(FeatureLevel::V0_4);
         if restores_shards && last_led_at.elapsed() < LEADERLESS_TIMEOUT {
             // Resume a shard restore that was interrupted after it had banned the lost nodes.

@@ -180,6 +180,7 @@ pub(super) fn restore_region(cluster: &mut SimCluster, region: usize) {
     let past_origins =
         cluster.catalog.state.origins_with_ended_shards_after_restore(region_id(region)).into_iter();
     let restore = RestoreRegion {
+        continues_offsets: false,
         region: region_id(region),
         expected_incarnation: old_origin.incarnation,
         voters_without_quorum,

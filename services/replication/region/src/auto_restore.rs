@@ -383,6 +383,7 @@ mod tests {
             voters_without_quorum: vec![NodeId(9)],
             lost_nodes: vec![],
             past_incarnations: vec![],
+            continues_offsets: false,
         };
         let build_report = |node: u32, shards: &[(u32, u32, u64)]| v1::ListShardsResponse {
             node,

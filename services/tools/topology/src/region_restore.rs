@@ -13,6 +13,7 @@ use meridian_sdk::{Client, ClientOptions};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::NodeId;
+use meridian_types::feature_level::FeatureLevel;
 use serde::Serialize;
 
 use crate::tenants_at_risk::warn_of_tenants_at_risk;
@@ -29,6 +30,10 @@ pub struct RestoreRegionArgs {
     /// stored only on them is lost.
     #[arg(long, value_name = "NODE", value_delimiter = ',', required = true)]
     lost: Vec<NodeArg>,
+    /// Start new offsets above the old ones instead of at 0, so that Kafka consumers that store their own offsets skip
+    /// no new events. Requires feature level 14.
+    #[arg(long)]
+    continue_offsets: bool,
     /// Show which data would be recovered and which is missing, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -95,6 +100,13 @@ struct SurvivingNodeReport {
 pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
     let client = args.connection.client(Vec::new(), args.timeout)?;
     let topology = client.admin().topology().await?;
+    // Earlier releases would ignore the option.
+    if args.continue_offsets && topology.active_feature_level < FeatureLevel::V0_4.number() {
+        return Err(CommandFailure {
+            exit_code: CommandExitCode::Rejected,
+            message: "--continue-offsets requires feature level 14; restore the region without it".to_owned(),
+        });
+    }
     // Unreachable nodes are expected and listed in the plan, so use a client that prints no retry notices.
     let no_retry_notice_options = ClientOptions { retry_for: args.timeout, ..ClientOptions::default() };
     let quiet_client = client.with_options(no_retry_notice_options)?;
@@ -135,6 +147,7 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
         voters: plan.voters.clone(),
         lost: plan.lost_nodes.clone(),
         past: plan.past_incarnation_shards.clone(),
+        continue_offsets: args.continue_offsets,
         ..v1::RestoreRegionRequest::default()
     };
     let incarnation = client.admin().restore_region(request).await?;

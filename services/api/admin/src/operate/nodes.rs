@@ -220,6 +220,11 @@ impl Admin {
                 format!("cannot restore region {}: it was removed; add a new region instead", region.name);
             return Err(ApiError::new(Reason::CatalogRefused, message));
         }
+        if request.continue_offsets && !state.has_feature_level(FeatureLevel::V0_4) {
+            let message =
+                "continuing the offsets requires feature level 14; restore the region without that option";
+            return Err(ApiError::new(Reason::CatalogRefused, message));
+        }
         let incarnation = u16::try_from(request.incarnation).map_err(|_| {
             let message = format!("incarnation {} does not exist", request.incarnation);
             ApiError::new(Reason::InvalidArgument, message)
@@ -246,6 +251,7 @@ impl Admin {
             expected_incarnation: Incarnation(incarnation),
             voters_without_quorum: nodes(request.voters),
             lost_nodes: nodes(request.lost),
+            continues_offsets: request.continue_offsets,
             past_incarnations,
         };
         let timeout = server_side_timeout(request.timeout_ms);

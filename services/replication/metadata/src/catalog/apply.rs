@@ -76,6 +76,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         | CatalogChange::DeleteStream(_)
         | CatalogChange::RegisterNode(_)
         | CatalogChange::RaiseFeatureLevel(_) => FeatureLevel::Initial,
+        CatalogChange::RestoreRegion(restore) if restore.continues_offsets => FeatureLevel::V0_4,
         CatalogChange::RemoveNode(_) | CatalogChange::RestoreRegion(_) => FeatureLevel::NodeMembershipChanges,
         CatalogChange::RecordDeletionProgress(_) => FeatureLevel::StreamDeletionTracking,
         CatalogChange::ChangeAccess(change) => change.required_feature_level(),

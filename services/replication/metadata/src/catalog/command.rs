@@ -234,6 +234,8 @@ pub struct RestoreRegion {
     /// this data join the first replica sets. If an incarnation of this region is not listed, its entry from an earlier
     /// restore, if any, is kept.
     pub past_incarnations: Vec<PastIncarnation>,
+    /// Whether the new lanes start in a later era than the old ones, instead of at offset 0.
+    pub continues_offsets: bool,
 }
 
 impl fmt::Display for RestoreRegion {

@@ -74,6 +74,7 @@ impl From<&Command> for v1::CatalogCommand {
                 lost: restore.lost_nodes.iter().map(|node| node.0).collect(),
                 recovered: Vec::new(),
                 past: restore.past_incarnations.iter().map(Into::into).collect(),
+                continue_offsets: restore.continues_offsets,
             }),
             CatalogChange::RecordDeletionProgress(settle) => {
                 WireChange::SettleDeletion(v1::CatalogSettleDeletion {
@@ -158,6 +159,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
                     expected_incarnation,
                     voters_without_quorum: restore.voters.into_iter().map(NodeId).collect(),
                     lost_nodes: restore.lost.into_iter().map(NodeId).collect(),
+                    continues_offsets: restore.continue_offsets,
                     past_incarnations: past_incarnations_from_wire(
                         region,
                         expected_incarnation.0,

@@ -152,6 +152,7 @@ fn restored_region_stops_waiting_for_frames_that_a_forced_removal_loses() {
         ..PastIncarnation::default()
     };
     let restore = RestoreRegion {
+        continues_offsets: false,
         region: US,
         expected_incarnation: Incarnation(1),
         voters_without_quorum: vec![NodeId(1)],

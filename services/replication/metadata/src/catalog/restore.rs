@@ -80,13 +80,16 @@ impl Catalog {
         }
         let founders = self.check_lost_nodes(&region, &restore)?;
         let past_incarnations = self.merge_past_incarnations(&region, &restore, &founders)?;
+        let incarnation = Incarnation(region.incarnation.0 + 1);
+        if restore.continues_offsets {
+            super::eras::continue_eras(self, region.origin(), Origin { region: region.id, incarnation })?;
+        }
         for id in &restore.lost_nodes {
             if let Some(row) = self.node(*id).cloned() {
                 self.nodes.remove_mut(id);
                 self.removed_nodes.insert_mut(*id, row.disk);
             }
         }
-        let incarnation = Incarnation(region.incarnation.0 + 1);
         let row = RegionRow { incarnation, founders, past_incarnations, ..RegionRow::clone(&region) };
         let row = Arc::new(row);
         self.regions.insert_mut(row.id, Arc::clone(&row));

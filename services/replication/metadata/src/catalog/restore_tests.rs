@@ -15,6 +15,7 @@ fn restore_change(
         expected_incarnation: Incarnation(incarnation),
         voters_without_quorum: to_node_ids(voters),
         lost_nodes: to_node_ids(lost_node_ids),
+        continues_offsets: false,
         past_incarnations: vec![PastIncarnation {
             origin,
             highest_seqs_in_other_regions: vec![Seq(7); recovered],
@@ -59,6 +60,29 @@ fn restore_starts_next_incarnation() {
     assert_eq!(error_code(reused_disk_reply), CatalogErrorCode::NodeRemoved, "given up for ever");
     let snapshot_bytes = catalog.snapshot();
     assert_eq!(Catalog::restore(&snapshot_bytes).unwrap(), catalog, "and all of it is in a snapshot");
+}
+
+#[test]
+fn restore_continues_offsets_only_on_request() {
+    for (continues_offsets, expected) in [(false, [0, 0, 0]), (true, [0, 1, 2])] {
+        let mut catalog = catalog_with_replacements();
+        catalog.apply(command_at(2, create_stream_change("orders", 2))).unwrap();
+        for (incarnation, lost) in [(1, [3]), (2, [4])] {
+            let CatalogChange::RestoreRegion(restore) = restore_change(incarnation, &lost, &lost, 16) else {
+                unreachable!()
+            };
+            let command =
+                command_at(3, CatalogChange::RestoreRegion(RestoreRegion { continues_offsets, ..restore }));
+            let stored = meridian_wire::v1::CatalogCommand::from(&command);
+            catalog.apply(Command::try_from(stored).unwrap()).unwrap();
+        }
+        let eras = [1, 2, 3].map(|incarnation| {
+            let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
+            catalog.era_of(Lane { stream: StreamId(1), partition: Partition(1), origin })
+        });
+        assert_eq!(eras, expected);
+        assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
+    }
 }
 
 #[test]
@@ -196,6 +220,7 @@ fn decodes_legacy_restore() {
         lost: vec![3, 4],
         recovered: vec![7; 16],
         past: vec![],
+        continue_offsets: false,
     };
     let change = Some(meridian_wire::v1::catalog_command::Change::RestoreRegion(legacy_restore));
     let command = meridian_wire::v1::CatalogCommand { request_id: vec![1; 16].into(), at_ms: 1, change };

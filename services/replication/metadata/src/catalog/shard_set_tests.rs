@@ -321,6 +321,7 @@ fn restore_records_the_shards_of_sets_until_they_are_erased() {
     }
     let (voters_without_quorum, lost_nodes) = (vec![NodeId(2), NodeId(4)], vec![NodeId(2)]);
     let restore = RestoreRegion {
+        continues_offsets: false,
         region: EU,
         expected_incarnation: Incarnation(1),
         voters_without_quorum,

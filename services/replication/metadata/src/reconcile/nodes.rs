@@ -278,6 +278,7 @@ mod tests {
             shards_from_shard_sets: Vec::new(),
         };
         let restore = RestoreRegion {
+            continues_offsets: false,
             region: RegionId(1),
             expected_incarnation: Incarnation(1),
             voters_without_quorum: vec![NodeId(1), NodeId(3)],

@@ -55,6 +55,7 @@ pub fn plan_restore_for_lost_voters(
     Some(RestoreRegion {
         region: region_row.id,
         expected_incarnation: region_row.incarnation,
+        continues_offsets: false,
         voters_without_quorum: voters.into_iter().collect(),
         lost_nodes: lost_nodes.into_iter().collect(),
         past_incarnations: Vec::new(),
@@ -91,6 +92,7 @@ pub fn plan_restore_for_lost_replicas(
     Some(RestoreRegion {
         region: row.id,
         expected_incarnation: row.incarnation,
+        continues_offsets: false,
         voters_without_quorum: voter_sets.find(has_lost_majority)?.clone(),
         lost_nodes: lost_nodes.into_iter().collect(),
         past_incarnations: Vec::new(),

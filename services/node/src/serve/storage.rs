@@ -294,8 +294,14 @@ fn spawn_scrub_tasks(
         voting_shards: Arc::new(voting_shards),
         file_removal_grace_period: CleanerConfig::default().file_removal_grace_period,
     };
+    let region = node.region.clone();
+    let retire_files = async move {
+        // An outdated placement could omit a shard for whose doubt the damage is the only evidence.
+        region.wait_for_rollback_check().await;
+        retirer.run(damage).await
+    };
     tasks.spawn(async move {
-        if let Err(error) = tokio::try_join!(scrubber.run(), retirer.run(damage)) {
+        if let Err(error) = tokio::try_join!(scrubber.run(), retire_files) {
             log_and_abort(&format!("cannot use the index to scrub the volume: {error}"));
         }
     });

@@ -36,9 +36,11 @@ pub(crate) async fn fence_local_replicas(
             tokio::spawn(send_epoch_to_damaged_replica(region.clone(), handle.clone()));
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
-        if matches!(response, ShardFenceResponse::Promised { .. }) {
-            // A sole replica wins whichever log end it reports.
-            refill_unsure_sole_replica(region, &handle, epoch).await;
+        // A sole replica wins whichever log end it reports.
+        if matches!(response, ShardFenceResponse::Promised { .. })
+            && !refill_unsure_sole_replica(region, &handle, epoch).await
+        {
+            return None;
         }
         let fence_outcome = match response {
             ShardFenceResponse::Promised { log_end, doubt_start_seq, is_unsure, .. } => {
@@ -80,6 +82,13 @@ async fn send_epoch_to_damaged_replica(region: Region, handle: ShardHandle) {
 
 async fn fetch_latest_epoch(region: &Region, handle: &ShardHandle) {
     while handle.progress().awaits_latest_epoch && !region.0.shutdown_token.is_cancelled() {
+        // A rolled-back node repeats a boot number. With the latest epoch, it could resume that boot's leadership.
+        if tokio::time::timeout(READ_BARRIER_TIMEOUT, region.0.rollback_check_passed.cancelled())
+            .await
+            .is_err()
+        {
+            continue;
+        }
         if let Err(error) = region.0.placement.read_barrier(READ_BARRIER_TIMEOUT).await {
             tracing::debug!(shard = %handle.id, %error, "failed to read the current epoch from the placement group");
             tokio::time::sleep(READ_BARRIER_RETRY_DELAY).await;

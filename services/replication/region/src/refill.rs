@@ -154,8 +154,13 @@ impl Refill<'_> {
 }
 
 /// If the fenced `replica` is its origin's only one and has discarded a write that may have been acknowledged, gives it
-/// the frames that the reachable regions have. Repeated calls for an epoch wait for the first one.
-pub(crate) async fn refill_unsure_sole_replica(region: &Region, replica: &ShardHandle, epoch: LeaderEpoch) {
+/// the frames that the reachable regions have. Repeated calls for an epoch wait for the first one. Returns `false` if
+/// frames were found but not copied, in which case the replica must not lead yet.
+pub(crate) async fn refill_unsure_sole_replica(
+    region: &Region,
+    replica: &ShardHandle,
+    epoch: LeaderEpoch,
+) -> bool {
     let (shard, progress) = (replica.id, replica.progress());
     let needs_refill = progress.is_unsure
         && !progress.is_in_doubt
@@ -164,7 +169,7 @@ pub(crate) async fn refill_unsure_sole_replica(region: &Region, replica: &ShardH
             .placement()
             .shard(shard)
             .is_some_and(|row| row.restorer.is_none() && row.voters() == [region.0.identity.node]);
-    let Some(cluster) = region.0.cluster.get().filter(|_| needs_refill) else { return };
+    let Some(cluster) = region.0.cluster.get().filter(|_| needs_refill) else { return !needs_refill };
     let once = region.0.unsure_refills.lock().entry((shard, epoch)).or_default().clone();
     let refill = Box::pin(async {
         let catalog = cluster.catalog.state();
@@ -180,13 +185,13 @@ pub(crate) async fn refill_unsure_sole_replica(region: &Region, replica: &ShardH
         let mut copies = survey.copies.remove(&shard).unwrap_or_default();
         copies.retain(|_, copy| copy.committed_seq > progress.appended_seq);
         if copies.is_empty() {
-            return;
+            return Ok(());
         }
         tracing::warn!(%shard, "another region has frames that this node's disk has lost; copying them back");
         let refill = Refill { region, cluster, replica, epoch };
-        if let Err(error) = refill.run(copies, true).await {
-            tracing::error!(%shard, %error, "failed to copy the lost frames back; the other region's mirror will diverge");
-        }
+        refill.run(copies, true).await.inspect_err(|error| {
+            tracing::error!(%shard, %error, "failed to copy the lost frames back; will retry");
+        })
     });
-    once.get_or_init(|| refill).await;
+    once.get_or_try_init(|| refill).await.is_ok()
 }

@@ -189,6 +189,11 @@ impl Region {
         self.0.follower_feeds.stop_all();
     }
 
+    /// Waits until this node's placement has caught up after the start, and shows that the disk was not rolled back.
+    pub async fn wait_for_rollback_check(&self) {
+        self.0.rollback_check_passed.cancelled().await;
+    }
+
     /// Enables refills and shard restores. Call it before the agent runs.
     pub fn set_cluster_access(&self, cluster: ClusterAccess) {
         let _ = self.0.cluster.set(cluster);

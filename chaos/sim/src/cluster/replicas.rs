@@ -272,7 +272,12 @@ impl SimCluster {
                 {
                     let log_end = if mutant::is(Mutant::ShortestWins) { LogEnd::default() } else { log_end };
                     let doubt_from = doubt_from.filter(|_| !mutant::is(Mutant::DoubtCounts));
-                    driver::FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from, is_unsure }
+                    driver::FenceOutcome::Promised {
+                        log_end,
+                        damaged_from_seq: doubt_from,
+                        is_unsure,
+                        has_just_restarted: host.replica.has_just_restarted(),
+                    }
                 }
                 _ if epoch == requested_epoch || epoch < promised_epoch => {
                     driver::FenceOutcome::Rejected { promised_epoch }

@@ -52,6 +52,8 @@ pub struct ReplicaProgress {
     pub is_in_doubt: bool,
     /// See [`Replica::is_unsure`].
     pub is_unsure: bool,
+    /// See [`Replica::has_just_restarted`].
+    pub has_just_restarted: bool,
     /// Whether the replica may have lost an election promise, and so must learn the latest epoch from placement before
     /// it can follow a leader.
     pub awaits_latest_epoch: bool,
@@ -87,6 +89,7 @@ impl ReplicaProgress {
             is_caught_up: replica.is_caught_up(),
             is_in_doubt: replica.doubt_start_seq().is_some(),
             is_unsure: replica.is_unsure(),
+            has_just_restarted: replica.has_just_restarted(),
             awaits_latest_epoch: replica.awaits_latest_epoch(),
             fault,
         }

@@ -26,7 +26,8 @@ pub struct DriverConfig {
     /// of a replica that has those frames.
     pub wait_for_replica_with_longer_log: Duration,
     /// How long a mirrored shard's first election waits for all live replicas. In a new replica set, most replicas may
-    /// be empty while one has the only copy of the data.
+    /// be empty while one has the only copy of the data. An election that depends on a replica that has just restarted
+    /// waits equally long.
     pub first_election_wait: Duration,
     /// A proposal with no outcome is retried after this long.
     pub propose_timeout: Duration,

@@ -154,9 +154,11 @@ impl PlacementDriver {
             self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
         let Some(election) = election.filter(|election| election.epoch == response.epoch) else { return };
         match response.outcome {
-            FenceOutcome::Promised { log_end, damaged_from_seq, is_unsure } => {
-                election
-                    .record_promise(node, EpochPromise { boot_number, log_end, damaged_from_seq, is_unsure });
+            FenceOutcome::Promised { log_end, damaged_from_seq, is_unsure, has_just_restarted } => {
+                election.record_promise(
+                    node,
+                    EpochPromise { boot_number, log_end, damaged_from_seq, is_unsure, has_just_restarted },
+                );
             }
             FenceOutcome::Rejected { promised_epoch } if promised_epoch >= election.epoch => {
                 election.higher_promised_epoch = election.higher_promised_epoch.max(Some(promised_epoch));

@@ -49,6 +49,7 @@ pub(super) struct EpochPromise {
     pub log_end: LogEnd,
     pub damaged_from_seq: Option<Seq>,
     pub is_unsure: bool,
+    pub has_just_restarted: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -143,6 +144,14 @@ impl ElectionRound {
         let may_win = |promise: &EpochPromise| {
             self.can_win(row, promise) || (is_mirror && self.has_longest_log(row, promise))
         };
+        // A disk can lose its last writes without a trace, so prefer a winner that is correct even in that case.
+        let depends_on_restarted_replica = |candidate: &EpochPromise| {
+            !is_mirror
+                && !self.can_win_despite(row, candidate, |promise| {
+                    promise.is_unsure || promise.has_just_restarted
+                })
+        };
+        let has_restarted_replica = self.promises.values().any(|promise| promise.has_just_restarted);
         let best_candidate = row
             .members
             .iter()
@@ -157,12 +166,15 @@ impl ElectionRound {
                 } else {
                     (is_preferred && !is_last_resort, promise.log_end, true)
                 };
-                (candidate_priority, node_rank_for_shard(NodeRankingPurpose::Leader, shard, *node))
+                let is_safest =
+                    has_restarted_replica && !is_last_resort && !depends_on_restarted_replica(promise);
+                (is_safest, candidate_priority, node_rank_for_shard(NodeRankingPurpose::Leader, shard, *node))
             });
         let Some((node, promise)) = best_candidate else {
             self.first_candidate_found_at = None;
             return None;
         };
+        let needs_all_live_voters = is_first_mirror_election || depends_on_restarted_replica(&promise);
         let electable_since = *self.first_candidate_found_at.get_or_insert(now);
         let voters = row.voters();
         let is_awaiting_promise = |node: &&NodeId| !self.promises.contains_key(*node);
@@ -170,7 +182,7 @@ impl ElectionRound {
             |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.log_end > promise.log_end);
         let awaits_live_voter =
             voters.iter().filter(is_awaiting_promise).any(|node| eligibility(*node).is_live);
-        let election_delay = if is_first_mirror_election && awaits_live_voter {
+        let election_delay = if needs_all_live_voters && awaits_live_voter {
             config.first_election_wait
         } else if voters.iter().any(|node| has_longer_log(&node))
             && voters.iter().any(|node| is_awaiting_promise(&node))
@@ -224,6 +236,16 @@ impl ElectionRound {
     /// Whether the replicas' responses to the fence request (their promises) prove that `candidate` has every committed
     /// frame.
     fn can_win(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
+        self.can_win_despite(row, candidate, |promise| promise.is_unsure)
+    }
+
+    /// Like [`Self::can_win`], where `may_be_corrupt` selects the replicas that may have lost their last writes.
+    fn can_win_despite(
+        &self,
+        row: &ShardRow,
+        candidate: &EpochPromise,
+        may_be_corrupt: fn(&EpochPromise) -> bool,
+    ) -> bool {
         let has_majority_support = |set: &[NodeId]| {
             let promises = set.iter().filter_map(|node| self.promises.get(node));
             let damaged_count = promises.clone().filter(|promise| !has_intact_log(promise)).count();
@@ -233,7 +255,7 @@ impl ElectionRound {
             // Nothing was committed before the first election.
             let unsure_count = supporters
                 .clone()
-                .filter(|promise| promise.is_unsure && row.last_elected_leader.is_some())
+                .filter(|promise| may_be_corrupt(promise) && row.last_elected_leader.is_some())
                 .count();
             let possibly_corrupt_count =
                 unsure_count.min(majority_size(set).saturating_sub(1 + damaged_count));

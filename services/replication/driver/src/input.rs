@@ -79,6 +79,8 @@ pub enum FenceOutcome {
         damaged_from_seq: Option<Seq>,
         /// Whether recovery discarded the replica's last writes. They were acknowledged only if its disk is corrupt.
         is_unsure: bool,
+        /// Whether the replica has neither led nor caught up since its node started.
+        has_just_restarted: bool,
     },
     /// The replica has already promised the requested epoch, or a higher one, in another election.
     Rejected { promised_epoch: LeaderEpoch },

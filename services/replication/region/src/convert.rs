@@ -242,12 +242,13 @@ pub(crate) fn fence_responses_to_wire(
         shard: Some(response.shard.into()),
         epoch: response.epoch.0,
         outcome: Some(match response.outcome {
-            FenceOutcome::Promised { log_end, damaged_from_seq, is_unsure } => {
+            FenceOutcome::Promised { log_end, damaged_from_seq, is_unsure, has_just_restarted } => {
                 Outcome::Promised(v1::FencePromised {
                     log_epoch: log_end.epoch.0,
                     seq: log_end.seq.0,
                     unsure_from: damaged_from_seq.map(|seq| seq.0),
                     discarded_tail: is_unsure,
+                    just_restarted: has_just_restarted,
                 })
             }
             FenceOutcome::Rejected { promised_epoch } => Outcome::Refused(promised_epoch.0),
@@ -267,6 +268,7 @@ pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<F
                     log_end: LogEnd { epoch: LogEpoch(promised.log_epoch), seq: Seq(promised.seq) },
                     damaged_from_seq: promised.unsure_from.map(Seq),
                     is_unsure: promised.discarded_tail,
+                    has_just_restarted: promised.just_restarted,
                 },
                 Outcome::Refused(promised) => {
                     FenceOutcome::Rejected { promised_epoch: LeaderEpoch(*promised) }

@@ -44,7 +44,12 @@ pub(crate) async fn fence_local_replicas(
         }
         let fence_outcome = match response {
             ShardFenceResponse::Promised { log_end, doubt_start_seq, is_unsure, .. } => {
-                FenceOutcome::Promised { log_end, damaged_from_seq: doubt_start_seq, is_unsure }
+                FenceOutcome::Promised {
+                    log_end,
+                    damaged_from_seq: doubt_start_seq,
+                    is_unsure,
+                    has_just_restarted: handle.progress().has_just_restarted,
+                }
             }
             ShardFenceResponse::Rejected { promised_epoch, .. } => FenceOutcome::Rejected { promised_epoch },
         };

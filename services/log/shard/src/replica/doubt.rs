@@ -65,8 +65,15 @@ impl Replica {
         self.unsure_state.is_some()
     }
 
+    /// Returns whether the replica has neither led nor caught up since it was opened. Until then, nothing shows that
+    /// its disk has not lost the last writes without a trace.
+    pub fn has_just_restarted(&self) -> bool {
+        self.has_just_restarted
+    }
+
     /// Called once the synced log has every committed frame that the replica may have lost.
     pub(super) fn clear_unsure_state(&mut self, out: &mut Vec<ReplicaEffect>) {
+        self.has_just_restarted = false;
         if self.unsure_state.take().is_some() {
             self.write_epoch_promise(out);
         }

@@ -569,9 +569,9 @@ fn unsure_replica_is_sure_once_it_catches_up_or_leads() {
     assert_eq!(nodes[2].replica.followed_leader(), None, "it may have promised more");
     nodes[2].step(ReplicaInput::LatestEpoch { epoch: LeaderEpoch(1), never_had_leader: false });
     nodes[2].elect(1, 1);
-    assert!(nodes[2].replica.is_unsure());
+    assert!(nodes[2].replica.is_unsure() && nodes[2].replica.has_just_restarted());
     deliver_all(&mut nodes, &[1, 2, 3]);
-    assert!(!nodes[2].replica.is_unsure());
+    assert!(nodes.iter().all(|node| !node.replica.is_unsure() && !node.replica.has_just_restarted()));
     assert_eq!(nodes[2].volume, nodes[0].volume);
 
     nodes[2].replica.mark_unsure();

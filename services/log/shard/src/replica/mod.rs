@@ -98,6 +98,7 @@ pub struct Replica {
     /// Set while damage may have destroyed the end of the log.
     in_doubt_state: Option<InDoubtState>,
     unsure_state: Option<UnsureState>,
+    has_just_restarted: bool,
     /// Whether corruption may have destroyed the record of this replica's promise to ignore earlier epochs. `doubt.rs`
     /// explains how the replica recovers.
     epoch_promise_maybe_lost: bool,
@@ -153,6 +154,7 @@ impl Replica {
             max_cached_producers,
             in_doubt_state: None,
             unsure_state: None,
+            has_just_restarted: true,
             epoch_promise_maybe_lost: false,
             deferred_fence_epoch: None,
             refill_epoch: None,

@@ -54,6 +54,7 @@ fn unsure_replicas_count_only_if_corruption_of_a_minority_loses_nothing() {
                 log_end: log_end(1, seq),
                 damaged_from_seq: None,
                 is_unsure,
+                has_just_restarted: false,
             };
             election.record_promise(NodeId(node), promise);
         }
@@ -74,6 +75,43 @@ fn unsure_replicas_count_only_if_corruption_of_a_minority_loses_nothing() {
     assert_eq!(winner(2, &[(5, true)]), Err(vec![NodeId(2)]));
     assert_eq!(winner(5, &[(5, true), (4, false), (4, false), (4, false)]), Ok(1));
     assert_eq!(winner(5, &[(5, true), (4, true), (4, false), (4, false)]), Err(vec![NodeId(5)]));
+}
+
+#[test]
+fn restarted_replica_does_not_outvote_a_live_one() {
+    use crate::election::{ElectionRound, EpochPromise, LeaderEligibility};
+
+    let mut harness = harness_in_election();
+    for node in 1..=3 {
+        harness.promise_with_intact_log(node, log_end(0, 0));
+    }
+    let row = harness.shard_row().clone();
+    // Node 1 has lost its last frame without a trace, node 2 lags, and node 3 is draining.
+    let winner = |last_seqs: &[u64], live_count: u32, waited_ms: u64| {
+        let mut election = ElectionRound::new(LeaderEpoch(2));
+        for (&seq, node) in last_seqs.iter().zip(1..) {
+            let promise = EpochPromise {
+                boot_number: Boot(1),
+                log_end: log_end(1, seq),
+                damaged_from_seq: None,
+                is_unsure: false,
+                has_just_restarted: node == 1,
+            };
+            election.record_promise(NodeId(node), promise);
+        }
+        let eligibility = |node: NodeId| LeaderEligibility {
+            is_live: node.0 <= live_count,
+            is_preferred: node.0 != 3,
+            is_last_resort: false,
+        };
+        let mut choose_at =
+            |ms| election.choose_winner(shard(0), &row, eligibility, &DriverConfig::default(), Timestamp(ms));
+        choose_at(0).or_else(|| choose_at(waited_ms)).map(|(node, _)| node.0)
+    };
+    assert_eq!(winner(&[5, 4], 3, 9_000), None);
+    assert_eq!(winner(&[5, 4, 6], 3, 0), Some(3));
+    assert_eq!(winner(&[5, 4], 2, 0), Some(1), "a dead node is not awaited");
+    assert_eq!(winner(&[5, 4], 3, 10_000), Some(1), "a hung disk does not block the shard");
 }
 
 #[test]
@@ -280,8 +318,12 @@ fn starts_epoch_above_higher_promise() {
 #[test]
 fn ignores_response_for_older_epoch() {
     let mut harness = harness_in_election();
-    let promised_outcome =
-        FenceOutcome::Promised { log_end: log_end(0, 0), damaged_from_seq: None, is_unsure: false };
+    let promised_outcome = FenceOutcome::Promised {
+        log_end: log_end(0, 0),
+        damaged_from_seq: None,
+        is_unsure: false,
+        has_just_restarted: false,
+    };
     let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised_outcome }];
     harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
     harness.step(DriverInput::PlacementChanged);

@@ -221,8 +221,12 @@ impl Harness {
     }
 
     pub fn promise(&mut self, node: u32, log_end: LogEnd, unsure_from: Option<u64>) {
-        let outcome =
-            FenceOutcome::Promised { log_end, damaged_from_seq: unsure_from.map(Seq), is_unsure: false };
+        let outcome = FenceOutcome::Promised {
+            log_end,
+            damaged_from_seq: unsure_from.map(Seq),
+            is_unsure: false,
+            has_just_restarted: false,
+        };
         self.respond_to_fence(node, outcome);
     }
 

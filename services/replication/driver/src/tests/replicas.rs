@@ -136,6 +136,7 @@ impl SimCluster {
                             log_end: replica_log_end,
                             damaged_from_seq,
                             is_unsure: false,
+                            has_just_restarted: false,
                         }
                     };
                     responses.push(FenceResponse { shard, epoch, outcome });

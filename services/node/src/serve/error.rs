@@ -41,6 +41,11 @@ pub enum ServeError {
     Bootstrap(#[from] BootstrapError),
     #[error("cannot open the volume: {0}")]
     Volume(#[from] VolumeError),
+    #[error(
+        "volume/{0} is missing, and may hold events that no other node stores; put the file back, or create an \
+         empty file of that name to start without those events"
+    )]
+    OnlyCopyMissing(String),
     /// The index's key-value store cannot be opened.
     #[error("cannot open the index: {0}")]
     OpenIndexStore(#[from] KvError),

@@ -20,7 +20,7 @@ use meridian_shard::{
     ScrubConfig, Scrubber, ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
-use meridian_storage::volume::VolumeMarkFile;
+use meridian_storage::volume::{VolumeMarkFile, find_missing_file, volume_file_name};
 use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeDamage, VolumeReader, VolumeWriter,
     WriterConfig, WriterHandle,
@@ -104,6 +104,11 @@ impl Storage {
                 node.local_node.region
             ))
         })?;
+        if has_only_copy_of_a_shard(node)
+            && let Some(file) = find_missing_file(&*data_dir.volume_disk)?
+        {
+            return Err(ServeError::OnlyCopyMissing(volume_file_name(file)));
+        }
         let limits = &node.config.limits;
         let index_memory_bytes = limits.index_memory_bytes.0 as usize;
         let rocks_config = RocksConfig {
@@ -266,6 +271,20 @@ impl Storage {
             tracing::warn!(%error, "cannot write volume.mark");
         }
     }
+}
+
+/// Whether, as far as this node knows, one of its shards has neither another replica nor a mirror.
+fn has_only_copy_of_a_shard(node: &Node) -> bool {
+    let (catalog, placement) = (node.catalog.state(), node.region.placement());
+    let is_mirrored = |shard: ShardId| {
+        catalog.event_storing_regions().any(|region| {
+            region.id != node.local_origin.region && catalog.may_store_shard(region.id, shard.no)
+        })
+    };
+    catalog.nodes().all(|row| row.id == node.local_node.node)
+        || placement
+            .shards()
+            .any(|(shard, row)| row.voters() == [node.local_node.node] && !is_mirrored(shard))
 }
 
 /// Starts the tasks that find damaged volume files and retire them.

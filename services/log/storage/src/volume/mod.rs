@@ -61,7 +61,9 @@ pub(crate) use rounds::entry_count_and_bytes_that_fit;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use scrub::{FileScrub, ScrubError};
 pub use span_reader::FileSpanReader;
-pub use survey::{list_file_numbers, read_released_files, recover_volume_read_only, scan_file};
+pub use survey::{
+    find_missing_file, list_file_numbers, read_released_files, recover_volume_read_only, scan_file,
+};
 
 use crate::aligned::BLOCK_BYTES;
 use crate::disk::{Disk, is_disk_full_error};

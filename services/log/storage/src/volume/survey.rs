@@ -8,6 +8,7 @@ use meridian_types::{Seq, ShardId};
 
 use super::error::VolumeError;
 use super::file_header::{FileHeader, parse_volume_file_number, volume_file_name};
+use super::mark::VolumeMark;
 use super::recovery::{RecoveredVolume, VolumeRecovery};
 use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;
@@ -75,6 +76,22 @@ pub fn recover_volume_read_only(
         on_file_read,
     )?;
     Ok(recovery_outcome.recovered_volume)
+}
+
+/// Returns the number of a file that the volume should have but lacks.
+///
+/// # Errors
+/// Fails if the directory or the volume's identity cannot be read, or if all files are missing.
+pub fn find_missing_file(disk: &dyn Disk) -> Result<Option<u64>, VolumeError> {
+    let VolumeDirListing { file_numbers, released_files, .. } = VolumeDirListing::read(disk)?;
+    let marked_file = VolumeMark::read(disk).unwrap_or_default().file_number;
+    let last_file = file_numbers.last().copied().unwrap_or(0);
+    // Only the newest file lists all released files, so others may seem to be missing with it.
+    if marked_file > last_file {
+        return Ok(Some(marked_file));
+    }
+    let mut expected_files = released_files.unreleased_files(1, last_file).into_iter().flatten();
+    Ok(expected_files.find(|file| file_numbers.binary_search(file).is_err()))
 }
 
 /// Returns the list of released files from the header of the newest volume file in `numbers` whose header is readable.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use meridian_storage::volume::volume_file_name;
+use meridian_storage::volume::{FileScrub, find_missing_file, volume_file_name};
 use meridian_storage::{
-    EpochPromise, PowerLossMode, RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeEntry,
+    Disk as _, EpochPromise, PowerLossMode, RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeEntry,
 };
 use meridian_types::{Boot, LeaderEpoch, Seq};
 
@@ -96,4 +96,63 @@ fn rollback_makes_replicas_unsure() {
     let (volume, recovered) = restart(&disk);
     assert!(recovered.unsure_shards().contains(shard(0)));
     assert_eq!(volume.mark_file().reported_boot(), Boot(4));
+}
+
+fn passes_scrub(volume: &Volume, file: u64) -> bool {
+    let group = volume.file_groups().into_iter().find(|group| group.files.contains(&file)).unwrap();
+    FileScrub::new(&volume.reader(), &group)
+        .is_ok_and(|mut scrub| std::iter::from_fn(|| scrub.step().transpose()).all(|step| step.is_ok()))
+}
+
+#[test]
+fn missing_or_truncated_file_is_found_at_startup() {
+    for file in 1..=3 {
+        for kept_bytes in [None, Some(0), Some(2 * 4096 + 100)] {
+            let (disk, volume) = volume_with_promises(35);
+            volume.mark_file().store().unwrap();
+            assert!(passes_scrub(&volume, file));
+            let name = volume_file_name(file);
+            let contents = disk.contents(&name).unwrap();
+            assert!(disk.lose_file(&name));
+            assert_eq!(find_missing_file(&*disk).unwrap(), Some(file));
+            if let Some(kept_bytes) = kept_bytes {
+                let truncated = disk.create(&name).unwrap();
+                if kept_bytes > 0 {
+                    truncated.write_at(&contents[..kept_bytes], 0).unwrap();
+                }
+                truncated.sync_data().unwrap();
+                disk.sync_dir().unwrap();
+                assert_eq!(find_missing_file(&*disk).unwrap(), None);
+            }
+            let (volume, recovered) = restart(&disk);
+            assert!(recovered.has_unidentified_damage && !passes_scrub(&volume, file));
+            for group in volume.file_groups() {
+                let is_damaged = recovered.damage.iter().any(|damage| group.contains_damage(damage));
+                assert_eq!(is_damaged, group.files.contains(&file), "{file} {kept_bytes:?} {group:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn damaged_header_in_a_reused_file_differs_from_stale_rounds() {
+    for damaged_byte in (0..32).map(Some).chain([None]) {
+        let (disk, mut volume) = volume_with_promises(20);
+        let stale_rounds = disk.contents(&volume_file_name(1)).unwrap();
+        let last_round = volume.file_groups()[0].rounds.end - 1;
+        assert_eq!(volume.release_files(&[(1, last_round)], &[]).unwrap(), [1]);
+        write_promise(&mut volume, 1);
+        let (file_number, end_byte) = volume.reader().write_position();
+        let name = volume_file_name(file_number);
+        let file = disk.open(&name).unwrap();
+        file.write_at(&stale_rounds[end_byte as usize..], end_byte).unwrap();
+        file.sync_data().unwrap();
+        if let Some(byte) = damaged_byte {
+            assert!(disk.flip_bits(&name, end_byte - 4096 + byte, 1));
+        }
+        let (_, recovered) = restart(&disk);
+        assert_eq!(recovered.has_discarded_tail, damaged_byte.is_some(), "{damaged_byte:?}");
+        assert!(recovered.damage.is_empty());
+        assert_eq!(find_missing_file(&*disk).unwrap(), None, "a released file is not missing");
+    }
 }

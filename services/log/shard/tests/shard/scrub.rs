@@ -6,8 +6,8 @@ use std::time::Duration;
 use meridian_shard::{CheckpointRepair, FileRetirer, ScrubConfig, Scrubber, extend_dropped_frame_run};
 use meridian_storage::index::MemoryKeyValueStore;
 use meridian_storage::volume::volume_file_name;
-use meridian_storage::{BLOCK_BYTES, Frame, FrameLocation};
-use meridian_types::{Lane, Offset, Seq, SystemClock, Timestamp};
+use meridian_storage::{BLOCK_BYTES, Frame, FrameLocation, StateRow};
+use meridian_types::{Lane, Offset, Seq, SystemClock, TenantId, Timestamp};
 
 use crate::node::{
     LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
@@ -207,4 +207,29 @@ fn rebuilds_checkpoints_but_never_drops_live_events() {
         log
     });
     assert_restarts_cleanly(&mut node, &log[20..]);
+}
+
+#[test]
+fn live_state_rows_survive_repair_and_retirement() {
+    let rows = [1_u8, 2].map(|key| StateRow { key: vec![0xf0, key].into(), value: vec![key; 50].into() });
+    let mut node = SimNode::new(5);
+    let log = run_process(&mut node, async |node, process| {
+        let shard = process.host.get(local_shard(0)).unwrap();
+        for row in rows.chunks(1) {
+            shard.store_state_rows(TenantId::DEFAULT, StateRow::encode_all(row)).await.unwrap();
+        }
+        let log = write_log(process).await;
+        flip_bit(node, location_of(process, 2), 16);
+        let checkpoint = extend_dropped_frame_run(None, &log[1]).to_checkpoint();
+        let compacted_log = [vec![checkpoint], log[2..].to_vec()].concat();
+        assert_eq!(repair(process, Seq(2), &compacted_log).await, 0, "the row is live here");
+        assert_eq!(scrub(process).await, 1);
+        repair_and_retire(process, &log).await;
+        log
+    });
+    assert_restarts_cleanly(&mut node, &log[1..]);
+    run_process(&mut node, async |_, process| {
+        read_frames(process, LOG_LEN).await;
+        assert_eq!(process.index.state_rows(local_shard(0), &[0xf0], None, 10).unwrap(), rows);
+    });
 }

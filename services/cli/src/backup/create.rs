@@ -21,6 +21,10 @@ pub struct Args {
     /// prune` can delete all of their data.
     #[arg(long)]
     full: bool,
+    /// Exit with code 1 if grants, billing data, link settings or the audit log are copied from an earlier backup, even
+    /// if your credentials could never read them.
+    #[arg(long)]
+    fail_if_stale: bool,
     #[command(flatten)]
     target: RegionConnectionArgs,
 }
@@ -62,6 +66,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "schemas": summary.schema_count, "unseen": inaccessible_stream_count, "events": event_count,
             "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": stream_event_counts_json(&summary.deleted_streams),
             "inconsistent": summary.inconsistencies,
+            "lost": summary.streams_with_lost_events, "stale": summary.stale_items.iter().map(|item| item.name).collect::<Vec<_>>(),
             "kept_elsewhere": summary.events_older_than_backup_by_region.iter().map(|(region, entries)| (region, stream_event_counts_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
@@ -94,7 +99,25 @@ pub async fn run(args: Args) -> CommandOutcome {
              and run the command again"
         );
     }
-    let is_incomplete = inaccessible_stream_count > 0 || summary.incomplete_stream_count > 0;
+    for stream in &summary.streams_with_lost_events {
+        eprintln!(
+            "meridian: backup {backup_number} was created, but events of {stream} were deleted before they were backed \
+             up. Back up more often, or extend the stream's retention"
+        );
+    }
+    let stale_items = summary.stale_items.iter().filter(|item| item.was_readable || args.fail_if_stale);
+    let stale_names: Vec<&str> = stale_items.map(|item| item.name).collect();
+    if !stale_names.is_empty() {
+        eprintln!(
+            "meridian: backup {backup_number} was created, but has only an earlier copy of: {}. Use credentials that \
+             can read them",
+            stale_names.join(", ")
+        );
+    }
+    let is_incomplete = !stale_names.is_empty()
+        || !summary.streams_with_lost_events.is_empty()
+        || inaccessible_stream_count > 0
+        || summary.incomplete_stream_count > 0;
     Ok(if is_incomplete || !summary.inconsistencies.is_empty() {
         CommandExitCode::CheckFailed
     } else {

@@ -1,5 +1,6 @@
 //! `meridian backup`: copies streams and the catalog out of the cluster, and restores them.
 
+mod audit;
 mod billing;
 mod create;
 mod prune;
@@ -30,6 +31,7 @@ pub enum Command {
     /// Later backups to the same location are incremental. Exits with code 1 if the backup is stored but incomplete.
     /// This happens if your credentials cannot access a stream, if a transaction blocks a partition, or if a gap in an
     /// earlier backup cannot be filled.
+    /// It also happens if events expired before they were backed up, or if your credentials have lost a permission.
     Create(create::Args),
     /// Check the integrity of a backup, and optionally compare it with the cluster.
     Verify(verify::Args),
@@ -45,6 +47,8 @@ pub enum Command {
     /// Show an invoice or a credit note from a backup. Can also show a draft invoice for an organisation's unbilled
     /// usage. Does not need a cluster.
     Invoice(billing::ShowInvoiceArgs),
+    /// Show the audit log in a backup. Does not need a cluster.
+    Audit(audit::Args),
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
@@ -54,6 +58,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Restore(args) => Box::pin(run_until_signal(restore::run(args))).await,
         // Pruning is safe to kill at any moment, including at the prompt, so it needs no signal handler.
         Command::Prune(args) => prune::run(args).await,
+        Command::Audit(args) => Box::pin(audit::run(args)).await,
         Command::Usage(args) => Box::pin(billing::show_usage(args)).await,
         Command::Invoices(args) => Box::pin(billing::list_invoices(args)).await,
         Command::Invoice(args) => Box::pin(billing::show_invoice(args)).await,

@@ -44,6 +44,9 @@ pub struct Args {
     /// Do not restore schemas, schema settings or stream contracts.
     #[arg(long)]
     skip_schemas: bool,
+    /// With --skip-schemas, fail without changing anything unless the cluster has the streams' schemas with the same ids.
+    #[arg(long, requires = "skip_schemas")]
+    check_schema_ids: bool,
     /// Fail without changing anything if a stream cannot keep its offsets.
     #[arg(long)]
     keep_offsets: bool,
@@ -79,6 +82,18 @@ pub async fn run(args: Args) -> CommandOutcome {
     print_backup_omissions(&plan.gap_messages);
     for warning in &plan.billing_warnings {
         eprintln!("warning: {}", human::escape_control_chars(warning));
+    }
+    for note in &plan.cluster_notes {
+        eprintln!("{}", human::escape_control_chars(note));
+    }
+    for risk in &plan.schemas.decoding_risks {
+        eprintln!("warning: consumers may use the wrong schema: {}", human::escape_control_chars(risk));
+    }
+    if args.check_schema_ids && !plan.schemas.decoding_risks.is_empty() {
+        return Err(CommandFailure::bad_input(
+            "cannot skip the schemas, because the restored events need them; nothing was changed. Restore without \
+             --skip-schemas",
+        ));
     }
     let renumbered_streams = list_renumbered_streams(&plan);
     for StreamProblem { stream, message } in &renumbered_streams {
@@ -127,6 +142,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             "terms": plan.billing_counts, "schemas": plan.schemas.version_count(), "refused": summary.rejection_messages, "lacking": plan.gap_messages,
             "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events_by_group, "failed_groups": summary.groups.failure_messages,
             "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
+            "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
             "offsets_not_kept": findings_json(&renumbered_streams),
         }))?;
     } else {
@@ -355,6 +371,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
             "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
             "lacking": plan.gap_messages, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
+            "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
             "offsets_not_kept": findings_json(&list_renumbered_streams(plan)), "refused": rejection_messages,
         }))?;
     } else {

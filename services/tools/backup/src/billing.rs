@@ -104,7 +104,10 @@ macro_rules! define_billing_types {
 meridian_sdk::with_resources!(define_billing_types);
 
 /// Turns the cluster's rejection of a resource into a message, and passes other errors on.
-fn to_rejection_message(resource: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
+pub(crate) fn to_rejection_message(
+    resource: &str,
+    result: Result<(), SdkError>,
+) -> Result<Option<String>, SdkError> {
     match result {
         Err(SdkError::Refused(reason)) => Ok(Some(format!("cannot restore {resource}: {reason}"))),
         result => result.map(|()| None),
@@ -177,6 +180,11 @@ impl BillingConfig {
             Some(previous) => Self { as_of: previous.as_of.or(Some(previous_number)), ..previous },
             None => Self { as_of: Some(0), ..Self::default() },
         }
+    }
+
+    /// Returns whether this backup has read the configuration, or `None` if no backup has.
+    pub fn is_current(&self) -> Option<bool> {
+        (self.as_of != Some(0)).then_some(self.as_of.is_none())
     }
 
     /// Returns a message that says which billing data the backup omits for lack of permission, if any.

@@ -10,12 +10,16 @@ use meridian_sdk::{Client, ClientOptions, Reason, SdkError, v1};
 use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 
 use crate::archive::Archive;
+use crate::audit::{AUDIT_STREAM, copy_audit_log};
 use crate::billing::BillingConfig;
+use crate::cluster_settings::{ClusterSettings, read_links};
+use crate::expiry::has_lost_events;
 use crate::extents::LaneRanges;
 use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
 use crate::previous::PreviousBackup;
+use crate::staleness::{StaleItem, record_readers};
 use crate::stream_copier::StreamCopier;
 use crate::stream_cut::StreamCut;
 use crate::tenant_cut::{TenantCut, copy_target, record_layout};
@@ -65,6 +69,9 @@ pub struct BackupSummary {
     pub incomplete_stream_count: usize,
     /// A message for each tenant whose transactions may be split.
     pub inconsistencies: Vec<String>,
+    /// The streams whose events were deleted, other than by a trim, before any backup copied them.
+    pub streams_with_lost_events: Vec<String>,
+    pub stale_items: Vec<StaleItem>,
     /// The streams in the previous backup that have since been deleted from the cluster.
     pub deleted_streams: Vec<StreamEventCount>,
     /// For each other region, the number of events that the region still retains but that are too old to be in this
@@ -139,8 +146,10 @@ pub async fn create_backup(
     }
     let system_client = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
     let mut omission_messages: Vec<String> = Vec::new();
-    match find_usage_stream(&system_client).await? {
-        Some((row, true)) => listed_streams.push((system_client, TenantName::system().to_string(), row)),
+    match find_system_stream(&system_client, USAGE_STREAM).await? {
+        Some((row, true)) => {
+            listed_streams.push((system_client.clone(), TenantName::system().to_string(), row))
+        }
         Some((_, false)) => omission_messages.push(
             "usage and invoices: the credentials do not have permission to read system/usage".to_owned(),
         ),
@@ -307,6 +316,9 @@ pub async fn create_backup(
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
         copied_entry.may_have_late_events = row.home.as_ref().is_some_and(homes::may_have_late_events);
+        if Box::pin(has_lost_events(&client, &copied_entry, previous_entry.as_ref())).await {
+            summary.streams_with_lost_events.push(copied_entry.qualified_name());
+        }
         omission_messages.extend(copied_entry.omissions(reported_gap_count, &regions));
         omission_messages
             .extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied_entry.qualified_name())));
@@ -377,6 +389,47 @@ pub async fn create_backup(
         is_full_backup,
     ))
     .await?;
+
+    // Releases before 0.4.0 prune the packs of the audit log. It has no retention, so it is then copied again.
+    let mut audit = previous_backup
+        .audit
+        .filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none())
+        .map(|entry| entry.mark_carried_over_from(backup_number - 1));
+    let mut is_audit_current = audit.is_some().then_some(false);
+    if let Some((row, true)) = Box::pin(find_system_stream(&system_client, AUDIT_STREAM)).await? {
+        let base = audit.as_ref().filter(|_| !is_full_backup);
+        let reported_gap_count = base.map_or(0, |base| base.gaps.len());
+        let (store, stream) = ((&archive, &stored_packs), (&system_client, row));
+        let copied =
+            Box::pin(copy_audit_log(store, stream, backup_number, base, &regions, idle_timeout)).await;
+        is_audit_current = copied.is_ok().then_some(true);
+        match copied {
+            Ok(entry) => {
+                omission_messages.extend(entry.omissions(reported_gap_count, &regions));
+                audit = Some(entry);
+            }
+            // The events are worth keeping without it.
+            Err(error) => {
+                omission_messages.push(format!("system/audit: {error}"));
+                summary.incomplete_stream_count += 1;
+            }
+        }
+    }
+    let links = Box::pin(read_links(&client.admin())).await?;
+    if links.is_none() {
+        omission_messages
+            .push("the current link settings: listing them requires a role on the cluster".to_owned());
+    }
+    let usage = streams.iter().find(|entry| entry.is_usage_stream());
+    let items = [
+        ("grants", access.is_some().then_some(access_control_source_backup.is_none())),
+        ("billing", billing_terms.as_ref().and_then(BillingConfig::is_current)),
+        ("usage", usage.map(|entry| entry.carried_over_from_backup.is_none())),
+        ("links", (links.is_some() || !previous_backup.links.is_empty()).then_some(links.is_some())),
+        ("audit", is_audit_current),
+    ];
+    let principal = Box::pin(client.admin().who_am_i()).await?.principal;
+    summary.stale_items = record_readers(&mut previous_backup.readers, &principal, &items);
     let manifest = Manifest {
         backup_number,
         cluster_id: topology.cluster_uuid.clone(),
@@ -395,6 +448,12 @@ pub async fn create_backup(
         survival,
         schemas,
         streams,
+        audit,
+        cluster_settings: ClusterSettings {
+            links: links.unwrap_or(previous_backup.links),
+            grown_shard_count: topology.grown_shard_count,
+        },
+        readers: previous_backup.readers,
     };
     archive.commit_backup(&manifest).await?;
     summary.stream_count = manifest.streams.len();
@@ -445,16 +504,18 @@ pub(crate) fn tenant_client(
     Ok(client.with_options(ClientOptions { tenant, retry_for: idle_timeout, ..ClientOptions::default() })?)
 }
 
-/// Returns the stream system/usage if this client can see it, and whether the client may read it.
-async fn find_usage_stream(system_client: &Client) -> Result<Option<(v1::Stream, bool)>, BackupError> {
+/// Returns a stream of tenant `system` if this client can see it, and whether the client may read it.
+async fn find_system_stream(
+    system_client: &Client,
+    stream: &str,
+) -> Result<Option<(v1::Stream, bool)>, BackupError> {
     let admin = system_client.admin();
     if !admin.list_tenants().await?.iter().any(|tenant| tenant.name == TenantName::system().as_str()) {
         return Ok(None);
     }
-    let is_usage_stream =
-        |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == USAGE_STREAM);
-    let Some(row) = admin.list_streams().await?.into_iter().find(is_usage_stream) else { return Ok(None) };
-    let resource = format!("{}/{USAGE_STREAM}", TenantName::system());
+    let has_name = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == stream);
+    let Some(row) = admin.list_streams().await?.into_iter().find(has_name) else { return Ok(None) };
+    let resource = format!("{}/{stream}", TenantName::system());
     Ok(Some((row, admin.check_access(None, "consume", &resource).await?.allowed)))
 }
 

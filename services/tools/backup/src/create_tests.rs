@@ -66,6 +66,9 @@ fn test_manifest(backup_number: u64, begun_at_ms: u64, streams: &[&StreamEntry])
         share_groups: BTreeMap::new(),
         kafka_defaults: BTreeMap::new(),
         survival: BTreeMap::new(),
+        audit: None,
+        cluster_settings: ClusterSettings::default(),
+        readers: BTreeMap::new(),
         schemas: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
     }

@@ -15,14 +15,17 @@
 //! written for itself.
 
 mod archive;
+mod audit;
 mod billing;
 mod chain;
+mod cluster_settings;
 mod contract_suspension;
 mod create;
 mod cut_reader;
 mod dead_letters;
 mod error;
 mod exact_restore;
+mod expiry;
 mod extents;
 mod filled_gaps;
 mod group_progress;
@@ -50,6 +53,7 @@ mod schema_restore;
 mod schemas;
 mod share_groups;
 mod size_limit;
+mod staleness;
 mod stream_copier;
 mod stream_cut;
 mod survival;
@@ -57,6 +61,7 @@ mod tenant_cut;
 mod usage;
 mod verify;
 
+pub use audit::{AuditLogSource, read_audit_log_from_backup};
 pub use billing::BillingRestoreCounts;
 pub use create::{BackupSummary, create_backup};
 pub use error::{BackupError, StoreErrorKind};
@@ -68,6 +73,7 @@ pub use restore::{
     plan_restore,
 };
 pub use schema_restore::SchemaRestorePlan;
+pub use staleness::StaleItem;
 pub use usage::{InvoiceNumbers, LastInvoicedMonth, UsageFrameVisitor, read_usage_from_backup};
 pub use verify::{StreamProblem, VerifyReport, verify_backup};
 

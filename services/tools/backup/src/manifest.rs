@@ -15,8 +15,10 @@ use serde_json::value::RawValue;
 
 use crate::StreamEventCount;
 use crate::billing::BillingConfig;
+use crate::cluster_settings::ClusterSettings;
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions};
 use crate::share_groups::ShareGroups;
+use crate::staleness::ItemReaders;
 use crate::stream_cut::StreamCut;
 
 /// The format version of all written files, except the manifests that need [`FORMAT_VERSION_WITH_REGION_RULES`].
@@ -72,6 +74,13 @@ pub(crate) struct Manifest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: Vec<StreamEntry>,
+    /// The stream `system/audit`, which is neither restored nor counted among the streams.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub audit: Option<StreamEntry>,
+    #[serde(default, skip_serializing_if = "ClusterSettings::is_empty")]
+    pub cluster_settings: ClusterSettings,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub readers: ItemReaders,
 }
 
 /// One tenant's schemas and schema settings, in all contexts.
@@ -140,7 +149,8 @@ impl Manifest {
             )),
             _ => None,
         };
-        let streams = self.streams.iter().filter_map(|StreamEntry { tenant, name, carried_over_from_backup, .. }| {
+        let entries = self.streams.iter().chain(&self.audit);
+        let streams = entries.filter_map(|StreamEntry { tenant, name, carried_over_from_backup, .. }| {
             let last_read_backup_number = (*carried_over_from_backup)?;
             Some(format!(
                 "{tenant}/{name}: events since backup {last_read_backup_number}: the credentials used for the backup \
@@ -562,6 +572,9 @@ mod tests {
             share_groups: BTreeMap::new(),
             kafka_defaults: BTreeMap::new(),
             survival: BTreeMap::new(),
+            audit: None,
+            cluster_settings: ClusterSettings::default(),
+            readers: BTreeMap::new(),
             schemas: BTreeMap::new(),
             streams: vec![stream],
         }

@@ -14,6 +14,7 @@ use crate::BackupError;
 use crate::billing::BillingConfig;
 use crate::manifest::{AccessControl, Base64Protobuf, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
 use crate::share_groups::ShareGroups;
+use crate::staleness::ItemReaders;
 
 /// The parts of the latest manifest that the next backup needs.
 #[derive(Default)]
@@ -32,6 +33,9 @@ pub(crate) struct PreviousBackup {
     pub survival: BTreeMap<String, Base64Protobuf<v1::Survival>>,
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
+    pub audit: Option<StreamEntry>,
+    pub links: Vec<v1::LinkSettings>,
+    pub readers: ItemReaders,
 }
 
 impl PreviousBackup {
@@ -53,6 +57,9 @@ impl PreviousBackup {
             kafka_defaults: latest_manifest.kafka_defaults,
             survival: latest_manifest.survival,
             schemas: latest_manifest.schemas,
+            audit: latest_manifest.audit,
+            links: latest_manifest.cluster_settings.links,
+            readers: latest_manifest.readers,
             streams: latest_manifest.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
         }
     }

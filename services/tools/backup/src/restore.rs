@@ -26,6 +26,7 @@ pub use self::execution::{RestoreSummary, execute_restore};
 use self::offsets::ExactPlanner;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
+use crate::cluster_settings::{ClusterSettings, read_links};
 use crate::create::tenant_client;
 use crate::cut_reader::summarise_cut;
 use crate::exact_restore::ExactRestore;
@@ -69,6 +70,8 @@ pub struct RestorePlan {
     pub billing_counts: BillingRestoreCounts,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
+    /// What happens to the link settings, the shard count and the audit log.
+    pub cluster_notes: Vec<String>,
     pub schemas: SchemaRestorePlan,
     /// The number of consumer groups and work queues in the selected streams.
     pub group_count: usize,
@@ -404,7 +407,7 @@ pub async fn plan_restore(
         }
         streams.push(stream);
     }
-    let expected_rejection_messages = limits::expected_rejections(
+    let mut expected_rejection_messages = limits::expected_rejections(
         &manifest,
         &streams,
         &tenants,
@@ -417,12 +420,42 @@ pub async fn plan_restore(
             .iter()
             .zip(&manifest.streams)
             .filter(|(plan, _)| plan.tenant == tenant && plan.state.needs_events());
+        if options.skips_schemas {
+            let client = tenant_client(client, &tenant, idle_timeout)?;
+            let entries = to_restore.map(|(_, entry)| entry).collect();
+            Box::pin(schemas.check_skipped_tenant(&client, &tenant, saved, &archive, entries)).await;
+            continue;
+        }
         let is_partial = options.stream.is_some() || options.restores_only_missing_streams;
         let only_for: Option<Vec<_>> = is_partial.then(|| to_restore.map(|(_, entry)| entry).collect());
         if only_for.as_ref().is_none_or(|entries| !entries.is_empty()) {
             let client = tenant_client(client, &tenant, idle_timeout)?;
             Box::pin(schemas.add_tenant(&client, &tenant, saved, &archive, only_for)).await?;
         }
+    }
+    if options.skips_schemas {
+        manifest.streams.iter_mut().for_each(|entry| entry.contract = None);
+    }
+    if !is_full_restore || !is_other_cluster {
+        // The backed-up cluster still has its settings, and any difference is a later decision.
+        (manifest.cluster_settings, manifest.audit) = (ClusterSettings::default(), None);
+    }
+    let mut cluster_notes = Vec::new();
+    if !manifest.cluster_settings.is_empty() {
+        let admin = client.admin();
+        let own_links = Box::pin(read_links(&admin)).await?.unwrap_or_default();
+        cluster_notes = manifest.cluster_settings.retain_restorable(&topology, &own_links);
+        if !manifest.cluster_settings.is_empty()
+            && !Box::pin(admin.check_access(None, "operate", "cluster")).await?.allowed
+        {
+            expected_rejection_messages.push(
+                "cannot restore link settings or the shard count: that needs the operator role".to_owned(),
+            );
+        }
+    }
+    if manifest.audit.is_some() {
+        cluster_notes
+            .push("the audit log stays in the backup; read it with `meridian backup audit`".to_owned());
     }
     if let Some(terms) = manifest.billing_config.take() {
         manifest.billing_config = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
@@ -446,6 +479,7 @@ pub async fn plan_restore(
         grant_count: access.map_or(0, |access| access.grants.len()),
         billing_counts: manifest.billing_config.as_ref().map(BillingConfig::count).unwrap_or_default(),
         billing_warnings,
+        cluster_notes,
         schemas,
         skips_conflicting_streams: options.restores_only_missing_streams,
         skipped_tenant_messages,
@@ -494,10 +528,7 @@ fn filter_manifest(
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
     manifest.kafka_defaults.retain(|tenant, _| matches_tenant(tenant));
     manifest.survival.retain(|tenant, _| matches_tenant(tenant));
-    manifest.schemas.retain(|tenant, _| matches_tenant(tenant) && !options.skips_schemas);
-    if options.skips_schemas {
-        manifest.streams.iter_mut().for_each(|entry| entry.contract = None);
-    }
+    manifest.schemas.retain(|tenant, _| matches_tenant(tenant));
     if let Some(name) = &options.stream {
         let tenants: Vec<&str> = manifest
             .streams

@@ -102,6 +102,8 @@ pub async fn execute_restore(
         return Err(BackupError::InvalidInput(message));
     }
     let admin = client.admin();
+    // The shard count applies only to streams that are created afterwards.
+    let shard_rejection = Box::pin(plan.manifest.cluster_settings.restore_shard_count(&admin)).await?;
     let existing_tenants: Vec<String> =
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     let billing_tenants: BTreeSet<&String> =
@@ -143,6 +145,7 @@ pub async fn execute_restore(
     let mut rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
     rejection_messages
         .extend(Box::pin(kafka_defaults::restore_kafka_defaults(&admin, &plan.manifest)).await?);
+    rejection_messages.extend(shard_rejection);
     rejection_messages.extend_from_slice(&plan.skipped_tenant_messages);
     let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
     let mut streams_with_groups = Vec::new();
@@ -302,6 +305,8 @@ pub async fn execute_restore(
     summary
         .rejection_messages
         .extend(Box::pin(survival::restore_survival(client, &plan.manifest, idle_timeout)).await?);
+    // Restore links after the events and groups, so that no bandwidth limit slows the restore.
+    summary.rejection_messages.extend(Box::pin(plan.manifest.cluster_settings.restore_links(&admin)).await?);
     // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
     // avoids billing the restored events a second time.
     if let Some(terms) = &plan.manifest.billing_config {

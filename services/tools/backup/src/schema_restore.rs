@@ -29,6 +29,8 @@ const MAX_LISTED_CONFLICTS: usize = 10;
 pub struct SchemaRestorePlan {
     /// The reasons why the schemas cannot be restored. Any of them fails the whole restore.
     pub conflicts: Vec<String>,
+    /// If the schemas are skipped, the reasons why consumers may decode the restored events with the wrong schema.
+    pub decoding_risks: Vec<String>,
     /// The commands that free the conflicting ids.
     subject_deletion_commands: Vec<String>,
     missing_by_tenant: BTreeMap<String, SchemaRegistry>,
@@ -113,6 +115,31 @@ impl SchemaRestorePlan {
             self.missing_by_tenant.insert(tenant.to_owned(), missing);
         }
         Ok(())
+    }
+
+    /// Checks that the cluster already has the schemas of `streams`, with the same ids.
+    pub(crate) async fn check_skipped_tenant(
+        &mut self,
+        client: &Client,
+        tenant: &str,
+        saved: SchemaRegistry,
+        archive: &Archive,
+        streams: Vec<&StreamEntry>,
+    ) {
+        if streams.is_empty() || saved.versions.is_empty() {
+            return;
+        }
+        let mut skipped = Self::default();
+        if let Err(error) = Box::pin(skipped.add_tenant(client, tenant, saved, archive, Some(streams))).await
+        {
+            self.decoding_risks.push(format!("{tenant}: cannot compare the schemas: {error}"));
+        }
+        if skipped.version_count() > 0 {
+            self.decoding_risks.push(format!(
+                "{tenant}: the cluster lacks some of the streams' schemas, and may give their ids to other schemas"
+            ));
+        }
+        self.decoding_risks.extend(skipped.conflicts);
     }
 
     /// Adds the versions and the settings. Returns a message for each setting that the cluster rejects.

@@ -123,6 +123,15 @@ pub async fn verify_backup(
             .stream_problems
             .extend(findings.into_iter().map(|message| StreamProblem { stream: stream.clone(), message }));
     }
+    if let Some(entry) = &manifest.audit {
+        match Box::pin(crate::audit::visit_audit_records(&archive, entry, &mut |_| {})).await {
+            Err(BackupError::Damaged(message)) => {
+                report.is_damaged = true;
+                report.stream_problems.push(StreamProblem { stream: entry.qualified_name(), message });
+            }
+            result => result?,
+        }
+    }
     Ok(report)
 }
 

@@ -52,9 +52,9 @@ pub async fn run(args: Args) -> CommandOutcome {
         exit = signals.wait() => return Ok(exit),
     };
     if !args.json {
-        output::print_line(format_columns(["TIME", "PRINCIPAL", "SOURCE", "METHOD", "RESOURCE"], "OUTCOME"))?;
+        print_header()?;
     }
-    history.iter().try_for_each(|record| print_record(record, &args))?;
+    history.iter().try_for_each(|record| print_record(record, args.principal.as_ref(), args.json))?;
     if !args.follow {
         return Ok(CommandExitCode::Ok);
     }
@@ -68,7 +68,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         if let Item::Event(event) = item
             && let Some(record) = call_tracker.process_event(event.value.as_deref().unwrap_or_default())
         {
-            print_record(&record, &args)?;
+            print_record(&record, args.principal.as_ref(), args.json)?;
         }
     }
 }
@@ -97,6 +97,59 @@ async fn read_audit_history(
     history.extend(call_tracker.unfinished_calls());
     history.sort_by_key(|record| record.started_at_ms);
     Ok(history)
+}
+
+/// Selects and formats the records of a [`SavedAuditLog`].
+#[derive(Debug, clap::Args)]
+pub struct SavedAuditQuery {
+    /// Show only the actions of this principal: user:NAME, service:NAME or node:ID.
+    #[arg(long, value_name = "PRINCIPAL")]
+    principal: Option<PrincipalName>,
+    /// Start time, such as -5d or 2024-03-04. Default: the first record.
+    #[arg(long, value_name = "TIME", value_parser = parse_start_time, allow_hyphen_values = true)]
+    since: Option<Timestamp>,
+    /// Print the stored audit events as JSON, one object per line.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Collects the audit events of a backup, and prints them as `meridian audit` does.
+#[derive(Debug)]
+pub struct SavedAuditLog {
+    query: SavedAuditQuery,
+    call_tracker: AuditCallTracker,
+    records: Vec<AuditRecord>,
+}
+
+impl SavedAuditLog {
+    pub fn new(query: SavedAuditQuery) -> Self {
+        Self { query, call_tracker: AuditCallTracker::default(), records: Vec::new() }
+    }
+
+    pub fn add_event(&mut self, json: &[u8]) {
+        let record = self.call_tracker.process_event(json).filter(|record| self.is_recent(record));
+        self.records.extend(record);
+    }
+
+    fn is_recent(&self, record: &AuditRecord) -> bool {
+        self.query.since.is_none_or(|since| record.event.time_ms >= since.0)
+    }
+
+    /// Prints the records in order of time.
+    ///
+    /// # Errors
+    /// Fails if stdout cannot be written.
+    pub fn print(mut self) -> Result<(), CommandFailure> {
+        let mut records = std::mem::take(&mut self.records);
+        records.extend(self.call_tracker.unfinished_calls().filter(|record| self.is_recent(record)));
+        records.sort_by_key(|record| record.started_at_ms);
+        if !self.query.json {
+            print_header()?;
+        }
+        records
+            .iter()
+            .try_for_each(|record| print_record(record, self.query.principal.as_ref(), self.query.json))
+    }
 }
 
 /// An audited API call, with its latest audit event.
@@ -144,15 +197,19 @@ impl AuditCallTracker {
     }
 }
 
-fn print_record(record: &AuditRecord, args: &Args) -> Result<(), CommandFailure> {
-    if args
-        .principal
-        .as_ref()
-        .is_some_and(|principal| record.event.principal.as_deref() != Some(principal.as_str()))
-    {
+fn print_header() -> Result<(), CommandFailure> {
+    output::print_line(format_columns(["TIME", "PRINCIPAL", "SOURCE", "METHOD", "RESOURCE"], "OUTCOME"))
+}
+
+fn print_record(
+    record: &AuditRecord,
+    principal: Option<&PrincipalName>,
+    as_json: bool,
+) -> Result<(), CommandFailure> {
+    if principal.is_some_and(|principal| record.event.principal.as_deref() != Some(principal.as_str())) {
         return Ok(());
     }
-    if args.json { output::print_line(&record.json) } else { output::print_line(format_record(record)) }
+    if as_json { output::print_line(&record.json) } else { output::print_line(format_record(record)) }
 }
 
 fn format_record(record: &AuditRecord) -> String {

@@ -38,6 +38,7 @@ impl ClusterApi {
             catalog_leader: self.0.catalog().status().leader.map(|node| node.0),
             replication: u32::try_from(self.0.region().placement().replication_factor()).unwrap_or(u32::MAX),
             deciders: placement_voters,
+            grown_shard_count: self.0.catalog().state().default_shards().map(|shards| shards.count.into()),
             supported_feature_level: supported_feature_level.unwrap_or_default(),
             active_feature_level: self.0.catalog().state().feature_level(),
         }

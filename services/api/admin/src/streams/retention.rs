@@ -192,6 +192,7 @@ impl Admin {
         let policy = state.retention_policy(row.id, self.shard_host().local_origin().region);
         let (retention_ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
+        let trim_cursor = policy.trim_cursor.clone().unwrap_or_else(|| Cursor::start(row.id));
         let mut bounds = RetentionBounds::new(retention_ms, bytes, policy.trim_cursor, now);
         bounds.size_counts_from = policy.size_counts_from;
         // Deletion by age or size limit waits until other regions have mirrored the events. An explicit trim does not
@@ -292,6 +293,7 @@ impl Admin {
             lanes: lanes.collect(),
             now_ms: now.0,
             disk_full_at_ms,
+            trimmed_before: trim_cursor.to_bytes().into(),
         })
     }
 

@@ -67,9 +67,13 @@ pub(super) fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
+/// Lists the packs of all streams but the audit log.
 pub(super) fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
     let streams = std::fs::read_dir(backups.join("streams")).unwrap();
-    let packs = streams.flat_map(|stream| std::fs::read_dir(stream.unwrap().path()).unwrap());
+    let manifest = parse_json(&std::fs::read_to_string(backups.join("backups/00000001.json")).unwrap());
+    let audit_id = manifest["backup"]["audit"]["id"].to_string();
+    let streams = streams.map(|stream| stream.unwrap().path()).filter(|path| !path.ends_with(&audit_id));
+    let packs = streams.flat_map(|stream| std::fs::read_dir(stream).unwrap());
     let mut packs: Vec<_> = packs.map(|pack| pack.unwrap().path()).collect();
     packs.sort();
     packs
@@ -238,6 +242,7 @@ fn incremental_backup_verifies_and_restores() {
         (&false.into(), &0.into()),
         "{prune_plan}"
     );
+    user.run_ok(&format!("link set us eu --limit 10MiB {cluster}"));
     let full_backup =
         parse_json(&user.run_ok(&format!("backup create backups --full --json {us_target_args}")));
     assert_eq!((&full_backup["backup"], &full_backup["new_events"]), (&3.into(), &620.into()));
@@ -266,6 +271,10 @@ fn incremental_backup_verifies_and_restores() {
     let stream = parse_json(&user.run_ok(&format!("stream get orders --json {other_cluster_eu_args}")));
     assert!(stream.to_string().contains("team"), "{stream}");
     assert!(user.run_ok(&format!("grant list {cluster}")).contains("service:billing"));
+    assert!(user.run_ok(&format!("link list --json {cluster}")).contains("10485760"));
+    // The old audit log has survived pruning, and is not part of the new one.
+    assert!(user.run_ok("backup audit backups").contains("default/again"));
+    assert!(!user.run_ok(&format!("audit {cluster}")).contains("default/again"));
     dev_cluster.stop();
 
     // A backup with a newer format version is rejected, regardless of its other contents.

@@ -215,6 +215,34 @@ fn restored_queue_redrives_its_dead_letters_without_writing_them_again() {
 }
 
 #[test]
+fn trim_is_no_loss_and_dead_letters_outlive_their_events() {
+    let (user, _dev) = start_dev_cluster();
+    let run = |line: &str| user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
+    run("stream create orders --partitions 1");
+    run("queue create orders mails --max-tries 1");
+    run("backup create backups");
+    publish_keys(&user, 0..2, "\"reject\"", US_TARGET_ARGS);
+    user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
+    wait_until("the dead-letter stream exists", || {
+        user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
+    });
+    run("consume orders.mails.dead --limit 2");
+    run("stream trim orders --before now --yes");
+    wait_until("the events are deleted", || run("consume orders --until-latest").is_empty());
+    run("backup create backups");
+    run("stream delete orders --yes");
+    run("stream delete orders.mails.dead --yes");
+
+    run("backup restore backups");
+    assert_eq!(parse_json(&run("queue redrive orders mails --json"))["redriven"], 2);
+    user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
+    assert_eq!(
+        run("consume orders.mails.dead --limit 4").lines().filter(|line| line.contains("reject")).count(),
+        4
+    );
+}
+
+#[test]
 fn deletion_protection_of_groups_and_queues_is_restored() {
     let (user, _dev) = start_dev_cluster();
     user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));

@@ -82,7 +82,10 @@ fn restore_keeps_schemas_ids_and_contracts() {
     );
     assert!(!user.run_ok(&format!("stream list {NEW}")).contains("orders"));
     let restore_one = "backup restore backups --stream orders --as";
-    assert_eq!(json_of(&format!("{restore_one} bare --skip-schemas"), NEW)["schemas"], 0);
+    let error = user.run_err(&format!("{restore_one} bare --skip-schemas --check-schema-ids {NEW}"));
+    assert!(error.contains("wrong schema") && error.contains("nothing was changed"), "{error}");
+    let bare = json_of(&format!("{restore_one} bare --skip-schemas"), NEW);
+    assert!(bare["schemas"] == 0 && bare["schema_risks"][0].is_string(), "{bare}");
     json_of("schema delete other", NEW);
     json_of("schema delete other --permanent --force", NEW);
 

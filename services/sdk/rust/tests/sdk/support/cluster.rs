@@ -287,6 +287,7 @@ impl ClusterService for Node {
             lanes: lanes.collect(),
             now_ms: now,
             disk_full_at_ms: retention.filter(|ms| *ms > 720 * HOUR_MS).map(|_| now + 720 * HOUR_MS),
+            ..v1::GetRetentionResponse::default()
         }))
     }
 

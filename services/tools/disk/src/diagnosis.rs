@@ -240,8 +240,8 @@ impl Findings {
     fn check_volume(&mut self, volume: &InspectedVolume, names: &RegionAndStreamNames) {
         for damage in &volume.full_recovery_result.damage {
             if let Some(message) = describe_missing_files(volume, damage) {
-                let advice = "Restore the missing files before the next start. Otherwise the node starts without the \
-                 files, and recovers as much data as possible from other nodes";
+                let advice = "Restore the missing files before the next start. Otherwise the node recovers their \
+                 data from other nodes, or refuses to start if it had the only copy";
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
                 continue;
             }

@@ -67,7 +67,7 @@ pub trait RegionPeers: Send + Sync + 'static {
     /// Whether only other nodes have replicas of the shard.
     fn is_placed_elsewhere(&self, shard: ShardId) -> bool;
 
-    /// Returns the nodes of this region that are known to have a replica of the shard.
+    /// Returns the other nodes of this region that are known to have a replica of the shard.
     fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId>;
 
     /// Whether this node has every frame that the shard's origin has acknowledged, apart from frames in flight.
@@ -150,6 +150,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
             in_flight_read_counter: Arc::new(()),
             is_compression_requested: false,
             peer_schema_revision: None,
+            seqs_below_volume_mark: HashMap::new(),
         };
         let outcome = stream::once(tokio::spawn(session.run(requests, inbox, responses)));
         // The responses are sent already encoded, through `EncodedMessages`. The stream that tonic encodes carries only
@@ -189,6 +190,8 @@ struct FeedSession {
     is_compression_requested: bool,
     /// The newest schema revision that the mirror has or has been sent. `None` if it has not asked for schemas.
     peer_schema_revision: Option<u64>,
+    /// Each shard's applied seq from before this session last stored the volume's high-water mark.
+    seqs_below_volume_mark: HashMap<ShardId, Seq>,
 }
 
 impl FeedSession {
@@ -224,6 +227,7 @@ impl FeedSession {
             tokio::select! {
                 permit = responses.reserve(), if has_responses => {
                     let Ok(permit) = permit else { break None };
+                    self.store_volume_mark_for_sole_replicas().await;
                     self.remaining_write_bytes = TARGET_BYTES_PER_WRITE;
                     let pending_responses = std::mem::take(&mut self.pending_responses);
                     match encode_link_responses(pending_responses, self.is_compression_requested.then_some(&mut compressor)).await {
@@ -259,6 +263,30 @@ impl FeedSession {
             watcher.abort();
         }
         request_error
+    }
+
+    /// Raises the volume's high-water mark above the pending frames that no other node of this region has. Recovery
+    /// could otherwise take a damaged one for a torn write, and reuse offsets that the mirror already has.
+    async fn store_volume_mark_for_sole_replicas(&mut self) {
+        let is_needed = self.pending_responses.iter().filter_map(|(_, frames)| frames.last()).any(|frame| {
+            let shard = frame.header.shard_id();
+            self.seqs_below_volume_mark.get(&shard).is_none_or(|seq| *seq < frame.header.last_seq())
+                && self.region_peers.replica_nodes(shard).is_empty()
+        });
+        if !is_needed {
+            return;
+        }
+        let applied_seqs: HashMap<ShardId, Seq> = self
+            .shard_host
+            .all_shards()
+            .iter()
+            .map(|shard| (shard.id, shard.progress().applied_seq))
+            .collect();
+        let mark_file = self.reader.volume().mark_file();
+        // Send the frames even if this fails, because a failing disk makes a second copy more urgent.
+        if let Ok(Ok(())) = tokio::task::spawn_blocking(move || mark_file.store()).await {
+            self.seqs_below_volume_mark = applied_seqs;
+        }
     }
 
     /// Whether more frames fit in the next write to the connection. Combining writes lets small messages of different

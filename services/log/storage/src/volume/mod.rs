@@ -366,7 +366,12 @@ impl Volume {
 
     /// Returns a reader that can be used from any thread.
     pub fn reader(&self) -> VolumeReader {
-        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.read_caches), self.identity.crc_secret)
+        VolumeReader::new(
+            Arc::clone(&self.files),
+            Arc::clone(&self.read_caches),
+            self.identity.crc_secret,
+            self.mark_file(),
+        )
     }
 
     /// Returns a handle to the replay points that the volume produces as it grows. A replay point is a position from

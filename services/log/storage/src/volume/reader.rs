@@ -12,6 +12,7 @@ use super::buffer_pool::BufferPool;
 use super::error::ReadError;
 use super::file_cache::{VolumeFile, VolumeFiles};
 use super::frame_cache::{FrameCache, MIN_LARGE_FRAME_BYTES, ReadPurpose};
+use super::mark::VolumeMarkFile;
 use super::scan::ScannedFile;
 use super::span_cache::{FileSpanCache, MAX_FILE_SPAN_BYTES};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
@@ -44,6 +45,7 @@ pub struct VolumeReader {
     files: Arc<VolumeFiles>,
     caches: Arc<ReadCaches>,
     pub(super) crc_secret: VolumeCrcSecret,
+    mark_file: Arc<VolumeMarkFile>,
 }
 
 impl std::fmt::Debug for VolumeReader {
@@ -58,8 +60,18 @@ impl VolumeReader {
     /// Minimum size of a frame that [`VolumeReader::read_cached_frame`] caches and that can be read ahead.
     pub const MIN_LARGE_FRAME_BYTES: u32 = MIN_LARGE_FRAME_BYTES;
 
-    pub(super) fn new(files: Arc<VolumeFiles>, caches: Arc<ReadCaches>, crc_secret: VolumeCrcSecret) -> Self {
-        Self { files, caches, crc_secret }
+    pub(super) fn new(
+        files: Arc<VolumeFiles>,
+        caches: Arc<ReadCaches>,
+        crc_secret: VolumeCrcSecret,
+        mark_file: Arc<VolumeMarkFile>,
+    ) -> Self {
+        Self { files, caches, crc_secret, mark_file }
+    }
+
+    /// Returns the file with the volume's high-water mark.
+    pub fn mark_file(&self) -> Arc<VolumeMarkFile> {
+        Arc::clone(&self.mark_file)
     }
 
     /// Returns each file's number and length in ascending order. The last file is still being written.

@@ -156,3 +156,11 @@ fn damaged_header_in_a_reused_file_differs_from_stale_rounds() {
         assert_eq!(find_missing_file(&*disk).unwrap(), None, "a released file is not missing");
     }
 }
+
+#[test]
+fn last_round_is_not_taken_for_torn_once_a_reader_has_stored_the_mark() {
+    let (disk, volume) = volume_with_promises(2);
+    volume.reader().mark_file().store().unwrap();
+    disk.zero_range(&volume_file_name(1), SECOND_PROMISE_BYTE, 4096);
+    assert!(restart(&disk).1.has_unidentified_damage);
+}

@@ -146,7 +146,7 @@ impl LogReader {
         &self.index
     }
 
-    pub(crate) fn volume(&self) -> &VolumeReader {
+    pub fn volume(&self) -> &VolumeReader {
         &self.volume
     }
 

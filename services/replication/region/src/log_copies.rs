@@ -1,6 +1,6 @@
 //! Describes and reads the copies of a shard's log on the nodes of any region, for a refill.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use crate::inputs::ClusterAccess;
 use crate::peer_connection::MAX_MESSAGE_BYTES;
 use crate::region::Region;
+use crate::transactional_shards::find_transactional_shards;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BYTES_PER_READ: usize = 2 << 20;
@@ -28,6 +29,8 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Survey {
     pub copies: BTreeMap<ShardId, BTreeMap<NodeId, LogCopy>>,
     pub unreachable_nodes: Vec<NodeId>,
+    /// Covers only the shards that were surveyed without a fence.
+    pub transactional_shards: BTreeSet<ShardId>,
 }
 
 fn client(cluster: &ClusterAccess, node: NodeId) -> Option<RegionServiceClient<Channel>> {
@@ -60,15 +63,17 @@ pub(crate) async fn survey_logs(
             .ok()?
             .ok()?
             .into_inner();
-        (response.node == node.0).then_some(response.logs)
+        (response.node == node.0).then_some(response)
     };
     let responses = join_all(nodes.clone().into_iter().map(ask)).await;
     let mut survey = Survey::default();
-    for (node, logs) in nodes.into_iter().zip(responses) {
-        if logs.is_none() {
+    for (node, response) in nodes.into_iter().zip(responses) {
+        let Some(response) = response else {
             survey.unreachable_nodes.push(node);
-        }
-        for log in logs.unwrap_or_default() {
+            continue;
+        };
+        survey.transactional_shards.extend(response.transactional_shards.iter().flat_map(ShardId::try_from));
+        for log in response.logs {
             let Some(Ok(shard)) = log.shard.as_ref().map(ShardId::try_from) else { continue };
             let copy = LogCopy {
                 committed_seq: Seq(log.committed_seq),
@@ -118,6 +123,15 @@ pub(crate) async fn describe_local_logs(
     }
     // The links now reject the frames of every node that was removed up to that revision.
     let shards_with_queued_frames = links.shards_with_queued_frames().await;
+    let (catalog, reader) = (region.0.cluster.get().ok_or_else(not_running)?.catalog.state(), host.reader());
+    let unfenced: Vec<ShardId> =
+        shards.iter().filter(|(_, epoch)| epoch.0 == 0).map(|(shard, _)| *shard).collect();
+    let transactional =
+        tokio::task::spawn_blocking(move || find_transactional_shards(&catalog, &reader, &unfenced))
+            .await
+            .map_err(|_| not_running())?
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+    let transactional_shards = transactional.into_iter().map(Into::into).collect();
     let mut logs = Vec::new();
     for (shard, _) in shards {
         let may_store = region.0.shard_catalog.may_store(&region.0.identity.region, shard);
@@ -133,7 +147,7 @@ pub(crate) async fn describe_local_logs(
             has_queued_frames: copy.has_queued_frames || shards_with_queued_frames.contains(&shard),
         });
     }
-    Ok(v1::DescribeLogsResponse { node: region.0.identity.node.0, logs })
+    Ok(v1::DescribeLogsResponse { node: region.0.identity.node.0, logs, transactional_shards })
 }
 
 pub(crate) async fn read_local_log(

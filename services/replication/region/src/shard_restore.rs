@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{CatalogChange, Command, FeatureLevel};
+use meridian_metadata::catalog::{CatalogChange, Command, FeatureLevel, obstacle_to_new_era};
 use meridian_metadata::placement::PlacementChange;
 use meridian_metadata::{ProposeError, RaftRole};
 use meridian_shard::{RefillError, RefillStep};
@@ -36,6 +36,11 @@ const MAX_SHARDS_PER_COMMAND: usize = 128;
 pub enum ShardRestoreError {
     #[error("it needs feature level 14; use `meridian region restore` instead")]
     FeatureLevelTooLow,
+    #[error(
+        "shard {shard} cannot be restored alone, because it stores {obstacle}; use `meridian region restore`, and \
+         list the nodes with lost or damaged replicas in --lost"
+    )]
+    NeedsRegionRestore { shard: String, obstacle: String },
     #[error("this node is starting; try again")]
     Starting,
     #[error(
@@ -175,6 +180,19 @@ pub async fn restore_shards(
         let Some(row) = placement.shard(shard) else { continue };
         let copies = survey.copies.remove(&shard).unwrap_or_default();
         let (restorer, version) = if needs_restore(row, shard.origin != origin, &lost, &copies) {
+            if shard.origin == origin
+                && let Some(obstacle) = obstacle_to_new_era(&catalog, shard).or_else(|| {
+                    survey
+                        .transactional_shards
+                        .contains(&shard)
+                        .then(|| "a tenant that uses transactions".to_owned())
+                })
+            {
+                return Err(ShardRestoreError::NeedsRegionRestore {
+                    shard: catalog.shard_name(shard),
+                    obstacle,
+                });
+            }
             let members = choose_members(row, &copies, &mut replica_counts, placement.replication_factor());
             let restorer = *members.first().ok_or(ShardRestoreError::NoActiveNode)?;
             changes.push(PlacementChange::RestoreShard {

@@ -48,6 +48,13 @@ impl ProducerLoad<'_> {
                 self.index.producer_state(self.lane, id)?,
                 find_producer_in_past_incarnations(self.index, self.lane, id)?,
             );
+            // A transaction must not commit without its lost batches.
+            if !self.is_transactional
+                && self.placement.may_have_lost_batches(self.lane)
+                && let Some(producers) = replica.producers_mut()
+            {
+                producers.allow_gap_before_era(key, self.placement.era(self.lane).number);
+            }
         }
         let Some(producers) = replica.producers_mut() else { return Ok(Vec::new()) };
         let home = home

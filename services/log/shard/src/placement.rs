@@ -35,6 +35,11 @@ pub trait ShardPlacementView: Send + Sync + 'static {
         LaneEra::default()
     }
 
+    /// Whether the lane's shard has been restored since the stream was created.
+    fn may_have_lost_batches(&self, _lane: Lane) -> bool {
+        false
+    }
+
     /// Returns a stream's home, if it has one. Only the home may append the stream's events.
     fn home(&self, _stream: StreamId) -> Option<Arc<StreamHome>> {
         None

@@ -57,7 +57,7 @@ struct CachedProducer {
     older_home_states: Vec<(Origin, ProducerState)>,
     /// Whether the producer wrote to another home after its last batch in this lane.
     has_moved_to_other_home: bool,
-    /// Whether another home may have stored batches of this producer that this node has not seen.
+    /// Whether another home or a lost replica may have stored batches of this producer that this node has not seen.
     may_have_unseen_batches: bool,
     /// The sequence number of the batch that was rejected for leaving a sequence gap, while `may_have_unseen_batches`
     /// was set. A retry of that batch is accepted.
@@ -126,6 +126,13 @@ impl ProducerCache {
         }
     }
 
+    /// Lets a loaded producer skip the batches that a shard restore has lost, unless it has already written in `era`.
+    pub(crate) fn allow_gap_before_era(&mut self, key: ProducerKey, era: u32) {
+        let Some(entry) = self.entries.get_mut(&key) else { return };
+        let last_batch = entry.state.as_ref().and_then(|state| state.batches.last());
+        entry.may_have_unseen_batches = last_batch.is_none_or(|batch| batch.base_offset.era() < era);
+    }
+
     /// Whether the producer's states in other homes have been loaded for a batch of `epoch` in the stream's `term`.
     pub(crate) fn is_loaded_for(&self, key: ProducerKey, term: u16, epoch: ProducerEpoch) -> bool {
         self.entries.get(&key).is_some_and(|entry| {
@@ -188,7 +195,7 @@ impl ProducerCache {
     }
 
     /// Returns whether to accept a batch for which [`ProducerCache::check_sequence`] returned `ProducerExpired`.
-    /// Returns `None` unless an earlier home may have acknowledged the missing batches.
+    /// Returns `None` unless an earlier home or a lost replica may have acknowledged the missing batches.
     ///
     /// Clients stop after any sequence error, so the gap must be accepted. But the batch could also have overtaken one
     /// that is still in flight. Clients retry their oldest batch first, so a batch is accepted only on its second
@@ -379,6 +386,19 @@ mod tests {
         events: u32,
     ) -> SequenceCheck {
         producers.check_sequence(LANE.0, LANE.1, producer(epoch, sequence), events)
+    }
+
+    #[test]
+    fn skips_lost_batches_once_per_era() {
+        let (mut producers, key) = (cache_with_batches(2), (LANE.0, LANE.1, ProducerId(7)));
+        producers.allow_gap_before_era(key, 1);
+        assert!(matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::Duplicate(_)));
+        assert_eq!(check_sequence(&mut producers, 0, 40, 10), SequenceCheck::ProducerExpired);
+        let attempts = [40, 50, 40].map(|sequence| producers.accepts_sequence_gap(key, sequence));
+        assert_eq!(attempts, [false, false, true].map(Some));
+        producers.record_append(LANE, producer(0, 40), 10, (Offset(20).advanced_to_era(1), Seq(3), Hlc(2)));
+        producers.allow_gap_before_era(key, 1);
+        assert_eq!(check_sequence(&mut producers, 0, 60, 10), SequenceCheck::OutOfSequence(50));
     }
 
     #[test]

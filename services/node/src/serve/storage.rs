@@ -58,6 +58,11 @@ impl ShardPlacementView for CatalogBackedPlacement {
         LaneEra { number: catalog.era_of(lane), is_restoring: catalog.is_restoring(lane.stream) }
     }
 
+    fn may_have_lost_batches(&self, lane: Lane) -> bool {
+        let catalog = self.0.state();
+        catalog.era_of(lane) > catalog.restores().restored_before(lane.stream).era()
+    }
+
     fn home(&self, stream: StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {
         self.0.state().homes().get(stream).cloned()
     }

@@ -17,7 +17,7 @@ pub(crate) fn find_transactional_shards(
     let origins: BTreeSet<Origin> = shards.iter().map(|shard| shard.origin).collect();
     let mut found = BTreeSet::new();
     for origin in origins {
-        for tenant in catalog.tenants() {
+        for tenant in catalog.tenants_after(None).map(|row| row.id) {
             if !uses_transactions(catalog, reader, tenant, origin)? {
                 continue;
             }

@@ -1,6 +1,7 @@
 //! Starts a new era of offsets in a shard that may have lost events.
 
-use meridian_types::{Offset, Origin, ShardId, StreamId};
+use meridian_types::home::ORDER_PARTITION;
+use meridian_types::{Lane, Offset, Origin, Partition, ShardId, StreamId};
 
 use super::error::{CatalogError, malformed_error};
 use super::rows::StreamRow;

@@ -6,7 +6,9 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use crate::admin::Admin;
+use crate::stream_restore::place::place_cuts;
 use crate::stream_restore::{begin::begin_restore, end::end_restore, place::place_in_lane};
+use meridian_gateway::publish::saved_order::get_stream_order;
 use meridian_groups::backup_cut::take_backup_cut;
 use meridian_groups::errors::invalid_argument;
 use meridian_groups::export::export_group;
@@ -74,6 +76,24 @@ impl v1::backup_service_server::BackupService for BackupApi {
     ) -> Result<Response<v1::TakeBackupCutResponse>, Status> {
         let tenant = request.into_inner().tenant;
         self.0.gateway().to_grpc_response(Box::pin(take_backup_cut(self.0.groups(), &tenant)).await)
+    }
+
+    async fn get_stream_order(
+        &self,
+        request: Request<v1::GetStreamOrderRequest>,
+    ) -> Result<Response<v1::GetStreamOrderResponse>, Status> {
+        let order = async {
+            self.0.check_ready()?;
+            Box::pin(get_stream_order(self.0.gateway(), request.into_inner())).await
+        };
+        self.0.gateway().to_grpc_response(order.await)
+    }
+
+    async fn restore_cuts(
+        &self,
+        request: Request<v1::RestoreCutsRequest>,
+    ) -> Result<Response<v1::RestoreCutsResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(place_cuts(&self.0, request.into_inner())).await)
     }
 
     async fn restore_queue(

@@ -8,6 +8,7 @@ use meridian_shard::{LogReader, ReadError};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Lane, Offset, Seq, ShardId, StreamId};
+use meridian_wire::v1::RestorePhase;
 
 use crate::context::NodeContext;
 
@@ -105,6 +106,10 @@ impl ReadLimit {
         stored_end: Offset,
     ) -> Option<Self> {
         let domain = started_domain(catalog, lane.stream).filter(|_| lane.partition != ORDER_PARTITION)?;
+        if catalog.restores().phase(lane.stream) == RestorePhase::Placing {
+            // Readers wait, and the restore must see lanes that are in no segment yet.
+            return None;
+        }
         let ordered_end =
             catalog.homes().get(lane.stream)?.ordered_end(lane.partition, lane.origin).min(stored_end);
         let home_shard = catalog.shard_of(lane).filter(|shard| shard.origin == domain.home);

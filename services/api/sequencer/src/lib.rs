@@ -2,6 +2,7 @@
 //! Also runs the ordering protocol of ordered streams on a node, whose logic is in `meridian-order`
 //! (docs/internals/ordered-streams.md).
 
+pub mod backup;
 mod cut_log;
 mod follower;
 mod home_order;

@@ -13,7 +13,7 @@ use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::recovered_logs::{RecoveredLogs, is_restored};
 use meridian_region::LeaderLocation;
 use meridian_types::{Lane, Offset, Origin, Partition};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::key_order::KeyOrderWindows;
@@ -84,6 +84,10 @@ async fn write_next_order_record(
 ) -> Result<Duration, ApiError> {
     let (reads, (row, home)) = (&state.read_router, state.stream_row_and_home()?);
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
+    if home.pending_move.is_some() && catalog.restores().phase(row.id) == v1::RestorePhase::Placing {
+        // A restore appends many cuts at once, and none may follow a promise.
+        return Err(ApiError::new(Reason::NotReady, "the home cannot move during a restore"));
+    }
     let takes_part = catalog.homes().home_of_ordered_stream(row.id).is_some()
         && (home.voters.contains(&local)
             || possible_homes(&catalog, &row).any(|region| region.origin() == local));

@@ -72,6 +72,8 @@ impl CallKind {
             | "/meridian.v1.GroupService/ResetGroup"
             | "/meridian.v1.BackupService/RestoreQueue"
             | "/meridian.v1.BackupService/EndStreamRestore"
+            | "/meridian.v1.BackupService/GetStreamOrder"
+            | "/meridian.v1.BackupService/RestoreCuts"
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
             | "/meridian.v1.SearchService/SearchEvents"

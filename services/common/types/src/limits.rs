@@ -21,6 +21,9 @@ pub const PARTITIONS: u32 = 1024;
 pub const NAME_BYTES: usize = 249;
 /// The maximum number of events in a batch.
 pub const BATCH_EVENTS: usize = 1_000_000;
+/// The maximum number of cuts in one `RestoreCuts` call.
+pub const RESTORED_CUTS: usize = 256;
+
 /// The maximum number of batches in one `PlaceBatches` call.
 pub const PLACED_BATCHES: usize = 1024;
 /// The highest node id, because a producer id embeds the node id in 15 bits.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use meridian_types::{Cursor, Offset, Partition};
+use meridian_sdk::{Client, ClientOptions};
+use meridian_types::{Cursor, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
 use meridian_wire::{ApiError, Reason, v1};
@@ -96,6 +97,55 @@ async fn read_one_order(readers: &mut [SubscriptionReader], published: &[String]
         sequence.extend(events);
         assert!(sequence.iter().map(|(offset, _)| *offset).eq(0..sequence.len() as u64), "{sequence:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_cuts_order_the_events_and_can_be_exported() {
+    let nodes = start_regions("us").await;
+    let address = format!("http://{}", nodes[0].config.listen.client);
+    let admin = Client::connect(vec![address], ClientOptions::default()).unwrap().admin();
+    let stream = StreamId(admin.get_stream(STREAM).await.unwrap().id);
+    let [us, eu] = [1, 2].map(|region| Origin::first(RegionId(region)));
+    let cursor = |lanes: &[(Origin, u64)]| {
+        let mut cursor = Cursor::start(stream);
+        lanes.iter().for_each(|&(origin, end)| cursor.set(origin, Partition(0), Offset(end)));
+        cursor
+    };
+    let source = v1::StreamSource {
+        cluster_uuid: "00000000-0000-0000-0000-000000000007".to_owned(),
+        stream_id: stream.0 + 500,
+        origins: [us, eu]
+            .map(|origin| v1::OriginMapping { source: Some(origin.into()), target: Some(origin.into()) })
+            .to_vec(),
+        era: 1,
+        ..Default::default()
+    };
+    admin.begin_stream_restore(STREAM, source).await.unwrap();
+    let cuts = [cursor(&[(eu, 1)]), cursor(&[(us, 2)]), cursor(&[(eu, 2)])];
+    admin.restore_cuts(STREAM, &cuts[..1]).await.unwrap();
+    admin.restore_cuts(STREAM, &cuts).await.unwrap();
+    for (origin, previous_end, offset, value) in [(us, 0, 1, "b"), (eu, 0, 0, "a"), (eu, 1, 1, "c")] {
+        let lane = Lane { stream, partition: Partition(0), origin };
+        let batch = v1::PlacedBatch { offset, hlc: 10 + offset, batch: batch_of(&[value], None) };
+        admin.place_batches(STREAM, lane, Offset(previous_end), vec![batch]).await.unwrap();
+    }
+    admin.end_stream_restore(STREAM, &cursor(&[(us, 2), (eu, 2)]), Default::default()).await.unwrap();
+    nodes[0].publish_values(STREAM, 0, &["new"]).await;
+    let (mut reader, mut offsets) = (subscribe(&nodes[0], from_earliest()).await, Vec::new());
+    while offsets.len() < 4 {
+        if let Response::Batch(batch) = reader.next().await.unwrap() {
+            offsets.push(batch.base_offset + batch.stream_offset_delta.unwrap());
+        }
+    }
+    assert_eq!(offsets, [0, 2, 3, Offset::ERA_LENGTH + 4]);
+
+    let mut request =
+        v1::GetStreamOrderRequest { ends: cursor(&[(eu, 2)]).to_bytes().into(), ..Default::default() };
+    let order = admin.stream_order(STREAM, request.clone()).await.unwrap().order.unwrap();
+    assert_eq!(order.segments.iter().map(|segment| segment.ends[0]).collect::<Vec<_>>(), [2, 2]);
+    request.cuts_after = cuts[0].to_bytes().into();
+    let page = admin.stream_order(STREAM, request).await.unwrap().cuts.unwrap();
+    assert_eq!(Cursor::from_bytes(&page.cuts[0]).unwrap(), cuts[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

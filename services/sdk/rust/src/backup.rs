@@ -77,6 +77,43 @@ impl Admin {
         call!(self.call_backup_cut, take_backup_cut, request)
     }
 
+    /// Returns the order of a home stream or an ordered stream, or a page of its cuts. Fills in the request's stream.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn stream_order(
+        &self,
+        stream: &str,
+        mut request: v1::GetStreamOrderRequest,
+    ) -> Result<v1::GetStreamOrderResponse, SdkError> {
+        request.stream = Some(self.client().stream_ref(stream).await?);
+        call!(self.call_backup_service, get_stream_order, request)
+    }
+
+    /// Appends cuts to an ordered stream that is being restored. Each cursor has the lanes that one cut advances.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails, or this region is not the stream's home.
+    pub async fn restore_cuts(&self, stream: &str, cuts: &[Cursor]) -> Result<(), SdkError> {
+        const FULL_REQUEST_BYTES: usize = 32 * 1024;
+        let stream = Some(self.client().stream_ref(stream).await?);
+        let (mut request, mut request_bytes) = (v1::RestoreCutsRequest { stream, cuts: Vec::new() }, 0);
+        for (index, cut) in cuts.iter().enumerate() {
+            let bytes = cut.to_bytes();
+            request_bytes += bytes.len();
+            request.cuts.push(bytes.into());
+            if request.cuts.len() == meridian_types::limits::RESTORED_CUTS
+                || request_bytes >= FULL_REQUEST_BYTES
+                || index + 1 == cuts.len()
+            {
+                call!(self.call_backup_service, restore_cuts, request)?;
+                request.cuts.clear();
+                request_bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
     /// Restores a work queue's progress: marks events as completed and adds jobs. Returns the number of completed
     /// events that will still be redelivered.
     ///

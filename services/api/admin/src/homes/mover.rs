@@ -406,6 +406,7 @@ pub async fn run_late_event_appender(admin: Admin) {
         let is_due = |(stream, home): &(StreamId, &Arc<StreamHome>)| {
             *stream > last_checked
                 && (home.term > 1 || lacks_journal(*stream))
+                && !catalog.is_restoring(*stream)
                 && !home.is_ordered()
                 && catalog.domain_of(*stream).is_none()
                 && home.accepts_events_from(origin)

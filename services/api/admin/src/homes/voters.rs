@@ -80,7 +80,9 @@ impl OutdatedVoterDetector {
         for (stream, home) in
             catalog.homes().iter_ordered_streams().filter(|(_, home)| home.accepts_events_from(local))
         {
-            let Some(row) = catalog.stream(stream) else { continue };
+            let Some(row) = catalog.stream(stream).filter(|_| !catalog.is_restoring(stream)) else {
+                continue;
+            };
             let (regions, second) = voters_by_shards.entry(row.shard_set_shards).or_insert_with(|| {
                 let regions = possible_home_origins(&catalog, row);
                 let second = removable_other_voter(&catalog, &regions, local);

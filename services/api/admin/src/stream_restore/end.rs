@@ -1,14 +1,15 @@
 //! Implements `EndStreamRestore`: opens a stream once its lanes are complete and mirrored.
 
 use meridian_gateway::cursors::parse_stream_cursor;
-use meridian_metadata::catalog::StreamRow;
+use meridian_gateway::publish::saved_order::check_restored_order;
+use meridian_metadata::catalog::{CatalogChange, StreamRow};
 use meridian_types::Cursor;
 use meridian_wire::v1::RestorePhase;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::lane_ends::settled_ends;
 use super::mirrors::wait_until_mirrored;
-use super::phases::{current_restore, enter_phase, resolve_target};
+use super::phases::{current_restore, resolve_target};
 use crate::admin::Admin;
 
 pub(crate) async fn end_restore(
@@ -28,7 +29,14 @@ pub(crate) async fn end_restore(
     }
     check_ends(&stream, &stored, &ends)?;
     Box::pin(wait_until_mirrored(admin, &stream, &ends)).await?;
-    enter_phase(admin, &restore, RestorePhase::Unspecified, None).await?;
+    let command = Box::new(v1::CatalogRestoreStream {
+        stream_id: stream.id.0,
+        phase: RestorePhase::Unspecified.into(),
+        expected_revision: restore.revision,
+        source: None,
+        order: Box::pin(check_restored_order(admin.gateway(), &stream, &ends, request.order)).await?,
+    });
+    Box::pin(admin.gateway().commit_change(CatalogChange::RestoreStream(command))).await?;
     Ok(v1::EndStreamRestoreResponse {})
 }
 

@@ -47,6 +47,7 @@ pub(super) async fn enter_phase(
         phase: phase.into(),
         expected_revision: restore.revision,
         source,
+        order: None,
     });
     Box::pin(admin.gateway().commit_change(CatalogChange::RestoreStream(command))).await.map(drop)
 }

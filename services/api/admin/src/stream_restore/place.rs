@@ -1,12 +1,25 @@
-//! Implements `PlaceBatches`. The gateway's publish path stores the batches.
+//! Implements `PlaceBatches` and `RestoreCuts`. The gateway's publish path stores the batches.
 
 use meridian_gateway::publish::placed::place_batches;
+use meridian_gateway::publish::saved_order::restore_cuts;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::lane_ends::{ends_of, settled_extents};
 use super::phases::{current_restore, resolve_target};
 use crate::admin::Admin;
+
+pub(crate) async fn place_cuts(
+    admin: &Admin,
+    request: v1::RestoreCutsRequest,
+) -> Result<v1::RestoreCutsResponse, ApiError> {
+    let stream = resolve_target(admin, request.stream.as_ref()).await?;
+    if admin.catalog().state().restores().phase(stream.id) != v1::RestorePhase::Placing {
+        current_restore(admin, stream.id).await?;
+    }
+    Box::pin(restore_cuts(admin.gateway(), &stream, &request.cuts)).await?;
+    Ok(v1::RestoreCutsResponse {})
+}
 
 pub(crate) async fn place_in_lane(
     admin: &Admin,

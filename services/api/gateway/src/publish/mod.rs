@@ -15,4 +15,5 @@ pub mod limits;
 pub(crate) mod pending_responses;
 pub mod placed;
 mod route;
+pub mod saved_order;
 pub(crate) mod sent_batch;

@@ -2,6 +2,7 @@
 
 use meridian_shard::ShardPublishRequest;
 use meridian_types::TenantId;
+use meridian_types::home::ORDER_PARTITION;
 
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
@@ -23,7 +24,8 @@ pub(crate) fn meter_publish(
 ) -> Option<PendingBatchUsage> {
     let (key, bytes) = ((publish.tenant, publish.stream), publish.batch.len() as u64);
     let caller = if from_client { gateway.caller() } else { &Caller::Internal };
-    is_metered(gateway, publish.tenant).then(|| gateway.usage_counters().track_batch(key, bytes, caller))
+    (is_metered(gateway, publish.tenant) && publish.partition != ORDER_PARTITION)
+        .then(|| gateway.usage_counters().track_batch(key, bytes, caller))
 }
 
 /// Charges the caller for the bytes and requests of a read from a stream.

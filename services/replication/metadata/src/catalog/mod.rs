@@ -43,6 +43,7 @@ mod removal_step;
 mod reply;
 mod restore;
 mod restore_rows;
+mod restored_homes;
 mod retention;
 mod rows;
 mod schemas;

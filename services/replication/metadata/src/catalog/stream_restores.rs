@@ -10,6 +10,7 @@ use meridian_wire::{parse_origin, v1};
 use super::error::{CatalogError, CatalogErrorCode, catalog_error, malformed_error};
 use super::fields::parse_uuid;
 use super::reply::{CommandOutcome, Reply};
+use super::restored_homes::install_order;
 use super::rows::{MAX_PAST_PARTITION_COUNTS, StreamRow};
 use super::state::Catalog;
 
@@ -47,6 +48,9 @@ pub(super) fn restore_stream(
         }
         (RestorePhase::Fenced, RestorePhase::Unspecified) => {}
         (RestorePhase::Placing, RestorePhase::Unspecified) => {
+            if let Some(order) = &command.order {
+                install_order(catalog, &stream, order, at)?;
+            }
             (restore.ended_at_ms, restore.retention_changed) = (Some(at.0), false);
         }
         _ => return Err(conflict()),

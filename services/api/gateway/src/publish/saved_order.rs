@@ -1,0 +1,182 @@
+//! Exports the order of a stream to a backup, and restores it (docs/internals/backups.md).
+
+use bytes::Bytes;
+use meridian_batch::{BatchInfo, Codec};
+use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_sequencer::backup::{export_order, last_stored_cut, restored_cut_records};
+use meridian_shard::ShardPublishRequest;
+use meridian_types::home::ORDER_PARTITION;
+use meridian_types::limits::RESTORED_CUTS;
+use meridian_types::{Cursor, Lane, Offset, Partition, ShardId};
+use meridian_wire::{ApiError, Message as _, Reason, parse_origin, v1};
+use tokio::time::Instant;
+
+use super::batch::{BatchMemoryPermits, ValidatedBatch, deadline_from_timeout};
+use crate::gateway::Gateway;
+
+fn restore_error(reason: Reason, stream: &StreamRow, problem: &str) -> ApiError {
+    ApiError::new(reason, format!("cannot restore the order of stream {}: {problem}", stream.name))
+}
+
+fn parse_lanes(catalog: &Catalog, stream: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
+    let is_known = |lane: Lane| {
+        lane.partition.0 < stream.settings.partitions && catalog.region(lane.origin.region).is_some()
+    };
+    let is_valid =
+        |cursor: &Cursor| cursor.stream == stream.id && cursor.lanes().all(|(lane, _)| is_known(lane));
+    Cursor::from_bytes(bytes).ok().filter(is_valid).ok_or_else(|| {
+        ApiError::new(
+            Reason::BadCursor,
+            format!("the request has a cursor that is not one of stream {}", stream.name),
+        )
+    })
+}
+
+/// Implements `GetStreamOrder`.
+///
+/// # Errors
+/// The request is invalid, or the order cannot be read now.
+pub async fn get_stream_order(
+    gateway: &Gateway,
+    request: v1::GetStreamOrderRequest,
+) -> Result<v1::GetStreamOrderResponse, ApiError> {
+    let stream = gateway.resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
+    let catalog = gateway.catalog().state();
+    let ends = parse_lanes(&catalog, &stream, &request.ends)?;
+    let after = (!request.cuts_after.is_empty())
+        .then(|| parse_lanes(&catalog, &stream, &request.cuts_after))
+        .transpose()?;
+    Box::pin(export_order(gateway.sequencer(), &stream, &ends, after, request.min_term)).await
+}
+
+/// Appends `cuts` to the order lane of this region, which must be the home of a stream that is being restored.
+///
+/// # Errors
+/// The request is invalid, or must be repeated.
+pub async fn restore_cuts(gateway: &Gateway, stream: &StreamRow, cuts: &[Bytes]) -> Result<(), ApiError> {
+    let invalid = |problem: &str| restore_error(Reason::InvalidArgument, stream, problem);
+    let (catalog, origin) = (gateway.catalog().state(), gateway.shard_host().local_origin());
+    let (homes, restores) = (catalog.homes(), catalog.restores());
+    if restores.phase(stream.id) != v1::RestorePhase::Placing || !homes.was_created_as_ordered(stream.id) {
+        return Err(invalid(
+            "it is not an ordered stream that is being restored; call BeginStreamRestore first",
+        ));
+    }
+    let home = homes.home_of_any_stream(stream.id).filter(|home| home.origin == origin);
+    let shard = catalog.shard_of(Lane { stream: stream.id, partition: ORDER_PARTITION, origin });
+    let (home, shard) =
+        home.zip(shard).ok_or_else(|| invalid("its home is another region; restore it there"))?;
+    if home.pending_move.is_some() {
+        return Err(restore_error(Reason::NotReady, stream, "its home is moving; try again"));
+    }
+    if cuts.len() > RESTORED_CUTS {
+        return Err(invalid(&format!("the request has too many cuts; send at most {RESTORED_CUTS}")));
+    }
+    let cuts: Vec<Cursor> =
+        cuts.iter().map(|cut| parse_lanes(&catalog, stream, cut)).collect::<Result<_, _>>()?;
+    let mappings = restores.source(stream.id).map_or(&[][..], |source| source.origins.as_slice());
+    for (lane, end) in cuts.iter().flat_map(|cut| cut.lanes()) {
+        let is_target = mappings.iter().any(|mapping| mapping.target == Some(v1::Origin::from(lane.origin)));
+        if !is_target || end >= restores.restored_before(stream.id) {
+            return Err(invalid(&format!(
+                "offset {end} of lane {lane} is outside the source's `origins` or `era`"
+            )));
+        }
+    }
+    if !home.is_ordered() && homes.home_of_cuts(stream.id).is_some() {
+        // The cuts are final. The catalog rejects the end of the restore if they do not suffice.
+        return Ok(());
+    }
+    let mut records = Box::pin(restored_cut_records(gateway.sequencer(), stream, home, &cuts)).await?;
+    // The first record proves that the lane ended where it was read, and fences writers with an older catalog.
+    let later_records = records.split_off(records.len().min(1));
+    Box::pin(append_records(gateway, stream, shard, records)).await?;
+    Box::pin(append_records(gateway, stream, shard, later_records)).await
+}
+
+async fn append_records(
+    gateway: &Gateway,
+    stream: &StreamRow,
+    shard: ShardId,
+    records: Vec<ShardPublishRequest>,
+) -> Result<(), ApiError> {
+    let mut queued = Vec::new();
+    for publish_request in records {
+        let batch = ValidatedBatch {
+            batch_info: BatchInfo {
+                event_count: 1,
+                producer: None,
+                max_timestamp: gateway.clock().now(),
+                codec: Codec::None,
+                uncompressed_bytes: publish_request.batch.len(),
+            },
+            publish_request,
+            shard,
+            started_at: Instant::now(),
+            deadline: deadline_from_timeout(0),
+            memory: BatchMemoryPermits::default(),
+            min_regions: 1,
+            is_from_client: false,
+            routes_to_current_home: false,
+        };
+        queued.push(Box::pin(gateway.enqueue_batch(batch)).await?);
+    }
+    for mut batch in queued {
+        if gateway.wait_for_ack(&mut batch).await?.is_err() {
+            return Err(restore_error(Reason::NotLeader, stream, "its order lane rejected a cut; try again"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the stored cuts end with the events that they order. For a home stream, returns the catalog's change.
+///
+/// # Errors
+/// `order` is invalid, or the cuts end elsewhere.
+pub async fn check_restored_order(
+    gateway: &Gateway,
+    stream: &StreamRow,
+    ends: &Cursor,
+    order: Bytes,
+) -> Result<Option<v1::CatalogRestoredOrder>, ApiError> {
+    let catalog = gateway.catalog().state();
+    let Some(home) = catalog.homes().home_of_any_stream(stream.id) else { return Ok(None) };
+    let saved = v1::SavedOrder::decode(order).map_err(|_| {
+        restore_error(Reason::InvalidArgument, stream, "`order` is not an encoded SavedOrder")
+    })?;
+    let mut expected = if home.is_ordered() { ends.clone() } else { Cursor::start(stream.id) };
+    if catalog.homes().home_of_cuts(stream.id).is_none() {
+        for segment in saved.segments.iter().filter(|segment| segment.term == 0) {
+            let origin = parse_origin(segment.origin.as_ref())?;
+            for (partition, &end) in (0..stream.settings.partitions).map(Partition).zip(&segment.ends) {
+                expected.advance(origin, partition, Offset(end).min(ends.next(origin, partition)));
+            }
+        }
+    }
+    let mut cut_count = 0;
+    if home.is_ordered() || expected.lanes().any(|(_, end)| end > Offset::ZERO) {
+        let (last, lane_end) = Box::pin(last_stored_cut(gateway.sequencer(), stream, home)).await?;
+        if last.lane_offsets().any(|(origin, partition, end)| expected.next(origin, partition) < end) {
+            return Err(restore_error(
+                Reason::CatalogRefused,
+                stream,
+                "its cuts order events that were not restored; delete it, and restore it again",
+            ));
+        }
+        if expected.lanes().any(|(lane, end)| last.get(lane.origin, lane.partition) < end) {
+            return Err(restore_error(
+                Reason::NotReady,
+                stream,
+                "some cuts are missing; run the restore again in its home",
+            ));
+        }
+        cut_count = lane_end.0;
+    }
+    let (ends, home_revision) = (ends.to_bytes().into(), home.revision);
+    Ok((!home.is_ordered()).then_some(v1::CatalogRestoredOrder {
+        saved: Some(saved),
+        ends,
+        home_revision,
+        cut_count,
+    }))
+}

@@ -59,6 +59,7 @@ mod tests {
                     previous_pack_hash: previous_hash,
                     lane_segments: Vec::new(),
                     gaps: Vec::new(),
+                    cuts: String::new(),
                 },
             )
         };

@@ -14,6 +14,7 @@ use crate::pack::{LaneKey, Pack, PackedBatch};
 pub(crate) type LaneOffsets = BTreeMap<LaneKey, Offset>;
 
 pub(crate) struct CutReader<'a> {
+    pub archive: &'a Archive,
     entry: &'a StreamEntry,
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     packed_event_count: u64,
@@ -23,7 +24,7 @@ pub(crate) struct CutReader<'a> {
 
 impl<'a> CutReader<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
-        Self { entry, packs: archive.read_packs(entry).boxed(), packed_event_count: 0, damage: None }
+        Self { archive, entry, packs: archive.read_packs(entry).boxed(), packed_event_count: 0, damage: None }
     }
 
     /// Returns the batches of the next pack, which share its memory. `None` at the end and at a damaged pack.

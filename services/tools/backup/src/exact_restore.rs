@@ -12,6 +12,7 @@ use crate::lane_placer::{LanePlacer, PlaceCall};
 use crate::manifest::StreamEntry;
 use crate::origin_map::OriginMap;
 use crate::pack::{LaneKey, PackedBatch};
+use crate::restored_order::restore_cuts;
 use crate::{BackupError, BackupProgress, ProgressCallback};
 
 const MAX_CONCURRENT_LANES: usize = 16;
@@ -50,7 +51,7 @@ impl ExactRestore {
     /// Returns the cursor at the end of the completely restored stream.
     pub fn end_cursor(&self, stream: StreamId, entry: &StreamEntry) -> Cursor {
         let mut cursor = Cursor::start(stream);
-        for key in entry.lanes.iter().map(|lane| lane.lane) {
+        for key in entry.restored_lanes().iter().map(|lane| lane.lane) {
             if let Some(lane) = self.target_lane(stream, key) {
                 cursor.set(lane.origin, lane.partition, entry.cut_end(key));
             }
@@ -68,10 +69,12 @@ impl ExactRestore {
         progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<PlacedLanes, BackupError> {
-        let id = StreamId(Box::pin(admin.get_stream(name)).await?.id);
+        let row = Box::pin(admin.get_stream(name)).await?;
+        let id = StreamId(row.id);
         Box::pin(admin.begin_stream_restore(name, self.source.clone())).await?;
+        Box::pin(restore_cuts((admin, name), &row, reader.archive, entry, &self.origins)).await?;
         let mut placers = BTreeMap::new();
-        for saved in &entry.lanes {
+        for saved in entry.restored_lanes() {
             let Some(lane) = self.target_lane(id, saved.lane) else { continue };
             let stored_end = self.stored_ends.get(&saved.lane).copied().unwrap_or(Offset::ZERO);
             placers.insert(saved.lane, (lane, LanePlacer::new(saved.first_offset, stored_end)));

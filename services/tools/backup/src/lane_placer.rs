@@ -46,8 +46,9 @@ impl LanePlacer {
 
     pub fn push(&mut self, batch: PackedBatch) {
         self.start_at_or_before(batch.base_offset);
-        self.last_hlc = batch.hlc.0;
-        let (offset, hlc) = (batch.base_offset.0, batch.hlc.0);
+        // The visible parts of a late batch share its HLC, but those of a lane must increase.
+        self.last_hlc = batch.hlc.0.max(self.last_hlc + 1);
+        let (offset, hlc) = (batch.base_offset.0, self.last_hlc);
         self.place(
             v1::PlacedBatch { offset, hlc, batch: clear_transactional_flag(batch.bytes) },
             batch.event_count.into(),
@@ -117,7 +118,7 @@ mod tests {
             let bytes = Bytes::from(vec![0; MAX_BYTES_PER_CALL]);
             placer.push(PackedBatch {
                 lane,
-                hlc: Hlc(100 + offset),
+                hlc: Hlc(100),
                 base_offset: Offset(offset),
                 event_count: 2,
                 bytes,

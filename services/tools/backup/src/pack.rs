@@ -119,6 +119,9 @@ pub(crate) struct PackIndex {
     pub lane_segments: Vec<LaneSegment>,
     #[serde(rename = "lacking")]
     pub gaps: Vec<LaneGap>,
+    /// `meridian.v1.SavedCuts` in base64. A pack with the cuts of an ordered stream has no batches.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cuts: String,
 }
 
 /// A pack that is being filled.
@@ -127,6 +130,7 @@ pub(crate) struct PackBuilder {
     batch_bytes: Vec<u8>,
     segments: Vec<LaneSegment>,
     segment_indexes: HashMap<LaneKey, usize>,
+    cuts: String,
     gaps: Vec<LaneGap>,
 }
 
@@ -140,6 +144,10 @@ pub(crate) struct FinishedPack {
 }
 
 impl PackBuilder {
+    pub fn with_cuts(cuts: String) -> Self {
+        Self { cuts, ..Self::default() }
+    }
+
     /// Appends a batch. The batch must not start before its lane's end offset, whether in `positions` or in this pack.
     pub fn add_batch(&mut self, batch: &StoredBatch, positions: &LanePositions) {
         let segment_index = self.segment_index(batch.lane.into(), batch.base, positions);
@@ -207,6 +215,7 @@ impl PackBuilder {
             previous_pack_hash: previous_hash,
             lane_segments: self.segments,
             gaps: self.gaps,
+            cuts: self.cuts,
         };
         let index_json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
         let mut header = Vec::with_capacity(PACK_HEADER_BYTES + index_json.len());

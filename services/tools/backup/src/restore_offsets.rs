@@ -14,9 +14,10 @@ use super::{ExistingEvents, RestoreTarget, StreamRestorePlan, StreamRestoreState
 use crate::BackupError;
 use crate::cut_reader::{LaneOffsets, summarise_cut};
 use crate::exact_restore::ExactRestore;
+use crate::homes::is_ordered_stream;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::origin_map::{OriginMap, OriginMapper};
-use crate::restored_order::restored_order;
+use crate::restored_order::{last_stream_era, restored_order};
 
 const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -50,12 +51,10 @@ impl<'a> ExactPlanner<'a> {
         if topology.active_feature_level < FeatureLevel::V0_4.number() {
             return Err("the cluster's upgrade to release 0.4.0 is not finalised".to_owned());
         }
-        let order = restored_order(entry, settings)?;
         let mut writers = BTreeMap::new();
         for region in &topology.regions {
             if regions.contains(&region.name)
                 && region.state() != v1::RegionState::Draining
-                && settings.home.as_ref().is_none_or(|home| home.region == region.name)
                 && let Ok(origin) =
                     parse_origin(Some(&v1::Origin { region: region.id, incarnation: region.incarnation }))
             {
@@ -64,22 +63,36 @@ impl<'a> ExactPlanner<'a> {
         }
         let lanes_with_events = entry.lanes.iter().filter(|lane| lane.end_position.event_count > 0);
         let with_events: BTreeSet<Origin> = lanes_with_events.map(|lane| lane.lane.origin()).collect();
-        let mut others: BTreeSet<Origin> = entry.lanes.iter().map(|lane| lane.lane.origin()).collect();
+        let mut others: BTreeSet<Origin> =
+            entry.restored_lanes().iter().map(|lane| lane.lane.origin()).collect();
         let handled_ranges = entry.groups.iter().flat_map(|group| &group.state.handled);
         others.extend(
             handled_ranges.filter_map(|range| parse_origin(range.lane.as_ref()?.origin.as_ref()).ok()),
         );
-        let mapper = OriginMapper {
+        let mut mapper = OriginMapper {
             backup_regions: &manifest.regions,
             backup_region: &manifest.region,
             local_region: &topology.region,
             writers,
             unreachable_regions,
         };
-        let origins =
-            mapper.extend(earlier.map(recorded_origins).unwrap_or_default(), &with_events, &others)?;
+        let recorded = earlier.map(recorded_origins).unwrap_or_default();
+        let origins = match (mapper.extend(recorded.clone(), &with_events, &others), &settings.home) {
+            (Err(reason), Some(home)) => {
+                // Stream offsets are the same in all regions, so the home can take another region's lanes.
+                mapper.writers.retain(|region, _| *region == home.region);
+                mapper.extend(recorded, &with_events, &others).map_err(|_| reason)?
+            }
+            (result, _) => result?,
+        };
+        let order = restored_order(entry, settings, &origins)?;
         let last_era =
             entry.lanes.iter().map(|lane| lane.end_position.next_offset.era()).fold(entry.era, u32::max);
+        let last_era = last_stream_era(entry, last_era, manifest.regions.len());
+        if settings.home.is_some() && (last_era as usize + 1) * (regions.len() + 1) > Offset::MAX_ERA as usize
+        {
+            return Err("earlier restores have used up the stream's offsets".to_owned());
+        }
         let mut earlier_sources = Vec::new();
         if let Some(saved) = &entry.restored_from {
             earlier_sources.push(v1::StreamSource { earlier: Vec::new(), ..saved.0.clone() });
@@ -132,6 +145,18 @@ impl<'a> ExactPlanner<'a> {
                 return Ok(Err("the credentials lack the manage-streams permission".to_owned()));
             }
         }
+        if let Some(home) = &settings.home
+            && home.region != self.topology.region
+        {
+            return Ok(Err(format!("the stream's home is region {}", home.region)));
+        }
+        // The order must not name events that the restore cannot supply.
+        if plan.is_ok()
+            && (is_ordered_stream(settings) || entry.segments().len() > 1)
+            && let Some(damage) = summarise_cut(target.archive, entry, None).await?.damage
+        {
+            return Ok(Err(damage));
+        }
         Ok(plan.map(Some))
     }
 
@@ -177,7 +202,11 @@ impl<'a> ExactPlanner<'a> {
             Err(_) => return Ok(None),
         };
         let (cut_ends, placed_origins) = (exact.end_cursor(id, entry), recorded_origins(earlier));
-        for saved in &entry.lanes {
+        if stream.restoring && settings.home.is_some() {
+            // The order can be ahead of the lanes.
+            ends = meridian_types::Cursor::start(id);
+        }
+        for saved in entry.restored_lanes() {
             let Some(lane) = exact.target_lane(id, saved.lane) else { continue };
             if ends.next(lane.origin, lane.partition) < entry.cut_end(saved.lane)
                 && placed_origins.contains_key(&saved.lane.origin())

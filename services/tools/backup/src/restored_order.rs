@@ -1,22 +1,192 @@
-//! Decides whether a home stream or an ordered stream keeps its order if its lanes are restored unchanged.
+//! Converts the backed-up order of a home stream or an ordered stream to the origins of the restored stream.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use meridian_sdk::v1;
-use meridian_types::{Offset, Origin};
+use meridian_sdk::{Admin, v1};
+use meridian_types::{Cursor, Offset, Origin, Partition, StreamId};
+use meridian_wire::{Message as _, parse_origin};
 
+use crate::BackupError;
+use crate::archive::Archive;
+use crate::homes::is_ordered_stream;
 use crate::manifest::StreamEntry;
+use crate::origin_map::OriginMap;
+use crate::saved_order::{cut_ends, parse_cut, read_cuts};
+
+/// Returns the recorded order. A stream with one origin needs no record.
+fn source_order(entry: &StreamEntry) -> Result<v1::SavedOrder, String> {
+    if let Some(order) = &entry.order {
+        return Ok(order.0.clone());
+    }
+    let ends = cut_ends(entry);
+    let origins: BTreeSet<Origin> = ends.lanes().map(|(lane, _)| lane.origin).collect();
+    if origins.len() > 1 || entry.may_have_late_events || entry.lacks_order {
+        return Err("the backup does not record the order of the stream's lanes".to_owned());
+    }
+    let segments = origins.into_iter().map(|origin| v1::SavedSegment {
+        origin: Some(origin.into()),
+        term: 1,
+        ends: (0..entry.partitions).map(|no| ends.next(origin, Partition(no)).0).collect(),
+    });
+    Ok(v1::SavedOrder { segments: segments.collect(), term: 1 })
+}
 
 /// Returns the `order` for `EndStreamRestore`, or the reason why the lanes must be merged. `settings` are those of the
 /// restored stream.
-pub(crate) fn restored_order(entry: &StreamEntry, settings: &v1::StreamSettings) -> Result<Bytes, String> {
-    let used_lanes = entry.lanes.iter().filter(|lane| lane.end_position.next_offset > Offset::ZERO);
-    let origins: BTreeSet<Origin> = used_lanes.map(|lane| lane.lane.origin()).collect();
-    match &settings.home {
-        Some(home) if home.global_order || origins.len() > 1 || entry.may_have_late_events => {
-            Err("the backup does not record the order of the stream's lanes".to_owned())
+pub(crate) fn restored_order(
+    entry: &StreamEntry,
+    settings: &v1::StreamSettings,
+    origins: &OriginMap,
+) -> Result<Bytes, String> {
+    if settings.home.is_none() {
+        return Ok(Bytes::new());
+    }
+    let order = map_order(source_order(entry)?, origins);
+    if is_ordered_stream(settings) && order.segments.iter().any(|segment| segment.origin.is_none()) {
+        return Err("the ordered stream has offsets that none of its regions can take".to_owned());
+    }
+    Ok(order.encode_to_vec().into())
+}
+
+/// An origin that has no target has no events, so its segments become holes.
+fn map_order(mut order: v1::SavedOrder, origins: &OriginMap) -> v1::SavedOrder {
+    let mut lane_ends: BTreeMap<(Origin, usize), u64> = BTreeMap::new();
+    for segment in &mut order.segments {
+        let Ok(source) = parse_origin(segment.origin.as_ref()) else { continue };
+        if let Some(&target) = origins.get(&source) {
+            segment.origin = Some(target.into());
+        } else if segment.ends.iter().any(|end| *end > 0) {
+            segment.origin = None;
+            for (partition, end) in segment.ends.iter_mut().enumerate() {
+                let start = lane_ends.insert((source, partition), *end).unwrap_or(0);
+                *end = end.saturating_sub(start);
+            }
         }
-        _ => Ok(Bytes::new()),
+    }
+    order
+}
+
+/// Returns the last era that the source's stream offsets can have reached. They are sums of holes and of one offset per
+/// origin, each of which can be in `lane_era`.
+pub(crate) fn last_stream_era(entry: &StreamEntry, lane_era: u32, region_count: usize) -> u32 {
+    if entry.settings().is_ok_and(|settings| settings.home.is_none()) {
+        return lane_era;
+    }
+    let origins: BTreeSet<Origin> = entry.lanes.iter().map(|entry| entry.lane.origin()).collect();
+    let old_incarnations = origins.iter().filter(|old| origins.iter().any(|new| old.is_past(*new))).count();
+    let holes = entry.segments().iter().filter(|segment| segment.origin.is_none());
+    // Half an era is left for the holes of moves after the backup.
+    let hole_total = holes
+        .filter_map(|hole| hole.ends.iter().copied().max())
+        .fold(Offset::ERA_LENGTH / 2, u64::saturating_add);
+    lane_era * (region_count + old_incarnations).max(origins.len()) as u32 + Offset(hole_total).era()
+}
+
+/// Stores the cuts of an ordered stream. They must precede its events, which the home would otherwise order anew.
+pub(crate) async fn restore_cuts(
+    (admin, name): (&Admin, &str),
+    stream: &v1::Stream,
+    archive: &Archive,
+    entry: &StreamEntry,
+    origins: &OriginMap,
+) -> Result<(), BackupError> {
+    if !stream.settings.as_ref().is_some_and(is_ordered_stream) {
+        return Ok(());
+    }
+    let (id, ends) = (StreamId(stream.id), cut_ends(entry));
+    let packs = if entry.order.is_some() { entry.order_packs.as_slice() } else { &[] };
+    for &index in packs {
+        let mut cuts = Vec::new();
+        for bytes in read_cuts(archive, entry, index).await?.cuts {
+            cuts.extend(map_cut(&parse_cut(entry, &bytes)?, &ends, id, origins));
+        }
+        Box::pin(admin.restore_cuts(name, &cuts)).await?;
+    }
+    if stream.home.as_ref().is_some_and(|home| !home.voters.is_empty()) {
+        // The stream is not converted, so each later segment becomes a cut.
+        let mut cuts = Vec::new();
+        for segment in source_order(entry).map_err(BackupError::InvalidInput)?.segments {
+            if segment.term > 0
+                && let Ok(origin) = parse_origin(segment.origin.as_ref())
+            {
+                let mut cut = Cursor::start(entry.id);
+                (0..).zip(segment.ends).for_each(|(no, end)| cut.set(origin, Partition(no), Offset(end)));
+                cuts.extend(map_cut(&cut, &ends, id, origins));
+            }
+        }
+        Box::pin(admin.restore_cuts(name, &cuts)).await?;
+    }
+    Ok(())
+}
+
+/// Converts a cut, up to `ends`. A cut orders its events by origin, so it is split where the new origins descend.
+fn map_cut(cut: &Cursor, ends: &Cursor, stream: StreamId, origins: &OriginMap) -> Vec<Cursor> {
+    let (mut cuts, mut current) = (Vec::new(), Cursor::start(stream));
+    for (&source, &target) in origins {
+        if current.lanes().any(|(lane, _)| lane.origin > target) {
+            cuts.push(std::mem::replace(&mut current, Cursor::start(stream)));
+        }
+        for (lane, end) in cut.lanes().filter(|(lane, _)| lane.origin == source) {
+            current.set(target, lane.partition, end.min(ends.next(source, lane.partition)));
+        }
+    }
+    cuts.push(current);
+    cuts
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::RegionId;
+
+    use super::*;
+    use crate::manifest::{Base64Protobuf, encode_settings};
+
+    const US: Origin = Origin::first(RegionId(1));
+    const EU: Origin = Origin::first(RegionId(2));
+
+    fn cursor(lanes: &[(Origin, u64)]) -> Cursor {
+        let mut cursor = Cursor::start(StreamId(1));
+        lanes.iter().for_each(|&(origin, end)| cursor.set(origin, Partition(0), Offset(end)));
+        cursor
+    }
+
+    fn order(segments: &[(Option<Origin>, u64)]) -> v1::SavedOrder {
+        let segments = segments.iter().map(|&(origin, end)| v1::SavedSegment {
+            origin: origin.map(Into::into),
+            term: 1,
+            ends: vec![end],
+        });
+        v1::SavedOrder { segments: segments.collect(), term: 1 }
+    }
+
+    #[test]
+    fn cut_is_split_if_its_origins_change_places() {
+        let (cut, ends) = (cursor(&[(US, 3), (EU, 9)]), cursor(&[(US, 3), (EU, 5)]));
+        let map = |us, eu| map_cut(&cut, &ends, StreamId(1), &OriginMap::from([(US, us), (EU, eu)]));
+        assert_eq!(map(US, EU), [cursor(&[(US, 3), (EU, 5)])]);
+        assert_eq!(map(EU, US), [cursor(&[(EU, 3)]), cursor(&[(US, 5)])]);
+    }
+
+    #[test]
+    fn segments_of_an_origin_without_a_target_become_holes() {
+        let saved = order(&[(Some(US), 6), (Some(EU), 3), (Some(US), 8)]);
+        assert_eq!(
+            map_order(saved, &OriginMap::from([(EU, US)])),
+            order(&[(None, 6), (Some(US), 3), (None, 2)])
+        );
+    }
+
+    #[test]
+    fn order_extends_lanes_and_raises_the_era() {
+        let settings = v1::StreamSettings { home: Some(v1::HomeSettings::default()), ..Default::default() };
+        let mut entry = StreamEntry {
+            id: StreamId(1),
+            encoded_settings: encode_settings(&settings),
+            ..Default::default()
+        };
+        assert_eq!([0, 1].map(|era| last_stream_era(&entry, era, 3)), [0, 3]);
+        entry.order = Some(Base64Protobuf(order(&[(Some(US), 6), (None, Offset::ERA_LENGTH)])));
+        assert_eq!((last_stream_era(&entry, 1, 3), cut_ends(&entry)), (4, cursor(&[(US, 6)])));
     }
 }

@@ -64,6 +64,15 @@ fn spawn(host: Host, args: &str, [stdout, stderr]: [PathBuf; 2]) -> ProcessId {
     control::spawn(Program { host, path: SERVER_LINK.into(), args, stdout, stderr })
 }
 
+async fn wait_for_exit(process: ProcessId) -> Exit {
+    loop {
+        sleep(Duration::from_millis(50)).await;
+        if let Some(exit) = control::exit_of(process) {
+            return exit;
+        }
+    }
+}
+
 impl Cluster {
     pub fn new(plan: Plan) -> Self {
         Self {
@@ -153,16 +162,29 @@ impl Cluster {
         self.report.borrow_mut().failures.push(failure);
     }
 
-    async fn run_on(&self, host: Host, args: &str) -> CommandOutput {
+    /// Shuts a node down, and runs `meridian ARGS` on its disk. The node then restarts.
+    pub async fn offline_command(&self, node: &Node, args: &str) -> CommandOutput {
+        let process = node.process.get().expect("the node has started");
+        node.holds.update(|holds| holds + 1);
+        node.was_told_to_stop.set(true);
+        control::inject(Fault::Terminate(process));
+        wait_for_exit(process).await;
+        let output = self.run_on(node.host, &format!("{args} --config {}", node.config_path()), None).await;
+        node.holds.update(|holds| holds - 1);
+        output
+    }
+
+    async fn run_on(&self, host: Host, args: &str, kill_after: Option<Duration>) -> CommandOutput {
         let number = self.command_count.replace(self.command_count.get() + 1);
         let files = ["out", "err"].map(|extension| PathBuf::from(format!("command-{number}.{extension}")));
         let process = spawn(host, args, files.clone());
-        let exit = loop {
-            sleep(Duration::from_millis(50)).await;
-            if let Some(exit) = control::exit_of(process) {
-                break exit;
+        if let Some(delay) = kill_after {
+            sleep(delay).await;
+            if control::exit_of(process).is_none() {
+                control::inject(Fault::Kill(process));
             }
-        };
+        }
+        let exit = wait_for_exit(process).await;
         let [stdout, stderr] = files.map(|file| {
             let text = fs::read_to_string(&file).and_then(|text| fs::remove_file(file).map(|()| text));
             text.expect("the command's output is readable")
@@ -173,10 +195,19 @@ impl Cluster {
 
     /// Runs `meridian ARGS` as the cluster's owner.
     pub async fn command(&self, region: &str, args: &str) -> CommandOutput {
+        self.killable_command(region, args, None).await
+    }
+
+    pub async fn killable_command(
+        &self,
+        region: &str,
+        args: &str,
+        kill_after: Option<Duration>,
+    ) -> CommandOutput {
         let endpoints = self.nodes_in(region).map(Node::endpoint).collect::<Vec<_>>().join(",");
         let key =
             if self.plan.authentication { format!("--api-key-file {OWNER_KEY_FILE}") } else { String::new() };
-        self.run_on(CLIENT_HOST, &format!("{args} --endpoint {endpoints} {key}")).await
+        self.run_on(CLIENT_HOST, &format!("{args} --endpoint {endpoints} {key}"), kill_after).await
     }
 
     /// Lays out the network, and formats the disks.
@@ -197,7 +228,7 @@ impl Cluster {
         };
         for node in &self.nodes {
             node.write_config(&self.plan, &self.nodes, log_level).expect("the configuration is written");
-            self.run_on(node.host, &format!("format --config {} {key}", node.config_path()))
+            self.run_on(node.host, &format!("format --config {} {key}", node.config_path()), None)
                 .await
                 .require_success()?;
         }

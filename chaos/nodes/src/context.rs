@@ -24,7 +24,7 @@ pub struct Context {
     pub cluster: Rc<Cluster>,
     /// The workload's place in the plan.
     index: usize,
-    tenant: &'static str,
+    pub tenant: &'static str,
     api_key: Option<String>,
     initial_partitions: RefCell<BTreeMap<String, u32>>,
     circumstances: RefCell<BTreeSet<Circumstance>>,

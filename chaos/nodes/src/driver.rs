@@ -53,7 +53,8 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
         Ok(())
     };
     let workloads = try_join_all((0..cluster.plan.workloads.len()).map(|index| run_workload(cluster, index)));
-    tokio::try_join!(steps, workloads).map(drop)
+    tokio::try_join!(steps, workloads)?;
+    Box::pin(workloads::disks::run(&Context::new(Rc::clone(cluster), 0))).await
 }
 
 /// Fails only if the workload gives up early, because the others may then be waiting for it.

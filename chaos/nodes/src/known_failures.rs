@@ -4,7 +4,6 @@
 
 use crate::plan::Action::*;
 use crate::plan::Plan;
-use crate::plan::Workload::*;
 use crate::report::Circumstance::*;
 use crate::report::Failure;
 use crate::violation::Invariant::{self, *};
@@ -24,23 +23,10 @@ const FAILOVER: &[KnownFailure] = &[KnownFailure {
     },
 }];
 
-const DISKS_AND_BACKUPS: &[KnownFailure] = &[
-    KnownFailure {
-        name: "a backup that records an outdated partition count cannot be restored",
-        invariants: &[Progress],
-        trigger: |plan, failure| plan.has(AddPartitions) && failure.follows(RestoreLacksPartition),
-    },
-    KnownFailure {
-        name: "a restored backup reorders keys that moved to another partition",
-        invariants: &[KeysStayInOrder],
-        trigger: |plan, failure| matches!(failure.workload, Some((Backup, _))) && plan.has(AddPartitions),
-    },
-];
-
 /// One failure can have several causes.
 pub fn matching(plan: &Plan, failure: &Failure) -> Vec<&'static str> {
     let failover = FAILOVER.iter().filter(|_| !plan.survives || plan.has(SurviveNone));
-    let matches = failover.chain(DISKS_AND_BACKUPS).filter(|known| {
+    let matches = failover.filter(|known| {
         known.invariants.contains(&failure.violation.invariant) && (known.trigger)(plan, failure)
     });
     matches.map(|known| known.name).collect()

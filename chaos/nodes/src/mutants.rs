@@ -5,6 +5,7 @@ use std::num::NonZero;
 use meridian_sdk::types::mutant::NodeMutant::{self, *};
 
 use crate::plan::Workload::{self, *};
+use crate::plan::storage::StorageOptions;
 use crate::plan::{Action, Plan};
 use crate::run::{Error, Options, Run};
 
@@ -72,6 +73,7 @@ impl Hunt {
                 && texts.iter().all(|text| plan.mentions(text))
         });
         for (count, plan) in (1..=self.seeds.get()).zip(plans) {
+            let plan = Plan { storage: StorageOptions::default(), ..plan };
             let mutated = Plan { mutant: Some(format!("{mutant:?}")), ..plan.clone() };
             let mutated = Run::simulate(mutated, &Options::default())?;
             let Some(failure) = mutated.new_failure() else { continue };

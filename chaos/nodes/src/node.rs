@@ -8,12 +8,15 @@ use std::{fs, io};
 
 use meridian_sim_hosts::control::{self, Exit, Fault, Host, ProcessId};
 
+use crate::plan::storage::Damage;
 use crate::plan::{Plan, WITNESS_REGION, Workload};
 
+pub const ADMIN_PORT: u16 = 7601;
 pub const KAFKA_PORT: u16 = 9092;
 /// The region that [`Workload::Regions`] adds. Its node and that node's replacement are held until they are needed.
 pub const SPARE_REGION: &str = "spare";
 const BLOCK_BYTES: usize = 4096;
+const MAX_OVERWRITTEN_BLOCKS: usize = 48;
 
 pub struct Node {
     pub id: usize,
@@ -26,12 +29,13 @@ pub struct Node {
     /// The number of steps and workloads that keep the node from starting.
     pub holds: Cell<u32>,
     pub is_being_removed: Cell<bool>,
+    pub has_damaged_volume: Cell<bool>,
     has_damaged_database: Cell<bool>,
 }
 
 impl Node {
     pub fn all_of(plan: &Plan) -> Vec<Self> {
-        let has_spare = plan.workloads.iter().any(|&(workload, _)| workload == Workload::Regions);
+        let has_spare = plan.runs(Workload::Regions);
         let sizes = plan.region_names().iter().map(|&region| (region, plan.nodes_per_region));
         let sizes = sizes
             .chain(plan.witness.then_some((WITNESS_REGION, 1)))
@@ -48,6 +52,7 @@ impl Node {
                     was_told_to_stop: Cell::default(),
                     holds: Cell::new(u32::from(region == SPARE_REGION)),
                     is_being_removed: Cell::default(),
+                    has_damaged_volume: Cell::default(),
                     has_damaged_database: Cell::default(),
                 });
             }
@@ -104,12 +109,13 @@ impl Node {
         } else {
             format!(", advertise_peer = 'http://{host}:7501', advertise_client = '{}'", self.endpoint())
         };
+        let scrub = if plan.storage.scrubs { ", scrub_every = '2s'" } else { "" };
         let mut config = format!(
             "node = {{ id = {id}, region = '{region}'{advertised} }}\n\
-             listen = {{ client = '{host}:7401', peer = '{host}:7501', admin = '{host}:7601', kafka = '{host}:{KAFKA_PORT}' }}\n\
+             listen = {{ client = '{host}:7401', peer = '{host}:7501', admin = '{host}:{ADMIN_PORT}', kafka = '{host}:{KAFKA_PORT}' }}\n\
              auth.required = {authentication}\n\
              log.level = {log_level:?}\n\
-             storage = {{ file_bytes = '16MiB', stock = 1 }}\n\
+             storage = {{ file_bytes = '16MiB', stock = 1{scrub} }}\n\
              [cluster]\n\
              uuid = '00000000-0000-4000-8000-000000000001'\n\
              founding_delay = '0s'\n"
@@ -135,8 +141,9 @@ impl Node {
             && log.lines().last().is_some_and(|error| error.contains("damaged") || error.contains("corrupt"))
     }
 
-    /// Flips a bit in the last written block under the directory `store`, or else in another one. Returns the place.
-    pub fn corrupt(&self, store: &str, in_last_block: bool) -> io::Result<String> {
+    /// Damages the directory `store`, and returns the place. A bit flips in the last written block, or else in another.
+    pub fn corrupt(&self, store: &str, damage: Damage, in_last_block: bool) -> io::Result<String> {
+        self.has_damaged_volume.set(store == "volume");
         self.has_damaged_database.set(store != "volume");
         let mut paths = files_under(format!("{}/{store}", self.host).as_ref())?;
         let is_log = |path: &PathBuf| {
@@ -155,6 +162,21 @@ impl Node {
         }
         if blocks.is_empty() {
             return Ok(format!("nothing, because {store} is empty"));
+        }
+        match damage {
+            Damage::FlippedBit => {}
+            Damage::MissingFile => {
+                let path = blocks[rand::random_range(0..blocks.len())].0;
+                return fs::remove_file(path).map(|()| path.display().to_string());
+            }
+            Damage::OverwrittenRounds | Damage::ZeroedRounds => {
+                let count = rand::random_range(1..=blocks.len().min(MAX_OVERWRITTEN_BLOCKS));
+                for (path, start, mut block) in blocks.into_iter().rev().take(count) {
+                    block.fill_with(|| if damage == Damage::ZeroedRounds { 0 } else { rand::random::<u8>() });
+                    fs::File::options().write(true).open(path)?.write_all_at(&block, start as u64)?;
+                }
+                return Ok(format!("the last {count} blocks of {}/{store}", self.host));
+            }
         }
         let from_end =
             if in_last_block || blocks.len() == 1 { 0 } else { rand::random_range(1..blocks.len()) };

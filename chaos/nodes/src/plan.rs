@@ -1,5 +1,6 @@
 //! The plan of one run. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
 
+pub mod storage;
 mod survival;
 
 use std::fmt;
@@ -8,6 +9,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
+
+use self::storage::StorageOptions;
 
 pub const WITNESS_REGION: &str = "witness";
 pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
@@ -43,6 +46,8 @@ pub struct Plan {
     /// The tenants' `--prefer-regions`.
     #[serde(default)]
     pub preferred_regions: Vec<String>,
+    #[serde(default)]
+    pub storage: StorageOptions,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -106,7 +111,7 @@ pub enum Action {
     ResetConnections,
     ClockJump,
     FullDisk,
-    /// Kills the nodes, and flips a bit on the disk of one of them.
+    /// Kills the nodes, and damages the disk of one of them.
     Corrupt,
     AddPartitions,
     /// The server forces it if the old home is unreachable.
@@ -217,6 +222,7 @@ impl Plan {
             majority_lease: false,
             survives: false,
             preferred_regions: Vec::new(),
+            storage: StorageOptions::default(),
             mutant: None,
         };
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
@@ -241,9 +247,8 @@ impl Plan {
         if seed % 5 >= 3 && plan.can_survive() {
             plan.add_survival(random);
         }
-        plan.majority_lease = seed % 5 == 2
-            && plan.can_survive()
-            && plan.workloads.iter().any(|(workload, _)| *workload == Workload::Queue);
+        plan.majority_lease = seed % 5 == 2 && plan.can_survive() && plan.runs(Workload::Queue);
+        plan.storage = StorageOptions::pick(&plan);
         plan
     }
 
@@ -347,6 +352,10 @@ impl Plan {
         self.steps.iter().any(|step| step.action == action)
     }
 
+    pub fn runs(&self, workload: Workload) -> bool {
+        self.workloads.iter().any(|(other, _)| *other == workload)
+    }
+
     pub fn mentions(&self, text: &str) -> bool {
         let heading = self.to_string();
         let (_seed, settings) = heading.split_once(':').expect("the heading starts with the seed");
@@ -382,6 +391,9 @@ impl Plan {
             );
         }
         self.validate_survival()?;
+        if self.storage.restores_shards && self.nodes_per_region < 5 {
+            return Err("restores_shards needs at least five nodes per region".into());
+        }
         let exists = |step: &&Step| {
             let has_region = |name: &str| {
                 self.region_names().contains(&name) || (self.survives && survival::ROLES.contains(&name))
@@ -436,7 +448,11 @@ impl fmt::Display for Plan {
             (self.majority_lease, "majority lease"),
             (self.survives, "survives"),
         ];
-        options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
+        options
+            .into_iter()
+            .chain(self.storage.labels())
+            .filter(|(is_on, _)| *is_on)
+            .try_for_each(|(_, option)| write!(f, ", {option}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

@@ -7,13 +7,14 @@ use crate::node::Node;
 use crate::plan::Plan;
 
 /// A name for the report, and a part of the message.
-const RECOVERIES: [(&str, &str); 15] = [
+const RECOVERIES: [(&str, &str); 16] = [
     ("Raft leader elected", "Raft leader elected"),
     ("shard leader elected", "shard leader elected"),
     ("shards handed over", "shard handover finished"),
     ("mirror reconnected", "lost the mirroring connection"),
     ("relay ended", "mirroring from it directly"),
     ("damage quarantined", "found damage in the volume"),
+    ("damage found by a scrub", "the scrub found a damaged volume file"),
     ("replica no longer in doubt", "is no longer in doubt"),
     ("disk reserve released", "released part of its reserved space"),
     ("write waited for disk space", "is waiting for disk space"),

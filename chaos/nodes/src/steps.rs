@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{CLIENT_HOST, Cluster, CommandOutput};
 use crate::node::Node;
+use crate::plan::storage::Damage;
 use crate::plan::{Action, Step};
 use crate::survival::{is_only_copy, survive_command, wait_for_takeover};
 
@@ -219,15 +220,17 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
         });
     }
     if step.action == Action::Corrupt {
-        let store = if rand::random_bool(0.7) {
+        let damage = cluster.plan.storage.damage;
+        let store = if damage != Damage::FlippedBit || rand::random_bool(0.7) {
             "volume"
         } else {
             ["index", "catalog", "placement"][rand::random_range(0..3)]
         };
         let in_last_block = rand::random_bool(0.75);
-        cluster.count(format!("step: Corrupt: {store}"));
-        let place = nodes[nodes.len() / 2].corrupt(store, in_last_block).expect("the disk is accessible");
-        cluster.add_to_timeline(format_args!("a bit flips in {place}"));
+        cluster.count(format!("step: Corrupt: {damage:?} in {store}"));
+        let place =
+            nodes[nodes.len() / 2].corrupt(store, damage, in_last_block).expect("the disk is accessible");
+        cluster.add_to_timeline(format_args!("{damage:?}: {place}"));
     }
     join_all(nodes.iter().rev().enumerate().map(async |(index, node)| {
         let down_ms = if index == 0 { step.for_ms } else { rand::random_range(0..=step.for_ms / 4) };

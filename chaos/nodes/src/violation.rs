@@ -41,13 +41,19 @@ pub enum Invariant {
     AbortedEventsStayHidden,
     /// Input whose offset is committed in a transaction takes effect once.
     InputIsProcessedOnce,
-    /// After the faults, no region serves a batch that precedes a confirmed trim.
+    /// After the faults, no region serves a batch that precedes a confirmed trim, or that retention has deleted.
     TrimmedEventsStayDeleted,
     ExpiredEventsAreDeleted,
     /// A backup has every event that its region had acknowledged or mirrored when the backup started.
     BackupsAreComplete,
     /// A restore adds no duplicates, and preserves timestamps, partitions and the order within a partition.
     RestoresMatchTheOriginal,
+    /// A restore under a new name keeps lanes, offsets and the times at which events were stored.
+    RestoresKeepPositions,
+    /// A cursor of the original stream continues in the restored one, and skips no new event.
+    CursorsSurviveRestores,
+    /// With scrubbing, a damaged volume becomes intact without an operator.
+    DamageIsRepaired,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

@@ -1,6 +1,8 @@
 //! Full and incremental backups from random regions during the faults. Afterwards, the last successful backup is
 //! restored under a new name, and compared with the original stream.
 
+mod positions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -9,12 +11,12 @@ use tokio::time::{sleep, timeout};
 
 use super::events::history::{ReadEvent, Reading};
 use super::events::{EVENTS_PER_SECOND, read_to};
+use super::restore::{Restore, create_backup};
 use super::writer::{SentEvent, Writer, acknowledged_events};
 use crate::context::Context;
 use crate::violation::{Invariant, Violation};
 
 const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 struct Backup {
     number: u64,
@@ -37,11 +39,23 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         let end = writer.mark_end().await;
         let mut original = Reading::new("the reader of the original stream".into());
         read_to(writer, context.random_region(), &mut original, &end).await;
-        let restored = restore_and_read(writer, directory, backup.number).await;
-        check(&writer.sent(), &backup.required_events, &original, &restored)
+        let mut restore = Restore::new(context, directory, backup.number);
+        let stream = restore.stream(&writer.stream).await;
+        let end = writer.end_of(&stream).await;
+        let name = format!("the reader of restored backup {}", backup.number);
+        let mut restored = Reading { other_stream: Some(stream), ..Reading::new(name) };
+        read_to(writer, context.random_region(), &mut restored, &end).await;
+        let violations = check(&writer.sent(), &backup.required_events, &original, &restored);
+        violations
+            .into_iter()
+            .chain(restore.find_needless_merge())
+            .for_each(|violation| writer.report(violation));
+        if restore.has_kept_offsets() {
+            Box::pin(positions::check(writer, &backup.required_events, &original, &restored)).await;
+        }
     });
     let result = context.within_bound("backing up, restoring and reading", work).await;
-    Ok(writer.finish(result.unwrap_or_else(|violation| vec![violation])))
+    Ok(writer.finish(result.err()))
 }
 
 /// Returns the last successful backup. Continues after the faults until there is one.
@@ -60,15 +74,12 @@ async fn back_up(writer: &Writer<'_>, directory: &str, last: Option<&Backup>) ->
     let region = writer.context.random_region();
     // After a forced move, a full backup may be the only kind that can succeed.
     let is_full = rand::random_bool(0.25) || (last.is_none() && writer.context.is_healed());
-    let (kind, flag) = if is_full { ("full", "--full") } else { ("incremental", "") };
+    let kind = if is_full { "full" } else { "incremental" };
     let mut required_events = events_stored_in(writer, region).await;
-    let args = format!("backup create {directory} {flag} --json --timeout 5s");
-    let Ok(output) = writer.context.cluster.command(region, &args).await.require_success() else {
+    let Some(number) = create_backup(writer.context, region, directory, is_full).await else {
         writer.count(&format!("{kind} backup failed"));
         return None;
     };
-    let summary: serde_json::Value = serde_json::from_str(&output).expect("the command prints JSON");
-    let number = summary["backup"].as_u64().expect("a backup has a number");
     // A command that failed may have created a full backup in between.
     if let Some(previous) = last.filter(|last| !is_full && last.number + 1 == number) {
         required_events.extend(&previous.required_events);
@@ -90,30 +101,6 @@ async fn events_stored_in(writer: &Writer<'_>, region: &str) -> BTreeSet<usize> 
             || end.as_ref().is_some_and(|end| position.is_before(end))
     });
     stored.map(|(number, _)| number).collect()
-}
-
-async fn restore_and_read(writer: &Writer<'_>, directory: &str, number: u64) -> Reading {
-    let context = writer.context;
-    let (mut region, stream) = (context.random_region(), context.name("restored"));
-    let args = format!(
-        "backup restore {directory} --backup {number} --stream {} --as {stream} --timeout 10s",
-        writer.stream
-    );
-    // The same command in the same region continues an interrupted restore.
-    while let Err(error) = context.command(region, &args).await {
-        // A surviving tenant's stream can be restored only in its home.
-        let is_advised =
-            |name: &&str| error.detail.contains(&format!("restore the stream with --region {name},"));
-        region = context.live_regions().into_iter().find(is_advised).unwrap_or(region);
-        writer.count("restore failed");
-        sleep(RESTORE_RETRY_DELAY).await;
-    }
-    writer.count("restore finished");
-    let end = writer.end_of(&stream).await;
-    let name = format!("the reader of restored backup {number}");
-    let mut reading = Reading { other_stream: Some(stream), ..Reading::new(name) };
-    read_to(writer, context.random_region(), &mut reading, &end).await;
-    reading
 }
 
 fn check(

@@ -3,6 +3,7 @@
 //! Tellers invent their transfers. The processor reads transfer requests, and commits its offset with each transfer.
 //! An auditor reads during the faults, and every region is read in full afterwards.
 
+mod backup;
 mod history;
 mod survival;
 
@@ -99,8 +100,9 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let processor = Box::pin(bank.run_processor(context.regions()[0], input_end));
     let audited_regions = if survives { context.live_regions() } else { vec![context.random_region()] };
     let auditors = join_all(audited_regions.into_iter().map(|region| bank.run_auditor(region)));
-    let (_, region, _, ()) = context
-        .within_bound("the transfers", futures::future::join4(tellers, processor, auditors, lag))
+    let backups = Box::pin(bank.back_up_during_faults());
+    let (_, region, _, (), backups) = context
+        .within_bound("the transfers", futures::future::join5(tellers, processor, auditors, lag, backups))
         .await?;
     context.within_bound("resolving open transactions", bank.resolve_transactions()).await?;
     // A restarted processor repeats input if its last offset commit was lost.
@@ -126,10 +128,17 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
             format!("the commit {entries:?} is listed as excluded"),
         );
     }
+    let mut restore_violations = Vec::new();
+    if let Some(backups) = backups {
+        let restore = Box::pin(bank.restore_and_check(backups, &ledgers[0]));
+        let result = context.within_bound("backing up and restoring the bank", restore).await;
+        restore_violations = result.unwrap_or_else(|violation| vec![violation]);
+    }
     let history = bank.history.take();
     history.excluded.iter().for_each(|_| context.count("bank: commit excluded by a forced move"));
     let mut violations = history.check(&ledgers);
     violations.extend(listed.err());
+    violations.extend(restore_violations);
     Ok(violations)
 }
 

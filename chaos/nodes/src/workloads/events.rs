@@ -185,9 +185,10 @@ async fn subscribe(
                 if reading.other_stream.is_none() {
                     writer.record_read(number, position);
                 }
-                if writer.context.is_strict()
-                    && (is_marked_late || stream_offset >= Some(Offset(HOLE_LENGTH)))
-                {
+                // The events that are published after a restore skip ahead.
+                let may_skip_ahead = reading.other_stream.is_some() && reading.has_initial_cursor;
+                let follows_hole = stream_offset >= Some(Offset(HOLE_LENGTH)) && !may_skip_ahead;
+                if writer.context.is_strict() && (is_marked_late || follows_hole) {
                     let fault = if is_marked_late { "as a late event" } else { "after a hole" };
                     let detail = format!("{} received event {number} at {position} {fault}", reading.name);
                     writer.report(Invariant::FailoversAreTransparent.violated(detail));

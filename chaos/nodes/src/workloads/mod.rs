@@ -2,10 +2,12 @@
 
 mod backup;
 mod bank;
+pub mod disks;
 mod events;
 mod group;
 mod queue;
 mod regions;
+mod restore;
 mod retention;
 mod writer;
 

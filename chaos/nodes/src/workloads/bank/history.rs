@@ -31,7 +31,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    fn may_commit(&self) -> bool {
+    pub fn may_commit(&self) -> bool {
         matches!(self.outcome, Outcome::Unknown | Outcome::Committed)
     }
 }

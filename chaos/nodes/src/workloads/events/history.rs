@@ -58,6 +58,10 @@ impl Reading {
         Self { cursor: Some(cursor.clone()), has_initial_cursor: true, ..Self::new(name) }
     }
 
+    pub fn numbers(&self) -> BTreeSet<usize> {
+        self.events.iter().map(|event| event.number).collect()
+    }
+
     pub fn has_reached(&self, end: &Cursor) -> bool {
         self.cursor.as_ref().is_some_and(|cursor| cursor.has_reached(end))
     }

@@ -1,0 +1,162 @@
+//! Repairs, index rebuilds and shard restores. These stop nodes, so they run after the other workloads.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use meridian_sdk::types::Cursor;
+use meridian_sim_hosts::control::Exit;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::events::history::{History, Reading};
+use super::events::read_to;
+use super::writer::Writer;
+use crate::context::Context;
+use crate::node::{ADMIN_PORT, Node};
+use crate::violation::Invariant::{self, *};
+use crate::violation::Violation;
+
+const TIME_LIMIT: Duration = Duration::from_secs(150);
+/// Enough for two scrubs, or for a write to reach all replicas.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// Covers two retention checks.
+const RETENTION_TIME: Duration = Duration::from_secs(25);
+const CATALOG_VOTERS: usize = 3;
+const BATCHES_PER_LANE: usize = 6;
+const DAMAGE_METRICS: [&str; 3] =
+    ["meridian_quarantined_frames", "meridian_damaged_volume_files", "meridian_damaged_shards"];
+
+pub async fn run(context: &Context) -> Result<(), Violation> {
+    let options = context.cluster.plan.storage;
+    for node in context.cluster.nodes.iter().filter(|node| options.scrubs && node.has_damaged_volume.get()) {
+        in_time(DamageIsRepaired, "the repair", Box::pin(check_repair(context, node))).await?;
+    }
+    if options.rebuilds_index {
+        in_time(Progress, "the index rebuild", Box::pin(rebuild_indexes(context))).await?;
+    }
+    if options.restores_shards {
+        in_time(Progress, "the shard restore", Box::pin(restore_shards(context))).await?;
+    }
+    Ok(())
+}
+
+async fn in_time(
+    invariant: Invariant,
+    what: &str,
+    work: impl Future<Output = Result<(), Violation>>,
+) -> Result<(), Violation> {
+    let result = timeout(TIME_LIMIT, work).await;
+    result.map_err(|_| invariant.violated(format!("{what} did not finish in {TIME_LIMIT:?}")))?
+}
+
+/// Waits until the node reports no damage, and then checks its disk.
+async fn check_repair(context: &Context, node: &Node) -> Result<(), Violation> {
+    loop {
+        sleep(SETTLING_TIME).await;
+        let metrics = fetch_metrics(node).await.unwrap_or_default();
+        match DAMAGE_METRICS.iter().find(|name| !metrics.contains(&format!("\n{name} 0\n"))) {
+            Some(name) => context.log(format!("{name} is not 0 on {}", node.name())),
+            None => break,
+        }
+    }
+    let output = context.cluster.offline_command(node, "disk check").await;
+    if output.exit != Exit::Code(0) {
+        let detail = format!("`disk check` fails on {}: {}{}", node.name(), output.stdout, output.stderr);
+        return Err(DamageIsRepaired.violated(detail));
+    }
+    context.count("disks: volume intact after damage");
+    Ok(())
+}
+
+async fn fetch_metrics(node: &Node) -> io::Result<String> {
+    let mut connection = TcpStream::connect(SocketAddr::from((node.host, ADMIN_PORT))).await?;
+    connection.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await?;
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    Ok(response)
+}
+
+/// Lifts a size limit before the rebuild, so that retention cannot simply delete the same events again.
+async fn rebuild_indexes(context: &Context) -> Result<(), Violation> {
+    let (writer, region) = (&Writer::create(context, "rebuild").await?, context.random_region());
+    let end = &fill(writer).await;
+    let published = read_numbers(writer, region, end).await;
+    for (limit, wait) in [("100B", RETENTION_TIME), ("all", SETTLING_TIME)] {
+        let args = format!("stream update {} --retention-bytes {limit} --yes", writer.stream);
+        context.command(region, &args).await?;
+        sleep(wait).await;
+    }
+    let retained = read_numbers(writer, region, end).await;
+    if retained == published {
+        return Err(ExpiredEventsAreDeleted.violated(format!("a size limit deleted nothing in {region}")));
+    }
+    let cluster = &context.cluster;
+    cluster.add_to_timeline(format_args!("{region} rebuilds its indexes"));
+    let rebuilds = cluster.nodes_in(region).map(|node| cluster.offline_command(node, "node rebuild-index"));
+    for output in join_all(rebuilds).await {
+        output.require_success()?;
+    }
+    sleep(RETENTION_TIME).await;
+    let rebuilt = read_numbers(writer, region, end).await;
+    writer.count("indexes rebuilt");
+    let violation = (rebuilt != retained).then(|| {
+        let invariant =
+            if rebuilt.is_superset(&retained) { TrimmedEventsStayDeleted } else { AcknowledgedEventsSurvive };
+        invariant
+            .violated(format!("{region} had the events {retained:?}, but {rebuilt:?} after an index rebuild"))
+    });
+    writer.finish(violation).pop().map_or(Ok(()), Err)
+}
+
+/// The cluster is idle when it loses the nodes, so each shard's remaining replica has every event.
+async fn restore_shards(context: &Context) -> Result<(), Violation> {
+    let (writer, region) = (&Writer::create(context, "shards").await?, context.regions()[0]);
+    let end = fill(writer).await;
+    let mut resumed = Reading::new("the reader that resumed after the shard restore".into());
+    read_to(writer, region, &mut resumed, &end).await;
+    sleep(SETTLING_TIME).await;
+
+    let nodes: Vec<&Node> = context.cluster.nodes_in(region).collect();
+    // The command needs the catalog, so only one of its voters is lost.
+    let lost = [0..CATALOG_VOTERS, CATALOG_VOTERS..nodes.len()]
+        .map(|range| nodes[rand::random_range::<usize, _>(range)]);
+    for node in lost {
+        context.cluster.add_to_timeline(format_args!("{} is lost", node.name()));
+        node.holds.update(|holds| holds + 1);
+        node.kill();
+    }
+    let args = format!("shard restore {region} --lost {},{}", lost[0].id, lost[1].id);
+    let restored = loop {
+        sleep(SETTLING_TIME).await;
+        if let Ok(output) = context.cluster.command(region, &args).await.require_success() {
+            break output;
+        }
+    };
+    restored.lines().for_each(|line| writer.trace("shard restored", line));
+
+    let end = writer.mark_end().await;
+    let mut replay = Reading::new("the reader of the restored shards".into());
+    for reading in [&mut resumed, &mut replay] {
+        read_to(writer, region, reading, &end).await;
+    }
+    let history = History { live: vec![resumed], replays: vec![(replay, None)], deletable_before: None };
+    let violations = history.check(&writer.sent());
+    writer.finish(violations).into_iter().next().map_or(Ok(()), Err)
+}
+
+async fn fill(writer: &Writer<'_>) -> Cursor {
+    for _ in 1..BATCHES_PER_LANE {
+        writer.publish_markers().await;
+    }
+    writer.mark_end().await
+}
+
+async fn read_numbers(writer: &Writer<'_>, region: &str, end: &Cursor) -> BTreeSet<usize> {
+    let mut reading = Reading::new(format!("the reader in {region}"));
+    read_to(writer, region, &mut reading, end).await;
+    reading.numbers()
+}

@@ -104,7 +104,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Runs the retention suite instead of the standard benchmarks, to compare the cost of retention with the raw
-    /// disk's performance. Its cases are turnover, settling, mirror and idle.
+    /// disk's performance. Its cases are turnover, settling, mirror, idle, scrub and backup.
     /// A PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["full", "quick", "case", "turns", "records"])]
     retention: Option<f64>,

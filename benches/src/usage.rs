@@ -202,6 +202,14 @@ pub fn resident_bytes(pid: u32) -> Result<u64, BenchError> {
     parse_memory_bytes(&read_proc_file(&format!("/proc/{pid}/status"))?, "VmRSS")
 }
 
+/// Returns a running process's peak resident memory.
+///
+/// # Errors
+/// Fails if /proc cannot be read.
+pub fn peak_resident_bytes(pid: u32) -> Result<u64, BenchError> {
+    parse_peak_rss_bytes(&read_proc_file(&format!("/proc/{pid}/status"))?)
+}
+
 /// Returns the bytes that a process has read from disk, excluding page cache hits.
 ///
 /// # Errors

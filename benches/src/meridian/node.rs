@@ -205,6 +205,22 @@ impl Node {
         Ok(())
     }
 
+    /// Restarts a cluster's only node with other extra settings, and waits until it is ready.
+    ///
+    /// # Errors
+    /// Fails if the node does not start.
+    pub async fn restart_with_settings(&mut self, binary: &Path, settings: &str) -> Result<(), BenchError> {
+        self.kill().await?;
+        settings.clone_into(&mut self.spec.extra_config_toml);
+        std::fs::write(
+            self.dir.join("node.toml"),
+            build_node_toml(&self.spec, std::slice::from_ref(&self.spec)),
+        )
+        .map_err(wrap_io_error("write a node.toml"))?;
+        self.restart(binary)?;
+        self.wait_until_ready().await
+    }
+
     /// Stops the node gracefully with SIGTERM.
     ///
     /// # Errors

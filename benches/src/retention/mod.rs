@@ -1,11 +1,13 @@
-//! Benchmarks the cost of retention. Depending on the benchmark, the baseline is the raw disk, the same node without
-//! retention, or JetStream.
+//! Benchmarks retention, scrubbing and backups. Depending on the benchmark, the baseline is the raw disk, the same node
+//! without the feature, or JetStream.
 //!
 //! The benchmarks count only events that were stored, and stop every cluster that they start.
 
+mod backup;
 mod compaction;
 mod idle;
 mod mirror;
+mod scrub;
 mod turnover;
 
 use std::path::{Path, PathBuf};
@@ -18,7 +20,7 @@ use crate::plan::{JetStreamSyncMode, SecurityMode, SystemUnderTest, Topology};
 use crate::site::RegionSite;
 
 const MIRROR_BENCHMARK_NAME: &str = "mirror";
-const BENCHMARK_NAMES: [&str; 4] = ["turnover", "settling", MIRROR_BENCHMARK_NAME, "idle"];
+const BENCHMARK_NAMES: [&str; 6] = ["turnover", "settling", MIRROR_BENCHMARK_NAME, "idle", "scrub", "backup"];
 /// The metric that counts recycled volume files, including those that are still waiting to be reused.
 const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
@@ -50,6 +52,8 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
             "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
             "settling" => Box::pin(compaction::measure(&bench, scale)).await?,
             MIRROR_BENCHMARK_NAME => Box::pin(mirror::measure(&bench, scale)).await?,
+            "scrub" => Box::pin(scrub::measure(&bench, scale)).await?,
+            "backup" => Box::pin(backup::measure(&bench, scale)).await?,
             _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
         figures.add(new_figures);

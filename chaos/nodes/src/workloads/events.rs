@@ -129,9 +129,8 @@ pub async fn read(
     while let Err(error) = Box::pin(subscribe(writer, region, reading, &should_stop)).await {
         let detail = format!("{} failed in {region}: {error}", reading.name);
         match error {
-            ConsumeError::Client(SdkError::Refused(error)) if error.reason == Reason::BadCursor => {
-                let cursor = error.metadata.get("cursor").and_then(|text| text.parse::<Cursor>().ok());
-                match cursor.filter(|_| may_have_late_events(writer.context)) {
+            ConsumeError::Client(SdkError::Refused(ref refusal)) if refusal.reason == Reason::BadCursor => {
+                match cursor_at_cut(writer.context, &error) {
                     Some(cursor) => {
                         writer.trace("reader rewound to a cut", detail);
                         if let Err(violation) = reading.rewind(cursor) {
@@ -208,6 +207,13 @@ async fn subscribe(
         }
     }
     Ok(())
+}
+
+/// Returns the cursor from which a reader resumes if it was past the cut of a forced move, and the plan allows that.
+pub fn cursor_at_cut(context: &Context, error: &ConsumeError) -> Option<Cursor> {
+    let ConsumeError::Client(SdkError::Refused(error)) = error else { return None };
+    let is_allowed = error.reason == Reason::BadCursor && may_have_late_events(context);
+    error.metadata.get("cursor").filter(|_| is_allowed)?.parse().ok()
 }
 
 fn may_have_late_events(context: &Context) -> bool {

@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 
 use futures::future::join;
 use meridian_sdk::types::Cursor;
-use meridian_sdk::{ConsumerOptions, Item};
+use meridian_sdk::{ConsumerOptions, Item, StartFrom};
 use tokio::time::{sleep, timeout};
 
+use super::events::cursor_at_cut;
 use super::group::deployment::{Deployment, Instance};
 use super::writer::{POLL_INTERVAL, Position};
 use crate::context::Context;
@@ -20,9 +21,10 @@ use crate::violation::{Invariant, Violation};
 const MAX_ATTEMPTS: u32 = 4;
 const SOURCE_HEADERS: [&str; 2] = ["meridian-dead-lane", "meridian-dead-offset"];
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DeadLetter {
     number: usize,
+    /// The position in the dead-letter stream.
+    position: Position,
     /// The values of `SOURCE_HEADERS`. An event that was stored twice is two jobs, with different sources.
     source: Vec<u8>,
 }
@@ -99,16 +101,30 @@ async fn read_dead_letters(
                 let headers =
                     event.headers.into_iter().filter(|header| SOURCE_HEADERS.contains(&header.key.as_str()));
                 let source = headers.filter_map(|header| header.value).flatten().collect();
-                letters.push(DeadLetter { number, source });
+                let position = Position { lane: event.lane, offset: event.offset };
+                letters.push(DeadLetter { number, position, source });
                 queue.history.borrow_mut().handled.insert(number);
             }
             Ok(Err(error)) => {
+                if let Some(cut) = cursor_at_cut(writer.context, &error) {
+                    rewind_dead_letters(letters, &mut queue.history.borrow_mut().handled, &cut);
+                    let options =
+                        ConsumerOptions { from: StartFrom::Cursor(cut), ..ConsumerOptions::default() };
+                    consumer = client.consumer(stream, options).expect("the name is valid");
+                }
                 writer.trace("read failed", error);
                 sleep(POLL_INTERVAL).await;
             }
             _ => {}
         }
     }
+}
+
+/// Forgets the dead letters past a cut, which must arrive again as late events.
+fn rewind_dead_letters(letters: &mut Vec<DeadLetter>, handled: &mut BTreeSet<usize>, cut: &Cursor) {
+    letters.retain(|letter| letter.position.is_before(cut));
+    // A worker may have finished any other job.
+    handled.retain(|&number| !always_fails(number) || letters.iter().any(|letter| letter.number == number));
 }
 
 /// Describes a dead letter that is missing or duplicated. `skipped` lists the jobs that are neither finished nor dead.
@@ -121,13 +137,26 @@ fn check_dead_letters(
         return Some(format!("event {number} at {position} always fails, but has no dead letter"));
     }
     let mut distinct = BTreeSet::new();
-    let duplicate = letters.iter().find(|&letter| !may_repeat && !distinct.insert(letter))?;
+    let duplicate =
+        letters.iter().find(|&letter| !may_repeat && !distinct.insert((letter.number, &letter.source)))?;
     Some(format!("event {} has more than one dead letter", duplicate.number))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dead_letter_past_a_cut_must_be_read_again() {
+        let letter =
+            |number, offset| DeadLetter { number, position: Position::at(offset), source: Vec::new() };
+        let (mut letters, mut handled) = (vec![letter(1, 0), letter(5, 1)], BTreeSet::from([1, 2, 5]));
+        let Position { lane, offset } = Position::at(1);
+        let mut cut = Cursor::start(lane.stream);
+        cut.set(lane.origin, lane.partition, offset);
+        rewind_dead_letters(&mut letters, &mut handled, &cut);
+        assert_eq!((letters.len(), handled), (1, BTreeSet::from([1, 2])));
+    }
 
     #[test]
     fn reports_missing_and_duplicate_dead_letters() {
@@ -137,7 +166,11 @@ mod tests {
             ([0, 0], 12, false, false),
             ([0, 1], 13, true, false),
         ] {
-            let letters = sources.map(|source| DeadLetter { number: 3, source: vec![source] });
+            let letters = sources.map(|source| DeadLetter {
+                number: 3,
+                position: Position::at(0),
+                source: vec![source],
+            });
             let detail = check_dead_letters(&letters, &[(skipped_number, Position::at(0))], may_repeat);
             assert_eq!(detail.is_none(), is_legal, "{sources:?}, {skipped_number}: {detail:?}");
         }

@@ -12,7 +12,9 @@ use meridian_shard::{
 };
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, Timestamp};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::local_replicas::run_blocking;
 use crate::open_transactions::list_open_transactions;
@@ -21,6 +23,7 @@ use crate::reads::ReadRouter;
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.
 const MAX_LISTED_PRODUCERS: usize = 1000;
 const MAX_CONCURRENT_PRODUCER_LOOKUPS: usize = 32;
+const LOOKUP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const LAGGING_REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Queries the index of this node's replica.
@@ -114,12 +117,14 @@ fn producer_state_from_wire(response: &v1::ReadLaneIndexResponse) -> Option<Prod
 
 /// Answers the producer lookups of this node's shards. Never returns.
 pub async fn run_producer_lookups(reads: ReadRouter) {
-    let workers: Vec<_> =
-        (0..MAX_CONCURRENT_PRODUCER_LOOKUPS).map(|_| answer_producer_lookups(reads.clone())).collect();
+    let next_warning = Mutex::new(Instant::now());
+    let workers: Vec<_> = (0..MAX_CONCURRENT_PRODUCER_LOOKUPS)
+        .map(|_| answer_producer_lookups(reads.clone(), &next_warning))
+        .collect();
     join_all(workers).await;
 }
 
-async fn answer_producer_lookups(reads: ReadRouter) {
+async fn answer_producer_lookups(reads: ReadRouter, next_warning: &Mutex<Instant>) {
     while let Some(lookup) = reads.shard_host().producer_lookups().receive().await {
         let ProducerLookup { lane, producer, cut, filter, mut reply } = lookup;
         let result = tokio::select! {
@@ -129,12 +134,34 @@ async fn answer_producer_lookups(reads: ReadRouter) {
         };
         match result {
             Ok(state) => drop(reply.send(state)),
+            Err(error) if error.reason == Reason::NotReady && Instant::now() >= *next_warning.lock() => {
+                *next_warning.lock() = Instant::now() + LOOKUP_WARNING_INTERVAL;
+                tracing::warn!(%lane, %error, "idempotent producers are waiting for an earlier home's events");
+            }
             Err(error) => tracing::debug!(%lane, %error, "failed to look up a producer in an earlier home"),
         }
     }
 }
 
-/// Returns a producer's state from a replica that has the lane up to `cut`, or as much of it as this region has.
+/// Checks that a lookup may ignore the events before `cut` that this region lacks. If they can still arrive, readers
+/// would receive them as well as their retries, because only late copies are hidden.
+fn check_missing_events_are_gone(reads: &ReadRouter, lane: Lane, cut: Offset) -> Result<(), ApiError> {
+    let catalog = reads.catalog().state();
+    if reads.shard_of(lane).is_none_or(|shard| catalog.shard_has_ended(shard))
+        || cut.era() < catalog.era_of(lane)
+        || cut <= reads.first_untrimmed_offset(lane)
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot recognise retries until lane {lane} is mirrored up to offset {cut}; check `meridian lag`, and \
+         restore or remove region {} if it is lost",
+        catalog.origin_name(lane.origin)
+    );
+    Err(ApiError::new(Reason::NotReady, message))
+}
+
+/// Returns a producer's state from a replica that has the lane up to `cut`, or as much of it as has survived.
 async fn look_up_producer(
     reads: &ReadRouter,
     lane: Lane,
@@ -178,13 +205,16 @@ async fn look_up_producer(
                 ..unknown
             });
         }
-        // Wait for a lagging replica, but not for another region, which may never return.
+        // Wait for a lagging replica. A wait for another region would hold up the lookups of other lanes.
         if lane.origin != reads.shard_host().local_origin() {
             let extents =
                 Box::pin(reads.leader_confirmed_extents(lane.stream, BTreeSet::from([shard]))).await?;
             let region_end =
                 extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.end_offset);
             required_end = required_end.min(region_end.unwrap_or_default());
+            if required_end < cut {
+                check_missing_events_are_gone(reads, lane, cut)?;
+            }
         }
         tokio::time::sleep(LAGGING_REPLICA_POLL_INTERVAL).await;
     }

@@ -1,10 +1,13 @@
 //! Tests of the late events that readers receive after a forced move of a stream's home.
 
+use std::time::Duration;
+
 use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_types::home::LATE_HEADER;
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind;
+use meridian_wire::v1::link_service_client::LinkServiceClient;
 use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 
@@ -155,6 +158,38 @@ async fn batch_that_was_retried_in_the_new_home_is_delivered_once() {
     for node in &Box::pin(fail_over(v1::CleanupPolicy::Unspecified, late, retried)).await {
         assert_values(node, false, &["retried", "next (late)"]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_waits_for_a_segment_that_the_new_home_lacks() {
+    simulate!();
+    let nodes = Box::pin(force_move(v1::CleanupPolicy::Unspecified, vec![keyed_batch(&["a1"])])).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    let set_link_from_eu_paused = async |paused: bool| {
+        let update = Some(v1::LinkUpdate { paused: Some(paused), ..Default::default() });
+        let request = v1::UpdateLinkRequest { origin: "eu".into(), region: "us".into(), update };
+        LinkServiceClient::new(us.channel.clone()).update_link(request).await.unwrap();
+    };
+    set_link_from_eu_paused(true).await;
+    wait_until("the link from eu is paused", async || {
+        let lag = us.cluster().get_lag(v1::GetLagRequest::default()).await.unwrap().into_inner();
+        lag.inbound.iter().any(|link| link.control() == v1::link::Control::Paused)
+    })
+    .await;
+    let batch = batch_request(STREAM, 0, batch_of(&["retried"], Some((7, 0, 0))));
+    eu.publish_batch(batch.clone()).await.unwrap();
+    // Appending the late event puts the unmirrored batch into a segment, so the next cut cannot make it late.
+    resume(eu).await;
+    wait_for_segment(&nodes, Some(Kind::Late)).await;
+    let stream = Some(stream_ref(STREAM));
+    let request = v1::MoveHomeRequest { stream, region: "us".into(), force: true, ..Default::default() };
+    us.topology().move_home(request).await.unwrap();
+
+    let retry = tokio::time::timeout(Duration::from_secs(2), us.publish_batch(batch.clone())).await;
+    assert!(!matches!(retry, Ok(Ok(_))), "{retry:?}");
+    set_link_from_eu_paused(false).await;
+    assert_values(us, false, &["retried", "a1 (late)"]).await;
+    assert!(us.publish_batch(batch).await.unwrap().duplicate);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -508,6 +508,7 @@ async fn repeated_failover_reports_an_open_transaction_with_another_target_or_fo
     };
     assert_eq!(fail_over("eu", false, false).await.failed_count, 2);
     assert_eq!(fail_over("ap", false, true).await.failed_count, 2);
+    assert_eq!(fail_over("eu", false, true).await.awaiting_transactions_count, 2);
     let forced = fail_over("eu", true, false).await;
     assert_eq!(forced.failed_count, 0);
     assert!(forced.warnings.iter().any(|warning| warning.contains("streams: 2")), "{forced:?}");

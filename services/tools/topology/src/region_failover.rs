@@ -165,7 +165,7 @@ impl FailoverReport {
                 "{} {} from {from} to {to}: {verb} {} of {}.",
                 if response.forced { "Forced" } else { "Planned" },
                 if self.is_failback { "failback" } else { "failover" },
-                human::format_count(response.moved_count),
+                human::format_count(response.moved_count + response.awaiting_transactions_count),
                 human::format_count_with_noun(stream_count, "stream")
             ));
             append_home_moves_table(&mut page, "stream", &response.moves, stream_count, verb);
@@ -231,6 +231,11 @@ impl FailoverReport {
 
     fn describe_data_at_risk(&self) -> String {
         let v1::FailOverRegionRequest { from, to, .. } = &self.request;
+        if self.response.awaiting_transactions_count > 0 {
+            return format!(
+                "Data at risk: the transactions that are open in {from}, or whose outcome is not mirrored yet."
+            );
+        }
         if !self.response.forced {
             return "Data at risk: none, because a planned move waits for every event.".to_owned();
         }
@@ -274,6 +279,9 @@ impl FailoverReport {
                 row["group"] = json!(entry.group);
                 row["pending"] = json!(entry.pending);
             }
+            if entry.awaits_transactions {
+                row["awaits_transactions"] = json!(true);
+            }
             row
         };
         let left_behind = self.response.left_behind.iter().map(|entry| {
@@ -285,7 +293,8 @@ impl FailoverReport {
             let error = (!entry.error.is_empty()).then_some(&entry.error);
             json!({ "tenant": entry.stream.as_ref().map(|name| &name.tenant), "error": error })
         });
-        let no_risk = DataAtRisk { event_count: 0, is_estimate_complete: true, status_report_age_ms: None };
+        let is_estimate_complete = self.response.awaiting_transactions_count == 0;
+        let no_risk = DataAtRisk { event_count: 0, is_estimate_complete, status_report_age_ms: None };
         let at_risk = if self.response.forced { self.data_at_risk } else { Some(no_risk) };
         json!({
             "from": self.request.from,
@@ -313,14 +322,23 @@ impl FailoverReport {
 
     pub(crate) fn outcome(&self) -> CommandOutcome {
         let failed_tenants = self.response.tenant_moves.iter().filter(|entry| !entry.error.is_empty());
+        let awaiting_count = self.response.awaiting_transactions_count;
         let counts = [
             (failed_tenants.count() as u64, "tenant"),
-            (self.response.failed_count, "stream"),
+            (self.response.failed_count.saturating_sub(awaiting_count), "stream"),
             (self.response.failed_group_count, "group"),
         ];
         let failures = counts.into_iter().filter(|(count, _)| *count > 0);
         let failures: Vec<String> =
             failures.map(|(count, noun)| human::format_count_with_noun(count, noun)).collect();
+        if failures.is_empty() && awaiting_count > 0 {
+            let message = format!(
+                "region {} must still end transactions in {}; keep it running, and run the command again",
+                self.request.from,
+                human::format_count_with_noun(awaiting_count, "moved stream")
+            );
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
+        }
         if failures.is_empty() {
             return Ok(CommandExitCode::Ok);
         }
@@ -360,6 +378,7 @@ fn append_home_moves_table(
         let result = match entry.error.as_str() {
             "" if entry.pending => "pending".to_owned(),
             "" => verb.to_owned(),
+            error if entry.awaits_transactions => format!("moved, but {error}"),
             error => format!("cannot be moved: {error}"),
         };
         let path = format!("{}/{}/{}", name.tenant, name.stream, entry.group);
@@ -436,6 +455,20 @@ shop/orders/billing  moved
         assert!(report.render().as_str().contains("shop/orders/jobs  regional queue"));
         assert_eq!(report.to_json()["left_behind"][0]["kind"], "queue");
         assert!(report.outcome().is_ok());
+    }
+
+    #[test]
+    fn stream_that_awaits_a_transaction_has_moved_but_is_at_risk() {
+        let mut report = report(false, None);
+        report.response.awaiting_transactions_count = 1;
+        report.response.moves[0].awaits_transactions = true;
+        let text = report.render().as_str().to_owned();
+        for expected in ["moved 2 of 2 streams", "shop/carts   moved, but", "Data at risk: the transactions"]
+        {
+            assert!(text.contains(expected), "{text}");
+        }
+        assert_eq!(report.to_json()["at_risk"]["complete"], false);
+        assert!(report.outcome().unwrap_err().message.starts_with("region us must still end transactions"));
     }
 
     #[test]

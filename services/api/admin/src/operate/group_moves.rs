@@ -44,6 +44,7 @@ pub(super) async fn move_groups(
                 error: result.err().unwrap_or_default(),
                 group: group.id.name.clone(),
                 pending,
+                awaits_transactions: false,
             }
         });
     }

@@ -145,7 +145,7 @@ export function MoveTables({
         itemName="stream"
         moves={moves}
         total={movedCount + failedCount}
-        failed={failedCount}
+        failed={failedCount - response.awaitingTransactionsCount}
         success={success}
       />
       {pendingGroupCount > 0n && <p className="notice">{describePending(pendingGroupCount, from)}</p>}
@@ -212,7 +212,7 @@ function MoveTable({ itemName, moves, total, failed, success }: MoveTableProps) 
           </tr>
         </thead>
         <tbody>
-          {rows.map(({ stream, group, error, pending }) => (
+          {rows.map(({ stream, group, error, pending, awaitsTransactions }) => (
             <tr key={`${stream?.tenant}/${stream?.stream}/${group}`}>
               {itemName === 'group' && <td>{group}</td>}
               <td>{itemName === 'tenant' ? stream?.tenant : `${stream?.tenant}/${stream?.stream}`}</td>
@@ -222,7 +222,7 @@ function MoveTable({ itemName, moves, total, failed, success }: MoveTableProps) 
                 ) : error === '' ? (
                   success
                 ) : (
-                  <span className="wrong">{error}</span>
+                  <span className="wrong">{awaitsTransactions ? `Moved, but ${error}` : error}</span>
                 )}
               </td>
             </tr>

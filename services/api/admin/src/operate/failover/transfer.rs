@@ -194,6 +194,8 @@ impl Transfer<'_> {
         Box::pin(self.report_dependent_streams(&mut homes, &mut response.warnings)).await;
         response.failed_count = homes.values().filter(|entry| !entry.error.is_empty()).count() as u64;
         response.moved_count = homes.len() as u64 - response.failed_count;
+        response.awaiting_transactions_count =
+            homes.values().filter(|entry| entry.awaits_transactions).count() as u64;
         response.moves = homes.into_values().collect();
         sort_and_truncate_moves(&mut response.moves);
         sort_and_truncate_moves(&mut response.group_moves);
@@ -238,7 +240,8 @@ impl Transfer<'_> {
                 "its new home still needs the outcome of transactions in region {from}; keep {from} running, let their \
                  producers commit or abort, and check `meridian lag`"
             );
-            homes.insert(stream.id, self.report_entry(stream, error));
+            let entry = v1::HomeMove { awaits_transactions: true, ..self.report_entry(stream, error) };
+            homes.insert(stream.id, entry);
         }
     }
 

@@ -32,8 +32,17 @@ impl ReplicatedPastShards {
     }
 
     /// Whether both a majority and a replica that has applied `applied_seq` have the surviving frames.
-    pub fn is_recovered(&self, shard: ShardId, applied_seq: Seq) -> bool {
-        self.0.read().get(&shard).is_some_and(|seq| applied_seq >= *seq)
+    ///
+    /// The record is lost in a restart. `successor_has_events` tells whether the current incarnation's shard has
+    /// accepted a publish, which proves that a majority had the frames. The past shard then needs no leader.
+    pub fn is_recovered(
+        &self,
+        shard: ShardId,
+        applied_seq: Seq,
+        successor_has_events: impl FnOnce() -> bool,
+    ) -> bool {
+        let replicated_seq = self.0.read().get(&shard).copied();
+        replicated_seq.map_or_else(successor_has_events, |seq| applied_seq >= seq)
     }
 }
 
@@ -42,6 +51,15 @@ mod tests {
     use meridian_types::{Incarnation, LeaderEpoch, RegionId, ShardNo};
 
     use super::*;
+
+    #[test]
+    fn shard_with_events_does_not_wait_again_after_a_restart() {
+        let (shards, shard) = (ReplicatedPastShards::default(), ShardId::default());
+        assert!(shards.is_recovered(shard, Seq(9), || true));
+        assert!(!shards.is_recovered(shard, Seq(9), || false));
+        shards.0.write().insert(shard, Seq(10));
+        assert!(!shards.is_recovered(shard, Seq(9), || true), "a lagging replica cannot deduplicate");
+    }
 
     #[test]
     fn past_shard_is_recovered_once_a_new_majority_has_it() {
@@ -63,8 +81,8 @@ mod tests {
                 caught_up_learner: None,
             };
             shards.record(local_origin, report, || Seq(surviving));
-            assert_eq!(shards.is_recovered(shard, Seq(9)), expected, "{report:?}");
-            assert!(!shards.is_recovered(shard, Seq(8)), "a lagging replica cannot deduplicate");
+            assert_eq!(shards.is_recovered(shard, Seq(9), || false), expected, "{report:?}");
+            assert!(!shards.is_recovered(shard, Seq(8), || false), "a lagging replica cannot deduplicate");
         }
     }
 }

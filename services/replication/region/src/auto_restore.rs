@@ -88,13 +88,14 @@ pub async fn run_auto_restore(
         }
         let result = if replaced_nodes.is_empty() {
             continue;
-        } else if last_led_at.elapsed() >= LEADERLESS_TIMEOUT {
+        } else if !is_manual && last_led_at.elapsed() >= LEADERLESS_TIMEOUT {
             restore_region_if_voters_lost(&region, &placement, &catalog, &*peers, &*clock).await
         } else {
             let lost_nodes = down_since.iter().filter(|(_, since)| since.elapsed() >= LEADERLESS_TIMEOUT);
             let lost_nodes = lost_nodes.map(|(node, _)| *node).collect();
             if restores_shards {
                 Box::pin(restore_shards_if_replicas_lost(
+                    is_manual,
                     &region_handle,
                     lost_nodes,
                     &catalog,
@@ -118,6 +119,7 @@ pub async fn run_auto_restore(
 }
 
 async fn restore_shards_if_replicas_lost(
+    is_manual: bool,
     region: &Region,
     lost_nodes: BTreeSet<NodeId>,
     catalog: &CatalogHandle,
@@ -137,7 +139,8 @@ async fn restore_shards_if_replicas_lost(
     }
     let result = restore_shards(region, lost_nodes.clone(), ShardRestoreMode::OnLostNodes).await;
     let name = &region.0.identity.region;
-    let restores_region = matches!(result, Err(ShardRestoreError::NeedsRegionRestore { .. }))
+    let restores_region = !is_manual
+        && matches!(result, Err(ShardRestoreError::NeedsRegionRestore { .. }))
         && plan_restore_for_lost_replicas(&catalog.state(), name, &region.placement(), &lost_nodes).is_some();
     if restores_region {
         return restore_region_if_replicas_lost(

@@ -1,9 +1,9 @@
-//! Tests an origin that is rolled back to a state behind its mirrors and then diverges.
+//! Tests an origin whose disk is rolled back to a state behind its mirrors.
 //!
-//! The node is paused while its directory is copied, like a VM snapshot. The node resumes and publishes a first set of
-//! events, which are mirrored. Then the snapshot is restored. The link reports FAULTED, with a reason, for the shards
-//! that held those events. The mirrors of those shards append nothing more, even when new events take the origin past
-//! its old end. Other shards and the other regions' links keep working.
+//! The node's directory is copied, like a VM snapshot. The node continues and publishes events, which
+//! are mirrored. Then the snapshot is restored. If the origin reaches a mirror when it starts, it copies the events
+//! back. Otherwise the link reports FAULTED for the shards that held those events, and their mirrors append nothing
+//! more. Other shards and the other regions' links keep working.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -84,6 +84,34 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 #[test]
+fn rolled_back_origin_copies_its_events_back_from_a_mirror() {
+    let mut cluster = TestCluster::start(ClusterSetup::default());
+    let stream = "history";
+    cluster.create_stream(stream, 1);
+    let publish = |cluster: &TestCluster, name: &str, total| {
+        cluster.publish("us", stream, &json_lines(name, 50), &[]);
+        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).common_event_count, total);
+    };
+    publish(&cluster, "before", 50);
+
+    let (dir, snapshot_dir) = (cluster.node_dir("us").to_owned(), cluster.test_file_path("us-old"));
+    cluster.kill_with_sigkill("us");
+    copy_dir(&dir, &snapshot_dir);
+    // Each start uses an epoch that the snapshot does not know.
+    for (name, total) in [("A", 100), ("B", 150)] {
+        cluster.start_node("us");
+        publish(&cluster, name, total);
+        cluster.kill_with_sigkill("us");
+    }
+
+    std::fs::rename(&dir, cluster.test_file_path("us-new")).expect("the directory can be renamed");
+    copy_dir(&snapshot_dir, &dir);
+    cluster.start_node("us");
+    publish(&cluster, "after", 200);
+    assert_eq!(cluster.verify(stream).0, Some(0));
+}
+
+#[test]
 fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     // Prevent elections. An election during the snapshot would append an `EpochStart` frame to every shard, and
     // restoring the snapshot would then cause a link fault on every shard.
@@ -112,7 +140,15 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     cluster.kill_with_sigkill("us");
     std::fs::rename(&dir, cluster.test_file_path("us-new")).expect("the directory can be renamed");
     copy_dir(&snapshot_dir, &dir);
+    // The origin starts to lead while it cannot learn that its mirrors are ahead.
+    for region in ["eu", "ap"] {
+        cluster.kill_with_sigkill(region);
+    }
     cluster.start_node("us");
+    cluster.publish("us", &affected_stream, &json_lines("alone", 1), &[]);
+    for region in ["eu", "ap"] {
+        cluster.start_node(region);
+    }
     for region in ["eu", "ap"] {
         wait_link_faulted(&cluster, region, "ORIGIN_SHORTER");
     }

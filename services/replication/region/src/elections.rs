@@ -9,7 +9,7 @@ use meridian_shard::{FenceResponse as ShardFenceResponse, ShardElectionResult, S
 use meridian_types::{LeaderEpoch, ShardId};
 
 use crate::convert::to_replica_election;
-use crate::refill::refill_unsure_sole_replica;
+use crate::refill::refill_sole_replica;
 use crate::region::Region;
 
 /// How long a shard may take to respond to a fence request. The response needs one synced write of the promised epoch.
@@ -37,10 +37,12 @@ pub(crate) async fn fence_local_replicas(
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
         // A sole replica wins whichever log end it reports.
-        if matches!(response, ShardFenceResponse::Promised { .. })
-            && !refill_unsure_sole_replica(region, &handle, epoch).await
-        {
-            return None;
+        if matches!(response, ShardFenceResponse::Promised { .. }) {
+            let first_epoch = refill_sole_replica(region, &handle, epoch).await?;
+            if first_epoch > epoch {
+                let outcome = FenceOutcome::Rejected { promised_epoch: first_epoch };
+                return Some(FenceResponse { shard, epoch, outcome });
+            }
         }
         let fence_outcome = match response {
             ShardFenceResponse::Promised { log_end, doubt_start_seq, is_unsure, .. } => {

@@ -15,8 +15,8 @@ use crate::log_copies::{read_remote_log, survey_logs};
 use crate::region::Region;
 
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an unsure replica waits for the other regions. A region that is cut off must still restart by itself.
-const UNSURE_SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a sole replica waits for the other regions. A region that is cut off must still restart by itself.
+const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RefillFailure {
@@ -153,24 +153,29 @@ impl Refill<'_> {
     }
 }
 
-/// If the fenced `replica` is its origin's only one and has discarded a write that may have been acknowledged, gives it
-/// the frames that the reachable regions have. Repeated calls for an epoch wait for the first one. Returns `false` if
-/// frames were found but not copied, in which case the replica must not lead yet.
-pub(crate) async fn refill_unsure_sole_replica(
+/// If the fenced `replica` is its origin's only one and has just restarted, gives it the frames that the reachable
+/// regions have. Its disk may have lost writes or been rolled back. Repeated calls for an epoch wait for the first one.
+///
+/// Returns the first epoch in which the replica may lead. If that is above `epoch`, nothing was copied yet. Returns
+/// `None` if the copy failed, in which case the replica must not lead yet.
+pub(crate) async fn refill_sole_replica(
     region: &Region,
     replica: &ShardHandle,
     epoch: LeaderEpoch,
-) -> bool {
+) -> Option<LeaderEpoch> {
     let (shard, progress) = (replica.id, replica.progress());
-    let needs_refill = progress.is_unsure
-        && !progress.is_in_doubt
+    let needs_refill = !progress.is_in_doubt
         && region.0.local_origin() == Some(shard.origin)
-        && region
-            .placement()
-            .shard(shard)
-            .is_some_and(|row| row.restorer.is_none() && row.voters() == [region.0.identity.node]);
-    let Some(cluster) = region.0.cluster.get().filter(|_| needs_refill) else { return !needs_refill };
-    let once = region.0.unsure_refills.lock().entry((shard, epoch)).or_default().clone();
+        && region.placement().shard(shard).is_some_and(|row| {
+            (progress.is_unsure || (progress.has_just_restarted && row.last_elected_leader.is_some()))
+                && row.restorer.is_none()
+                && row.voters() == [region.0.identity.node]
+        });
+    if !needs_refill {
+        return Some(epoch);
+    }
+    let Some(cluster) = region.0.cluster.get() else { return (!progress.is_unsure).then_some(epoch) };
+    let once = region.0.restart_refills.lock().entry((shard, epoch)).or_default().clone();
     let refill = Box::pin(async {
         let catalog = cluster.catalog.state();
         let nodes: Vec<NodeId> = catalog
@@ -181,17 +186,22 @@ pub(crate) async fn refill_unsure_sole_replica(
             .map(|node| node.id)
             .collect();
         let mut survey =
-            survey_logs(region, cluster, nodes, &[(shard, epoch)], 0, UNSURE_SURVEY_TIMEOUT).await;
+            survey_logs(region, cluster, nodes, &[(shard, epoch)], 0, RESTART_SURVEY_TIMEOUT).await;
         let mut copies = survey.copies.remove(&shard).unwrap_or_default();
-        copies.retain(|_, copy| copy.committed_seq > progress.appended_seq);
-        if copies.is_empty() {
-            return Ok(());
+        let refill = Refill { region, cluster, replica, epoch };
+        let local_end = refill.local_log().await?.end;
+        copies.retain(|_, copy| copy.committed_seq > local_end.seq && copy.end > local_end);
+        let Some(used_epoch) = copies.values().map(|copy| LeaderEpoch(copy.end.epoch.0)).max() else {
+            return Ok(epoch);
+        };
+        // A placement that was rolled back with the disk repeats epochs.
+        if used_epoch >= epoch {
+            return Ok(used_epoch.next());
         }
         tracing::warn!(%shard, "another region has frames that this node's disk has lost; copying them back");
-        let refill = Refill { region, cluster, replica, epoch };
-        refill.run(copies, true).await.inspect_err(|error| {
+        refill.run(copies, true).await.map(|()| epoch).inspect_err(|error| {
             tracing::error!(%shard, %error, "failed to copy the lost frames back; will retry");
         })
     });
-    once.get_or_try_init(|| refill).await.is_ok()
+    once.get_or_try_init(|| refill).await.ok().copied()
 }

@@ -55,8 +55,8 @@ pub enum LeaderLocation {
 #[derive(Clone)]
 pub struct Region(pub(crate) Arc<RegionInner>);
 
-/// Set when a refill has ended.
-type RefillCompletion = Arc<tokio::sync::OnceCell<()>>;
+/// Set when a refill has ended, to the first epoch in which the replica may lead.
+type RefillCompletion = Arc<tokio::sync::OnceCell<LeaderEpoch>>;
 
 pub(crate) struct RegionInner {
     pub identity: NodeIdentity,
@@ -87,7 +87,7 @@ pub(crate) struct RegionInner {
     /// group.
     pub shards_fetching_epoch: Mutex<BTreeSet<ShardId>>,
     pub cluster: OnceLock<ClusterAccess>,
-    pub unsure_refills: Mutex<BTreeMap<(ShardId, LeaderEpoch), RefillCompletion>>,
+    pub restart_refills: Mutex<BTreeMap<(ShardId, LeaderEpoch), RefillCompletion>>,
     /// Cancelled once placement has confirmed that this node's disk was not rolled back.
     pub rollback_check_passed: CancellationToken,
 }
@@ -164,7 +164,7 @@ impl Region {
             members_at_startup: Mutex::default(),
             shards_fetching_epoch: Mutex::default(),
             cluster: OnceLock::new(),
-            unsure_refills: Mutex::default(),
+            restart_refills: Mutex::default(),
             rollback_check_passed: CancellationToken::new(),
         }));
         let weak_inner = Arc::downgrade(&region.0);

@@ -218,6 +218,55 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
 }
 
 #[test]
+fn transaction_that_is_open_at_the_cut_belongs_to_the_next_backup() {
+    let setup =
+        ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: Some(enable_kafka_listener) };
+    let (cluster, streams) = (TestCluster::start_with_node_count(setup, 1), ["credits", "debits"]);
+    for stream in ["accounts", "credits", "debits"] {
+        cluster.create_stream(stream, 1);
+    }
+    cluster.publish("eu", "accounts", &["opened".to_owned()], &["--text"]);
+    let transfer = |value: &'static str| {
+        let transaction = Transaction::begin(&kafka_address(&cluster, "us"), streams[0]);
+        transaction.add(streams[1]);
+        for stream in streams {
+            transaction.produce(stream, value);
+        }
+        transaction
+    };
+    transfer("first").end(true);
+    let open = transfer("second");
+
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp_dir.path().to_str().expect("UTF-8");
+    let create = ["backup", "create", dir, "--region", "eu", "--json"];
+    let running = cluster.spawn_cli(&create);
+    wait_until("the first stream is copied, which follows the cut", WAIT_TIMEOUT, || {
+        std::fs::metadata(temp_dir.path().join("streams")).map(drop).map_err(|error| error.to_string())
+    });
+    open.end(true);
+    let first: Value = running.finish(WAIT_TIMEOUT).assert_success().json();
+    let second: Value = cluster.run_cli(&create).assert_success().json();
+
+    for (number, summary, counts, values) in
+        [("1", first, [3, 3], &["first"][..]), ("2", second, [5, 2], &["first", "second"][..])]
+    {
+        assert_eq!([&summary["events"], &summary["new_events"]], counts, "{summary}");
+        let verified =
+            cluster.run_cli(&["backup", "verify", dir, "--backup", number, "--json"]).assert_success();
+        assert_eq!(verified.json::<Value>()["events"], summary["events"]);
+        for stream in streams {
+            let name = format!("{stream}-{number}");
+            let options = ["--backup", number, "--stream", stream, "--as", name.as_str(), "--region", "eu"];
+            let _ = cluster.run_cli(&[&["backup", "restore", dir][..], &options].concat()).assert_success();
+            let restored =
+                cluster.run_cli(&["consume", name.as_str(), "--region", "eu", "--until-caught-up"]);
+            assert_eq!(stdout_lines(&restored.assert_success()), values, "{name}");
+        }
+    }
+}
+
+#[test]
 fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
     let (mut cluster, transaction) = start_with_open_transaction(3);
     let _ = cluster

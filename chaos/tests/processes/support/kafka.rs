@@ -48,16 +48,22 @@ impl Transaction {
         let response =
             request_until_ok(address, INIT_PRODUCER_ID_API, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
         let producer_id_and_epoch: [u8; 10] = response[6..16].try_into().expect("ten bytes");
-        request_until_ok(
-            address,
-            ADD_PARTITIONS_TO_TXN,
-            &[&id, &producer_id_and_epoch, &encode_single_partition_topic(topic)],
-            |response_len| response_len - 2,
-        );
-        Self { address: address.to_owned(), producer_id_and_epoch }
+        let transaction = Self { address: address.to_owned(), producer_id_and_epoch };
+        transaction.add(topic);
+        transaction
     }
 
-    /// Publishes the transaction's only event.
+    /// Adds partition 0 of a topic.
+    pub fn add(&self, topic: &str) {
+        let fields: [&[u8]; 3] = [
+            &encode_string(TRANSACTIONAL_ID),
+            &self.producer_id_and_epoch,
+            &encode_single_partition_topic(topic),
+        ];
+        request_until_ok(&self.address, ADD_PARTITIONS_TO_TXN, &fields, |response_len| response_len - 2);
+    }
+
+    /// Publishes the transaction's only event in a topic.
     pub fn produce(&self, topic: &str, value: &'static str) {
         let [id @ .., epoch_high, epoch_low] = self.producer_id_and_epoch;
         let (id, epoch) =

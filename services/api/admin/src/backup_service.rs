@@ -74,8 +74,8 @@ impl v1::backup_service_server::BackupService for BackupApi {
         &self,
         request: Request<v1::TakeBackupCutRequest>,
     ) -> Result<Response<v1::TakeBackupCutResponse>, Status> {
-        let tenant = request.into_inner().tenant;
-        self.0.gateway().to_grpc_response(Box::pin(take_backup_cut(self.0.groups(), &tenant)).await)
+        let request = request.into_inner();
+        self.0.gateway().to_grpc_response(Box::pin(take_backup_cut(self.0.groups(), &request)).await)
     }
 
     async fn get_stream_order(

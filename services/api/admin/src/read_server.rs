@@ -167,6 +167,15 @@ fn split_served_and_unserved_shards(
     (served_shards, not_here.into_iter().map(v1::ShardRef::from).collect())
 }
 
+/// A node of another region may read the index and the rows of only those shards that its region may store.
+fn check_may_mirror(admin: &Admin, node: NodeId, shards: &[ShardId]) -> Result<(), ApiError> {
+    let (catalog, local) = (admin.catalog().state(), admin.reads().shard_host().local_origin().region);
+    let is_allowed = catalog.node(node).is_some_and(|row| {
+        row.region != local && shards.iter().all(|shard| catalog.may_store_shard(row.region, shard.no))
+    });
+    if is_allowed { Ok(()) } else { Err(region_may_not_store_error(node)) }
+}
+
 /// Parses a request's lane and checks that this node serves reads for it.
 fn parse_served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
     let lane =
@@ -305,8 +314,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadStoredEndsRequest>,
     ) -> Result<Response<v1::ReadStoredEndsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let shards = parse_shards(&request.shards)?;
+        if self.authenticate(request.call.as_ref(), &extensions).is_err() {
+            check_may_mirror(&admin, node, &shards)?;
+        }
         let streams = request.stream_ids.into_iter().map(StreamId).collect();
         let ends = local_stored_ends(admin.reads(), streams, &shards).await?;
         let cursors = ends.iter().map(|cursor| cursor.to_bytes().into()).collect();
@@ -469,8 +481,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadLaneIndexRequest>,
     ) -> Result<Response<v1::ReadLaneIndexResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
+        if self.authenticate(request.call.as_ref(), &extensions).is_err() {
+            check_may_mirror(&admin, node, admin.reads().shard_of(lane).as_slice())?;
+        }
         Ok(Response::new(query_local_lane_index(admin.reads(), lane, &request).await?))
     }
 
@@ -534,9 +549,12 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadKeptRequest>,
     ) -> Result<Response<v1::ReadKeptResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) =
-            split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let shards = parse_shards(&request.shards)?;
+        if self.authenticate(request.call.as_ref(), &extensions).is_err() {
+            check_may_mirror(&admin, node, &shards)?;
+        }
+        let (served_shards, not_here) = split_served_and_unserved_shards(&admin, shards);
         let rows_by_shard =
             rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
         Ok(Response::new(v1::ReadKeptResponse { shards: rows_by_shard, not_here }))

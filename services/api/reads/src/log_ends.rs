@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use meridian_storage::StateRow;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, NodeId, RegionId, Seq, ShardId, StreamId};
@@ -30,6 +30,8 @@ pub struct RegionLogEnds {
     pub ends: BTreeMap<ShardId, Seq>,
     /// The shards whose leader responded, so that `ends` covers everything that the region has acknowledged.
     pub confirmed: BTreeSet<ShardId>,
+    /// The leaders of the shards in `confirmed`.
+    pub leaders: BTreeMap<ShardId, NodeId>,
 }
 
 /// Waits until a leader has applied what it appended before the fence. When a failover domain returns to this region,
@@ -99,15 +101,18 @@ pub async fn log_ends_in(
     let shards: BTreeSet<_> =
         shards.iter().copied().filter(|shard| catalog.may_store_shard(region, shard.no)).collect();
     let nodes = reads.nodes_in(|other| other == region);
-    let mut responses: FuturesUnordered<_> =
-        nodes.into_iter().map(|node| applied_ends_on(reads, node, &shards)).collect();
+    let mut responses: FuturesUnordered<_> = nodes
+        .into_iter()
+        .map(|node| applied_ends_on(reads, node, &shards).map(move |ends| (node, ends)))
+        .collect();
     while result.confirmed != shards
-        && let Ok(Some(reports)) = timeout_at(deadline, responses.next()).await
+        && let Ok(Some((node, reports))) = timeout_at(deadline, responses.next()).await
     {
         for (shard, seq, is_confirmed) in reports {
             let end = result.ends.entry(shard).or_default();
             *end = seq.max(*end);
             result.confirmed.extend(is_confirmed.then_some(shard));
+            result.leaders.extend(is_confirmed.then_some((shard, node)));
         }
     }
     result
@@ -216,7 +221,7 @@ pub fn split_into_pages(streams: impl Iterator<Item = (StreamId, u32)>) -> Vec<V
     pages
 }
 
-/// Calls [`local_stored_ends`] on exactly this node of the region.
+/// Calls [`local_stored_ends`] on exactly this node.
 ///
 /// # Errors
 /// SHARD_UNREACHABLE if the node does not serve one of the shards.
@@ -235,7 +240,7 @@ pub async fn stored_ends_on(
     cursors.ok_or_else(|| reads.shard_unreachable_error(shards[0]))
 }
 
-/// Returns a shard's rows whose keys start with `prefix`, from exactly this node of the region.
+/// Returns a shard's rows whose keys start with `prefix`, from exactly this node.
 ///
 /// # Errors
 /// SHARD_UNREACHABLE if the node does not serve the shard.

@@ -116,7 +116,7 @@ impl ReadRouter {
     }
 
     /// Reads the state rows of `shards` from `node`. Also returns the shards that `node` does not serve.
-    pub(crate) async fn read_remote_rows(
+    pub async fn read_remote_rows(
         &self,
         node: NodeId,
         shards: Vec<ShardId>,

@@ -68,12 +68,16 @@ impl Admin {
     }
 
     /// Returns the ends of the tenant's streams and the positions of its consumer groups, between two commits of its
-    /// Kafka transactions. Requires release 0.4.0.
+    /// Kafka transactions. The client's `attempt_timeout` must exceed the wait for mirrors. Requires release 0.4.0.
     ///
     /// # Errors
     /// [`SdkError`] if the request fails.
-    pub async fn take_backup_cut(&self) -> Result<v1::TakeBackupCutResponse, SdkError> {
-        let request = v1::TakeBackupCutRequest { tenant: self.client().tenant().await?.into() };
+    pub async fn take_backup_cut(
+        &self,
+        mirror_timeout_ms: u32,
+    ) -> Result<v1::TakeBackupCutResponse, SdkError> {
+        let request =
+            v1::TakeBackupCutRequest { tenant: self.client().tenant().await?.into(), mirror_timeout_ms };
         call!(self.call_backup_cut, take_backup_cut, request)
     }
 

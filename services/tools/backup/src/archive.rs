@@ -274,6 +274,50 @@ impl Archive {
         Ok(pack::parse_pack_index(&prefix).ok())
     }
 
+    /// Counts the packed events that a restore omits. Reads only the packs that the cut divides.
+    pub async fn count_events_outside_cut(&self, stream: &StreamEntry) -> Result<u64, BackupError> {
+        let Some(cut) = &stream.cut else { return Ok(0) };
+        let (mut unread, mut count) = (stream.lane_positions().0, 0_u64);
+        for (number, entry) in stream.packs.iter().enumerate().rev() {
+            unread.retain(|lane, end| end.event_count > 0 && end.next_offset > cut.complete_below(*lane));
+            if unread.is_empty() {
+                break;
+            }
+            let name = pack_name(stream.id, entry);
+            let damaged = |reason: String| {
+                BackupError::Damaged(format!("{name}: {reason}. Run `meridian backup create --full`"))
+            };
+            let index = self
+                .read_index(stream.id, entry)
+                .await?
+                .ok_or_else(|| damaged("cannot read the index".to_owned()))?;
+            let mut divided_lanes = Vec::new();
+            for part in &index.lane_segments {
+                let Some(end) = unread.get_mut(&part.lane) else { continue };
+                end.next_offset = part.start_offset;
+                end.event_count = end.event_count.saturating_sub(part.event_count);
+                if part.start_offset >= cut.end(part.lane) {
+                    count += part.event_count;
+                } else if part.event_count > 0 {
+                    divided_lanes.push(part.lane);
+                }
+            }
+            if divided_lanes.is_empty() {
+                continue;
+            }
+            let previous_hash = stream.packs[..number].last().map(|previous| previous.blake3.clone());
+            let bytes = self.location.read(&name).await?;
+            let pack = verify_and_parse_pack(stream.id, entry, previous_hash, bytes).map_err(damaged)?;
+            for batch in pack.batches() {
+                let batch = batch.map_err(damaged)?;
+                if !stream.is_in_cut(batch.lane, &batch.bytes) && divided_lanes.contains(&batch.lane) {
+                    count += u64::from(batch.event_count);
+                }
+            }
+        }
+        Ok(count)
+    }
+
     /// Reads the packs of a stream in order. The outer `Result` reports a failure to read from the backup location. The
     /// inner `Result` reports a pack that is corrupt or does not continue the previous pack.
     pub fn read_packs<'a>(

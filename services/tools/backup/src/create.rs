@@ -300,7 +300,8 @@ pub async fn create_backup(
             deleted_streams.extend(previous_entry.as_ref().map(StreamEntry::to_stream_event_count));
             continue;
         };
-        summary.new_event_count += copier.copied_events;
+        let added_events =
+            copier.copied_events + incremental_base_entry.map_or(0, |earlier| earlier.events_outside_cut);
         summary.new_bytes += copier.copied_bytes;
         let reported_gap_count = copier.already_reported_gap_count;
         let mut copied_entry = copier.finish(&tenant, &name, &settings).await?;
@@ -312,6 +313,8 @@ pub async fn create_backup(
             );
         }
         copied_entry.cut = cut;
+        copied_entry.events_outside_cut = Box::pin(archive.count_events_outside_cut(&copied_entry)).await?;
+        summary.new_event_count += added_events.saturating_sub(copied_entry.events_outside_cut);
         record_layout(&mut copied_entry, &row);
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
@@ -459,7 +462,7 @@ pub async fn create_backup(
     summary.stream_count = manifest.streams.len();
     summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
     summary.schema_count = manifest.schemas.values().map(|registry| registry.versions.len()).sum();
-    summary.event_count = manifest.streams.iter().map(StreamEntry::total_events).sum();
+    summary.event_count = manifest.streams.iter().map(StreamEntry::events_in_cut).sum();
     summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;
     summary.inconsistencies = manifest.inconsistency_messages().into_iter().collect();
@@ -487,9 +490,18 @@ async fn take_cuts(
 ) -> Result<BTreeMap<String, TenantCut>, BackupError> {
     let mut cuts = Vec::new();
     for tenant in tenants.iter().filter(|tenant| is_stored_in(&tenant.regions, &topology.region)) {
-        let admin = tenant_client(client, &tenant.name, idle_timeout.max(MIN_CUT_TIMEOUT))?.admin();
+        let timeout = idle_timeout.saturating_add(MIN_CUT_TIMEOUT);
+        let options = ClientOptions {
+            tenant: TenantName::new(tenant.name.as_str()).map_err(SdkError::from)?,
+            attempt_timeout: timeout,
+            retry_for: timeout.saturating_add(MIN_CUT_TIMEOUT),
+            ..ClientOptions::default()
+        };
+        let admin = client.with_options(options)?.admin();
         let name = tenant.name.clone();
-        cuts.push(async move { TenantCut::take(&admin, topology).await.map(|cut| (name, cut)) });
+        cuts.push(
+            async move { TenantCut::take(&admin, topology, idle_timeout).await.map(|cut| (name, cut)) },
+        );
     }
     stream::iter(cuts).buffer_unordered(MAX_CONCURRENT_CUTS).try_collect().await
 }

@@ -253,6 +253,11 @@ pub(crate) struct StreamEntry {
     /// groups repeat input, but skip none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<StreamCut>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub events_outside_cut: u64,
+    /// When each region stored the last transactional batch that was copied.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub last_transaction_ms: BTreeMap<RegionId, u64>,
     /// Why the tenant's transactions may be split.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inconsistency: Option<String>,
@@ -263,6 +268,10 @@ pub(crate) struct StreamEntry {
     pub past_partition_counts: Vec<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<Base64Protobuf<v1::StreamSource>>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 fn is_first_era(era: &u32) -> bool {
@@ -333,7 +342,7 @@ impl StreamEntry {
     }
 
     pub fn to_stream_event_count(&self) -> StreamEventCount {
-        StreamEventCount { stream: self.qualified_name(), event_count: self.total_events() }
+        StreamEventCount { stream: self.qualified_name(), event_count: self.events_in_cut() }
     }
 
     pub fn lane_positions(&self) -> LanePositions {
@@ -356,6 +365,11 @@ impl StreamEntry {
     /// Counts the events in the packs, including those outside the cut.
     pub fn total_events(&self) -> u64 {
         self.lanes.iter().map(|entry| entry.end_position.event_count).sum()
+    }
+
+    /// Counts the events that a restore stores.
+    pub fn events_in_cut(&self) -> u64 {
+        self.total_events().saturating_sub(self.events_outside_cut)
     }
 
     /// Marks the entry as copied from the earlier backup `backup`. This happens when the backup being created cannot

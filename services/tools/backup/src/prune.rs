@@ -152,7 +152,7 @@ pub async fn plan_prune(
             is_complete &= missing_pack.is_none();
         }
         complete_backup_count += usize::from(is_complete);
-        let event_count = streams.iter().map(StreamEntry::total_events).sum();
+        let event_count = streams.iter().map(StreamEntry::events_in_cut).sum();
         all_backups.push(BackupInfo {
             number,
             begun_at_ms,

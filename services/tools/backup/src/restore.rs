@@ -298,7 +298,7 @@ pub async fn plan_restore(
         let mut settings = stream_entry.settings().map_err(|reason| {
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", stream_entry.name))
         })?;
-        let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.total_events());
+        let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.events_in_cut());
         if state == StreamRestoreState::Missing
             && settings.dead_letters_of.is_empty()
             && let Err(reason) = regions.check_stream_regions(&tenant, &settings)

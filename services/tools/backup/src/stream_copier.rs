@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use meridian_batch::BatchView;
 use meridian_sdk::{Client, ConsumerOptions, StartFrom, StoredItem, v1};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId};
 use tokio::task::JoinHandle;
@@ -44,6 +45,7 @@ pub(crate) struct StreamCopier<'a> {
     pending_write: Option<JoinHandle<Result<(), BackupError>>>,
     pub copied_events: u64,
     pub copied_bytes: u64,
+    last_transaction_ms: BTreeMap<RegionId, u64>,
 }
 
 impl<'a> StreamCopier<'a> {
@@ -91,6 +93,9 @@ impl<'a> StreamCopier<'a> {
             pending_write: None,
             copied_events: 0,
             copied_bytes: 0,
+            last_transaction_ms: previous
+                .map(|previous| previous.last_transaction_ms.clone())
+                .unwrap_or_default(),
         }
     }
 
@@ -104,6 +109,7 @@ impl<'a> StreamCopier<'a> {
     ) -> Result<Self, BackupError> {
         let mut copier = Self {
             entry_being_recopied: Some(earlier),
+            last_transaction_ms: earlier.last_transaction_ms.clone(),
             ..Self::from_entry(archive, earlier.id, backup, None)
         };
         let (mut is_reused, mut start_positions) = (true, BTreeMap::<LaneKey, Offset>::new());
@@ -333,6 +339,10 @@ impl<'a> StreamCopier<'a> {
                 let is_lane_pending = pending_lane_ends.contains_key(&batch.lane);
                 self.copied_events += u64::from(batch.events);
                 self.copied_bytes += batch.bytes.len() as u64;
+                if BatchView::new(&batch.bytes).is_ok_and(|view| view.is_transactional()) {
+                    let time_ms = self.last_transaction_ms.entry(batch.lane.origin.region).or_default();
+                    *time_ms = batch.hlc.time().0.max(*time_ms);
+                }
                 self.pack_builder.add_batch(&batch, &self.positions);
                 remove_lane_if_complete(
                     pending_lane_ends,
@@ -420,6 +430,7 @@ impl<'a> StreamCopier<'a> {
             packs: self.packs,
             gaps: self.gaps,
             gaps_to_retry: deferred_ranges,
+            last_transaction_ms: self.last_transaction_ms,
             ..StreamEntry::default()
         })
     }

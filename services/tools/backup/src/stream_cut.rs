@@ -43,6 +43,12 @@ impl StreamCut {
         self.index_of(lane).map_or(Offset::ZERO, |index| self.0[index].end)
     }
 
+    /// Returns the offset below which the cut contains every batch.
+    pub fn complete_below(&self, lane: LaneKey) -> Offset {
+        let open = self.index_of(lane).into_iter().flat_map(|index| &self.0[index].open);
+        open.map(|(_, first)| *first).fold(self.end(lane), Ord::min)
+    }
+
     pub fn ends(&self, stream: StreamId) -> Cursor {
         let mut ends = Cursor::start(stream);
         for cut in self.0.iter().filter(|cut| cut.end > Offset::ZERO) {

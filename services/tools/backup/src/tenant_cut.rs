@@ -4,14 +4,18 @@
 //! finished. This also holds if the cluster cannot take a cut.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use meridian_sdk::{Admin, Reason, SdkError, v1};
-use meridian_types::{Cursor, Lane, Offset, StreamId};
+use meridian_types::{Clock as _, Cursor, Lane, Offset, StreamId, SystemClock};
 
 use crate::BackupError;
 use crate::groups::export_groups;
 use crate::manifest::{Base64Protobuf, GroupEntry, StreamEntry, encode_settings};
 use crate::stream_cut::StreamCut;
+
+/// Coordinators keep an idle transactional id for longer than this.
+const RECENT_TRANSACTION_MS: u64 = 6 * 24 * 3_600_000;
 
 #[derive(Default)]
 pub(crate) struct TenantCut {
@@ -22,6 +26,8 @@ pub(crate) struct TenantCut {
     streams: BTreeMap<StreamId, (StreamCut, u32)>,
     has_transactions: bool,
     inconsistency: Option<String>,
+    /// The regions outside the cut that seem to have no transactional id.
+    unchecked_regions: Vec<u32>,
 }
 
 fn protocol_error(error: impl ToString) -> SdkError {
@@ -29,9 +35,14 @@ fn protocol_error(error: impl ToString) -> SdkError {
 }
 
 impl TenantCut {
-    pub async fn take(admin: &Admin, topology: &v1::GetTopologyResponse) -> Result<Self, BackupError> {
+    pub async fn take(
+        admin: &Admin,
+        topology: &v1::GetTopologyResponse,
+        mirror_timeout: Duration,
+    ) -> Result<Self, BackupError> {
+        let mirror_timeout_ms = u32::try_from(mirror_timeout.as_millis()).unwrap_or(u32::MAX);
         let earlier_groups = Box::pin(export_groups(admin, topology)).await?;
-        let response = match Box::pin(admin.take_backup_cut()).await {
+        let response = match Box::pin(admin.take_backup_cut(mirror_timeout_ms)).await {
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
                 v1::TakeBackupCutResponse::default()
             }
@@ -46,6 +57,7 @@ impl TenantCut {
         let mut cut = Self {
             earlier_groups,
             has_transactions: response.has_transactions,
+            unchecked_regions: response.unchecked_regions,
             inconsistency: Some(response.inconsistency).filter(|reason| !reason.is_empty()),
             ..Self::default()
         };
@@ -96,6 +108,12 @@ impl TenantCut {
             entry.groups = groups;
         }
         entry.inconsistency.clone_from(&self.inconsistency);
+        let recent_ms = SystemClock.now().0.saturating_sub(RECENT_TRANSACTION_MS);
+        if entry.last_transaction_ms.iter().any(|(region, time_ms)| {
+            *time_ms > recent_ms && self.unchecked_regions.contains(&u32::from(region.0))
+        }) {
+            entry.inconsistency = Some("a region's first transactions are mirrored only in part".to_owned());
+        }
         if let Some((home, (_, term))) =
             row.and_then(|row| row.home.as_ref()).zip(self.streams.get(&entry.id))
             && self.has_transactions
@@ -142,7 +160,23 @@ pub(crate) fn record_layout(entry: &mut StreamEntry, row: &v1::Stream) {
 
 #[cfg(test)]
 mod tests {
+    use meridian_types::RegionId;
+
     use super::*;
+
+    #[test]
+    fn recent_transaction_of_an_unchecked_region_is_reported() {
+        let (mut cut, now_ms) =
+            (TenantCut { unchecked_regions: vec![2], ..TenantCut::default() }, SystemClock.now().0);
+        for (region, time_ms, is_reported) in [(1, now_ms, false), (2, 1, false), (2, now_ms, true)] {
+            let mut entry = StreamEntry {
+                last_transaction_ms: [(RegionId(region), time_ms)].into(),
+                ..StreamEntry::default()
+            };
+            cut.complete(&mut entry, None);
+            assert_eq!(entry.inconsistency.is_some(), is_reported);
+        }
+    }
 
     #[test]
     fn layout_follows_partitions_that_were_added_during_the_copy() {

@@ -92,6 +92,7 @@ pub async fn verify_backup(
             positions.advance(&pack.index.lane_segments);
             for batch in pack.batches() {
                 match batch {
+                    Ok(batch) if !entry.is_in_cut(batch.lane, &batch.bytes) => {}
                     Ok(batch) => {
                         report.event_count += u64::from(batch.event_count);
                         report.bytes_read += batch.bytes.len() as u64;

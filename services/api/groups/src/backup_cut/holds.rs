@@ -15,6 +15,7 @@ use v1::ask_group_response::Answer;
 use v1::transaction_request::{Ask as Operation, Hold};
 use v1::transaction_response::Refusal;
 
+use super::logs::Replicas;
 use crate::manager::GroupManager;
 use crate::routing::build_coordinator_request;
 
@@ -71,6 +72,33 @@ impl RequestedHold {
     }
 }
 
+/// Returns the origins that have a transactional id of the tenant, according to those of `replicas` that are in other
+/// regions. A mirror that lags may not have the id yet.
+pub(super) async fn remote_origins_with_transactions(
+    manager: &GroupManager,
+    tenant: TenantId,
+    replicas: &Replicas,
+) -> BTreeSet<Origin> {
+    let (catalog, reads, mut origins) = (manager.catalog().state(), manager.reads(), BTreeSet::new());
+    let query = first_row_query(tenant);
+    for (&shard, &node) in replicas {
+        if reads.is_node_in_other_region(node)
+            && catalog.shard_of_group(shard.origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME) == Some(shard)
+        {
+            let (pages, _) =
+                Box::pin(reads.read_remote_rows(node, vec![shard], &query)).await.unwrap_or_default();
+            if pages.iter().flat_map(|(_, rows)| rows).any(|row| row.key != version_key(tenant)) {
+                origins.insert(shard.origin);
+            }
+        }
+    }
+    origins
+}
+
+fn first_row_query(tenant: TenantId) -> StateRowQuery {
+    StateRowQuery { key_prefix: tenant_key_prefix(tenant), after_key: None, max_rows_per_shard: 1 }
+}
+
 /// Returns the origins whose coordinator has a transactional id of the tenant, according to this region's logs. A log
 /// that cannot be read counts as having one.
 pub(super) async fn origins_with_transactions(
@@ -83,8 +111,7 @@ pub(super) async fn origins_with_transactions(
         .iter()
         .filter_map(|origin| catalog.shard_of_group(*origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME))
         .collect();
-    let query =
-        StateRowQuery { key_prefix: tenant_key_prefix(tenant), after_key: None, max_rows_per_shard: 1 };
+    let query = first_row_query(tenant);
     for (shard, rows) in
         Box::pin(manager.reads().read_rows_from_leaders(shards, &query)).await.unwrap_or_default()
     {

@@ -91,6 +91,28 @@ pub(super) async fn read_ends(
     Ok(streams.into_values().collect())
 }
 
+/// Omits from ends that were read at their origins what `mirrors` lack although they have caught up: the events that
+/// this region does not mirror.
+pub(super) async fn lower_to_mirrors(
+    manager: &GroupManager,
+    streams: &mut [StreamEnds],
+    mirrors: &Replicas,
+) -> Result<(), ApiError> {
+    let catalog = manager.catalog().state();
+    let ids: BTreeSet<StreamId> = streams.iter().map(|stream| stream.ends.stream).collect();
+    let rows: Vec<Arc<StreamRow>> = catalog.streams().filter(|row| ids.contains(&row.id)).cloned().collect();
+    let mirrored = Box::pin(read_ends(manager, &catalog, &rows, mirrors)).await?;
+    let mirrored: BTreeMap<StreamId, Cursor> =
+        mirrored.into_iter().map(|stream| (stream.ends.stream, stream.ends)).collect();
+    for StreamEnds { ends, .. } in streams {
+        let Some(stored) = mirrored.get(&ends.stream) else { continue };
+        for (lane, end) in ends.clone().lanes() {
+            ends.set(lane.origin, lane.partition, end.min(stored.next(lane.origin, lane.partition)));
+        }
+    }
+    Ok(())
+}
+
 /// Ends the lanes of a stream's earlier homes at their last segments.
 fn follow_home_order(catalog: &Catalog, ends: &mut Cursor) -> Result<(), ApiError> {
     let Some((home, row)) = catalog.homes().get(ends.stream).zip(catalog.stream(ends.stream)) else {

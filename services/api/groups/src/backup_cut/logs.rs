@@ -1,4 +1,4 @@
-//! Waits until this region's copies of a tenant's logs have everything that their origins have acknowledged.
+//! Finds copies of a tenant's logs that have everything that their origins have acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,10 +12,21 @@ use meridian_types::{NodeId, Origin, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{sleep, timeout};
 
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The wait for a mirror before its origin is read instead, which takes a round trip for each page.
+const BRIEF_MIRROR_WAIT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The node of this region from which each shard is read.
+/// Where the shards of other origins may be read.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// At their leaders, if the mirrors lag.
+    MirrorOrOrigin,
+    /// At the mirrors, if they catch up within this time.
+    Mirror(Duration),
+}
+
+/// The node from which each shard is read.
 pub(super) type Replicas = BTreeMap<ShardId, NodeId>;
 type LogEnds = BTreeMap<ShardId, Seq>;
 
@@ -57,17 +68,18 @@ pub(super) async fn catch_up(
     tenant: TenantId,
     shards: &BTreeSet<ShardId>,
     origins: &mut BTreeSet<Origin>,
+    source: Source,
 ) -> Result<Replicas, ApiError> {
     let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
     let mut fetches = Vec::new();
     for &origin in &*origins {
         let mut written = shards.clone();
         written.retain(|shard| shard.origin == origin && !catalog.shard_has_ended(*shard));
-        fetches.push(Box::pin(fetch_logs(reads, origin, written)));
+        fetches.push(Box::pin(fetch_logs(reads, origin, written, source)));
     }
     let survey = Box::pin(log_ends_in(reads, local.region, shards, CATCH_UP_TIMEOUT));
     let (stored, fetched) = join(survey, join_all(fetches)).await;
-    let fetched: BTreeMap<Origin, LogEnds> = fetched.into_iter().flatten().collect();
+    let fetched: BTreeMap<Origin, Replicas> = fetched.into_iter().flatten().collect();
     origins.retain(|origin| fetched.contains_key(origin));
     let domain = catalog.homes().domain(tenant);
     if let Some(origin) =
@@ -75,20 +87,17 @@ pub(super) async fn catch_up(
     {
         return Err(ApiError::new(Reason::NotReady, lagging_origin_message(&catalog, *origin)));
     }
-    let mut wanted = LogEnds::new();
-    for shard in shards {
-        let acknowledged = fetched.get(&shard.origin).and_then(|ends| ends.get(shard));
+    let (mut replicas, mut wanted) = (fetched.into_values().flatten().collect::<Replicas>(), LogEnds::new());
+    for shard in shards.iter().filter(|shard| !replicas.contains_key(*shard)) {
         let before_move =
             domain.and_then(|domain| domain.log_ends.get(shard)).filter(|_| !catalog.shard_has_ended(*shard));
-        wanted.insert(
-            *shard,
-            stored.ends.get(shard).max(acknowledged).max(before_move).copied().unwrap_or_default(),
-        );
+        wanted.insert(*shard, stored.ends.get(shard).max(before_move).copied().unwrap_or_default());
     }
-    let replicas = wait_for_replicas(reads, &wanted).await;
-    replicas.ok_or_else(|| {
+    let others = wait_for_replicas(reads, &wanted, CATCH_UP_TIMEOUT).await.ok_or_else(|| {
         ApiError::new(Reason::NotReady, "a shard has no up-to-date replica in the backup's region")
-    })
+    })?;
+    replicas.extend(others);
+    Ok(replicas)
 }
 
 pub(super) fn lagging_origin_message(catalog: &Catalog, origin: Origin) -> String {
@@ -99,16 +108,20 @@ async fn fetch_logs(
     reads: &ReadRouter,
     origin: Origin,
     shards: BTreeSet<ShardId>,
-) -> Option<(Origin, LogEnds)> {
+    source: Source,
+) -> Option<(Origin, Replicas)> {
     let report = Box::pin(log_ends_in(reads, origin.region, &shards, CATCH_UP_TIMEOUT)).await;
     if report.confirmed != shards {
         return None;
     }
-    wait_for_replicas(reads, &report.ends).await?;
-    Some((origin, report.ends))
+    let (limit, fallback) = match source {
+        Source::MirrorOrOrigin => (BRIEF_MIRROR_WAIT, Some(report.leaders)),
+        Source::Mirror(limit) => (limit, None),
+    };
+    Some((origin, wait_for_replicas(reads, &report.ends, limit).await.or(fallback)?))
 }
 
-async fn wait_for_replicas(reads: &ReadRouter, ends: &LogEnds) -> Option<Replicas> {
+async fn wait_for_replicas(reads: &ReadRouter, ends: &LogEnds, limit: Duration) -> Option<Replicas> {
     let wait = async {
         loop {
             match Box::pin(replicas_at(reads, ends)).await {
@@ -117,5 +130,5 @@ async fn wait_for_replicas(reads: &ReadRouter, ends: &LogEnds) -> Option<Replica
             }
         }
     };
-    timeout(CATCH_UP_TIMEOUT, wait).await.ok()
+    timeout(limit, wait).await.ok()
 }

@@ -16,14 +16,18 @@ use meridian_types::{Origin, Principal, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep};
 
-use self::holds::{RequestedHold, origins_with_transactions};
-use self::lanes::{BarrierId, StreamEnds, check_ends, read_ends};
-use self::logs::{catch_up, group_shards, lagging_origin_message, tenant_shards, writing_origins};
+use self::holds::{RequestedHold, origins_with_transactions, remote_origins_with_transactions};
+use self::lanes::{BarrierId, StreamEnds, check_ends, lower_to_mirrors, read_ends};
+use self::logs::{
+    CATCH_UP_TIMEOUT, Replicas, Source, catch_up, group_shards, lagging_origin_message, tenant_shards,
+    writing_origins,
+};
 use self::positions::read_groups;
 use crate::manager::GroupManager;
 
 const CATALOG_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
-/// No attempt starts later than this after the first.
+const MAX_MIRROR_TIMEOUT: Duration = Duration::from_secs(600);
+/// No attempt starts later than this after the first, not counting the waits for mirrors.
 const RETRY_PERIOD: Duration = Duration::from_secs(6);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -34,23 +38,33 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The caller has no role in the tenant, or this region does not store it.
 pub async fn take_backup_cut(
     manager: &GroupManager,
-    tenant: &str,
+    request: &v1::TakeBackupCutRequest,
 ) -> Result<v1::TakeBackupCutResponse, ApiError> {
     manager.check_ready()?;
-    let principal = manager.gateway().authorize_tenant(tenant)?;
+    let principal = manager.gateway().authorize_tenant(&request.tenant)?;
     let (catalog, tenant) = (manager.catalog().state(), principal.tenant);
     manager.check_stores_tenant(tenant)?;
-    let mut cutter = Cutter { manager, principal, unreached_barriers: BTreeSet::new() };
+    let mut cutter = Cutter {
+        manager,
+        principal,
+        unreached_barriers: BTreeSet::new(),
+        mirror_timeout: Duration::from_millis(request.mirror_timeout_ms.into()).min(MAX_MIRROR_TIMEOUT),
+        waited: Duration::ZERO,
+        abandoned: BTreeSet::new(),
+        known_transactional: BTreeSet::new(),
+    };
     if !catalog.has_feature_level(FeatureLevel::V0_4) || cutter.streams(&catalog).is_empty() {
         return Ok(v1::TakeBackupCutResponse::default());
     }
     let deadline = Instant::now() + RETRY_PERIOD;
     loop {
-        let started_at = Instant::now();
+        let (started_at, waited, abandoned_count) = (Instant::now(), cutter.waited, cutter.abandoned.len());
         let result = Box::pin(cutter.attempt()).await;
         // A coordinator starts the next hold only after a pause as long as the last one.
-        let delay = started_at.elapsed().max(MIN_RETRY_DELAY);
-        let is_last = Instant::now() + delay > deadline;
+        let delay = (started_at.elapsed() + waited).saturating_sub(cutter.waited).max(MIN_RETRY_DELAY);
+        let extension = cutter.waited.min(cutter.mirror_timeout);
+        let is_last =
+            Instant::now() + delay > deadline + extension && cutter.abandoned.len() == abandoned_count;
         match result {
             Ok(cut) if is_last || cut.inconsistency.is_empty() => return Ok(cut),
             Err(error) if is_last => {
@@ -72,6 +86,13 @@ struct Cutter<'a> {
     principal: Principal,
     /// The partition barriers that the last attempt's ends did not reach.
     unreached_barriers: BTreeSet<BarrierId>,
+    mirror_timeout: Duration,
+    /// How long all attempts have waited for mirrors.
+    waited: Duration,
+    /// The origins whose mirrors did not catch up in time. Later attempts take only what is mirrored.
+    abandoned: BTreeSet<Origin>,
+    /// The origins that reported a transactional id themselves.
+    known_transactional: BTreeSet<Origin>,
 }
 
 impl Cutter<'_> {
@@ -84,8 +105,9 @@ impl Cutter<'_> {
         let needs_catalog = has_catalog || home.is_some();
         let shards = tenant_shards(&before, tenant, &self.streams(&before));
         let mut current = writing_origins(&before, &shards);
-        // This finds the regions that lag, so that no commit is held while the cut waits for them.
-        Box::pin(catch_up(manager.reads(), tenant, &shards, &mut current)).await?;
+        current.retain(|origin| !self.abandoned.contains(origin));
+        // This finds the unreachable regions, so that no commit is held while the cut waits for them.
+        Box::pin(catch_up(manager.reads(), tenant, &shards, &mut current, Source::MirrorOrOrigin)).await?;
         let mut requests = Vec::new();
         for origin in writing_origins(&before, &group_shards(&before, tenant)) {
             if current.contains(&origin) && home.is_none_or(|home| home == origin) {
@@ -99,7 +121,15 @@ impl Cutter<'_> {
             releases.push(Box::pin(hold.release(manager)));
         }
         let (outcomes, refreshed) = join(join_all(releases), self.refresh_catalog(needs_catalog)).await;
-        let (groups, mut streams) = refreshed.and(state)?;
+        let (groups, mut streams, replicas) = refreshed.and(state)?;
+        let was_read_remotely = replicas.values().any(|node| manager.reads().is_node_in_other_region(*node));
+        // Without a token, the mirror of the coordinator's table must be newer than everything that was read.
+        if was_read_remotely || outcomes.contains(&None) {
+            let origins = Box::pin(remote_origins_with_transactions(manager, tenant, &replicas)).await;
+            self.known_transactional.extend(origins);
+            let mirrors = Box::pin(self.wait_for_mirrors(&before, &shards, &current)).await?;
+            Box::pin(lower_to_mirrors(manager, &mut streams, &mirrors)).await?;
+        }
         self.check_nothing_moved(&before, &shards)?;
         // The ends are not read at one instant, so they can have a key's event after a new barrier without the one
         // before it. After catching up again, they lack only what this region does not mirror.
@@ -129,7 +159,36 @@ impl Cutter<'_> {
             Some(origin) => lagging_origin_message(&before, *origin),
         };
         let streams = streams.into_iter().map(StreamEnds::into_wire).collect();
-        Ok(v1::TakeBackupCutResponse { streams, groups, has_transactions, inconsistency })
+        let mut unchecked = writing_origins(&before, &shards);
+        unchecked.retain(|origin| home.is_none() && !current.contains(origin) && !unproven.contains(origin));
+        let unchecked_regions = unchecked.iter().map(|origin| u32::from(origin.region.0)).collect();
+        Ok(v1::TakeBackupCutResponse { streams, groups, has_transactions, inconsistency, unchecked_regions })
+    }
+
+    /// Waits until this region has everything that was read of `origins`. Commits are no longer held.
+    async fn wait_for_mirrors(
+        &mut self,
+        catalog: &Catalog,
+        shards: &BTreeSet<ShardId>,
+        origins: &BTreeSet<Origin>,
+    ) -> Result<Replicas, ApiError> {
+        let mut limit = CATCH_UP_TIMEOUT;
+        if !self.transactional_origins(catalog).await.is_empty() {
+            limit = limit.max(self.mirror_timeout.saturating_sub(self.waited));
+        }
+        let (started_at, mut mirrored, tenant) = (Instant::now(), origins.clone(), self.principal.tenant);
+        let mirrors =
+            Box::pin(catch_up(self.manager.reads(), tenant, shards, &mut mirrored, Source::Mirror(limit)))
+                .await;
+        self.waited += started_at.elapsed();
+        // An origin that dropped out sooner may only be electing a leader.
+        if started_at.elapsed() >= limit {
+            self.abandoned.extend(origins.difference(&mirrored));
+        }
+        match origins.difference(&mirrored).next().copied() {
+            Some(origin) => Err(ApiError::new(Reason::NotReady, lagging_origin_message(catalog, origin))),
+            None => mirrors,
+        }
     }
 
     async fn read_state(
@@ -137,19 +196,24 @@ impl Cutter<'_> {
         shards: &BTreeSet<ShardId>,
         current: &mut BTreeSet<Origin>,
         needs_catalog: bool,
-    ) -> Result<(Vec<v1::GroupAtCut>, Vec<StreamEnds>), ApiError> {
+    ) -> Result<(Vec<v1::GroupAtCut>, Vec<StreamEnds>, Replicas), ApiError> {
         let (manager, tenant) = (self.manager, self.principal.tenant);
-        let logs = Box::pin(catch_up(manager.reads(), tenant, shards, current));
+        let logs = Box::pin(catch_up(manager.reads(), tenant, shards, current, Source::MirrorOrOrigin));
         let (replicas, refreshed) = join(logs, self.refresh_catalog(needs_catalog)).await;
         let replicas = refreshed.and(replicas)?;
         let groups = Box::pin(read_groups(manager, &self.principal, &replicas)).await?;
+        let read_origins = current.clone();
         // Groups without transactions keep committing. The ends must cover what they published before those commits.
-        let logs = Box::pin(catch_up(manager.reads(), tenant, shards, current));
+        let logs = Box::pin(catch_up(manager.reads(), tenant, shards, current, Source::MirrorOrOrigin));
         let (replicas, refreshed) = join(logs, self.refresh_catalog(needs_catalog)).await;
         let (replicas, catalog) = (refreshed.and(replicas)?, manager.catalog().state());
+        if let Some(origin) = read_origins.iter().find(|origin| !current.contains(*origin)) {
+            // Its groups may be ahead of its mirrors.
+            return Err(ApiError::new(Reason::NotReady, lagging_origin_message(&catalog, *origin)));
+        }
         let streams = self.streams(&catalog);
         let ends = Box::pin(read_ends(manager, &catalog, &streams, &replicas)).await?;
-        Ok((groups, ends))
+        Ok((groups, ends, replicas))
     }
 
     /// A move can change the coordinator, and the outcomes of transactions.
@@ -180,7 +244,8 @@ impl Cutter<'_> {
 
     async fn transactional_origins(&self, catalog: &Catalog) -> BTreeSet<Origin> {
         let origins = writing_origins(catalog, &group_shards(catalog, self.principal.tenant));
-        origins_with_transactions(self.manager, self.principal.tenant, origins).await
+        let mirrored = origins_with_transactions(self.manager, self.principal.tenant, origins).await;
+        &mirrored | &self.known_transactional
     }
 
     async fn refresh_catalog(&self, is_needed: bool) -> Result<(), ApiError> {

@@ -97,7 +97,12 @@ impl GroupManager {
     ) -> Result<v1::TransactionResponse, ApiError> {
         let (transactions, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
         let is_commit = request.ask == Some(Operation::Commit(true));
-        let is_held = || transactions.lock().are_commits_held(tenant, self.now().instant);
+        let is_held = || {
+            // The retry of a decided commit must not wait, because the hold waits for that commit.
+            let table = transactions.lock();
+            table.are_commits_held(tenant, self.now().instant)
+                && table.get(&key).is_some_and(|stored| stored.state() == State::Open)
+        };
         let arrived_at = Instant::now();
         while is_commit && is_held() && arrived_at.elapsed() < MAX_HOLD_WAIT {
             tokio::time::sleep(HOLD_POLL_INTERVAL).await;

@@ -301,8 +301,9 @@ impl Region {
         let applied_seq = |past_shard| {
             let host = self.0.shard_host.get()?;
             let seq = host.get(past_shard)?.progress().applied_seq;
-            (shard.origin != host.local_origin() || self.0.past_shards.is_recovered(past_shard, seq))
-                .then_some(seq)
+            let has_events = || host.get(shard).is_some_and(|new| new.progress().totals.event_count > 0);
+            let is_mirror = shard.origin != host.local_origin();
+            (is_mirror || self.0.past_shards.is_recovered(past_shard, seq, has_events)).then_some(seq)
         };
         has_applied_recovery_targets(&self.0.shard_catalog.recovery_target_seqs(shard), applied_seq)
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::residency::{active_regions, is_stored_in};
 use meridian_sdk::{Client, ClientOptions, Reason, SdkError, v1};
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 
 use crate::archive::Archive;
@@ -19,6 +20,7 @@ use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, Strea
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
 use crate::previous::PreviousBackup;
+use crate::saved_order::save_order;
 use crate::staleness::{StaleItem, record_readers};
 use crate::stream_copier::StreamCopier;
 use crate::stream_cut::StreamCut;
@@ -316,6 +318,20 @@ pub async fn create_backup(
         copied_entry.events_outside_cut = Box::pin(archive.count_events_outside_cut(&copied_entry)).await?;
         summary.new_event_count += added_events.saturating_sub(copied_entry.events_outside_cut);
         record_layout(&mut copied_entry, &row);
+        if let Some(home) = &row.home
+            && topology.active_feature_level >= FeatureLevel::V0_4.number()
+        {
+            let admin = client.admin();
+            let omission = Box::pin(save_order(
+                (&archive, backup_number),
+                &admin,
+                &mut copied_entry,
+                incremental_base_entry,
+                home,
+            ))
+            .await?;
+            omission_messages.extend(omission);
+        }
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
         copied_entry.may_have_late_events = row.home.as_ref().is_some_and(homes::may_have_late_events);

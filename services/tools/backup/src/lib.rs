@@ -48,6 +48,7 @@ mod residency;
 mod restore;
 mod restored_order;
 mod s3;
+mod saved_order;
 mod schema_conflicts;
 mod schema_restore;
 mod schemas;

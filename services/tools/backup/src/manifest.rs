@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use meridian_batch::BatchView;
 use meridian_sdk::v1;
-use meridian_types::{Offset, RegionId, StreamId, TenantName};
-use meridian_wire::Message;
+use meridian_types::{Offset, Partition, RegionId, StreamId, TenantName};
+use meridian_wire::{Message, parse_origin};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -249,6 +249,9 @@ pub(crate) struct StreamEntry {
     /// Set for a home stream whose packs may contain late events.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_have_late_events: bool,
+    /// Set if `order` could not be read. Even a stream with one origin may then have holes in its order.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_order: bool,
     /// The batches that a restore takes from the packs, or `None` for all. Releases before 0.4.0 take all, so their
     /// groups repeat input, but skip none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -268,6 +271,12 @@ pub(crate) struct StreamEntry {
     pub past_partition_counts: Vec<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<Base64Protobuf<v1::StreamSource>>,
+    /// The order of a home stream or an ordered stream at the cut.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<Base64Protobuf<v1::SavedOrder>>,
+    /// The indexes in `packs` of those with an ordered stream's cuts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub order_packs: Vec<usize>,
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -359,7 +368,33 @@ impl StreamEntry {
     pub fn cut_end(&self, lane: LaneKey) -> Offset {
         let entry = self.lanes.iter().find(|entry| entry.lane == lane);
         let copied = entry.map_or(Offset::ZERO, |entry| entry.end_position.next_offset);
-        self.cut.as_ref().map_or(copied, |cut| cut.end(lane).min(copied))
+        let end = self.cut.as_ref().map_or(copied, |cut| cut.end(lane).min(copied));
+        // Offsets outside the cut stay as a hole if the order has restored events after them.
+        let last =
+            self.segments().iter().rfind(|segment| segment.origin == Some(v1::Origin::from(lane.origin())));
+        last.and_then(|segment| segment.ends.get(lane.partition.0 as usize))
+            .map_or(end, |ordered| end.max(Offset(*ordered)))
+    }
+
+    pub fn segments(&self) -> &[v1::SavedSegment] {
+        self.order.as_ref().map_or(&[][..], |order| order.0.segments.as_slice())
+    }
+
+    /// Returns the copied lanes, and those that only take up offsets in the stream's order.
+    pub fn restored_lanes(&self) -> Vec<LaneEntry> {
+        let mut lanes = self.lanes.clone();
+        let mut known: BTreeSet<LaneKey> = lanes.iter().map(|entry| entry.lane).collect();
+        for segment in self.segments() {
+            let Ok(origin) = parse_origin(segment.origin.as_ref()) else { continue };
+            for (partition, &end) in (0..).map(Partition).zip(&segment.ends) {
+                let lane = LaneKey { partition, region: origin.region, incarnation: origin.incarnation };
+                if end > 0 && known.insert(lane) {
+                    let end_position = LanePosition { next_offset: Offset::ZERO, event_count: 0 };
+                    lanes.push(LaneEntry { lane, end_position, first_offset: Some(Offset::ZERO) });
+                }
+            }
+        }
+        lanes
     }
 
     /// Counts the events in the packs, including those outside the cut.

@@ -415,12 +415,17 @@ async fn place_missing_events(
         on_progress,
     ))
     .await?;
+    let has_order = !exact.order.is_empty();
+    if has_order {
+        // Only lanes that are in the order can be trimmed.
+        Box::pin(admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
+    }
     if starts.lanes().next().is_some() {
         Box::pin(wait_until_mirrored(client, name, &starts, idle_timeout)).await?;
         Box::pin(admin.trim_stream(name, &starts)).await?;
     }
     // The events before a damaged file become readable too. Another backup can still add the rest.
-    if reader.damage.is_some() || !opens_after_groups(stream, stream_entry) {
+    if !has_order && (reader.damage.is_some() || !opens_after_groups(stream, stream_entry)) {
         Box::pin(admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
     }
     let mut restored_count = progress.processed_events - events_before;

@@ -81,13 +81,7 @@ async fn begin_move(
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
     let begin = streams
         .iter()
-        .map(|&(stream, revision)| v1::CatalogBeginMove {
-            stream_id: stream.0,
-            region,
-            forced,
-            revision,
-            alone: false,
-        })
+        .map(|&(stream, revision)| v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision })
         .collect();
     propose(admin, begin, Vec::new()).await.map(drop)
 }

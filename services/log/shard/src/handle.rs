@@ -33,6 +33,7 @@ pub(crate) enum ShardRequest {
     /// The result of a producer lookup. `None` if it failed.
     ProducerLookedUp(ProducerKey, LookupContext, Option<Vec<LaneProducerState>>),
     SealLanes(StreamId, u32),
+    FenceEra(StreamId, u32),
     /// The result of a barrier request. `None` if it failed.
     BarrierCollected(StreamId, Option<PartitionBarrier>),
     StoreStateRows(TenantId, Bytes, Box<dyn PublishReply>),
@@ -116,6 +117,11 @@ impl ShardHandle {
         self.requests.send(ShardRequest::SealLanes(stream, partition_count)).await.ok()?;
         let appended = self.appended_seq().await?;
         self.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
+    }
+
+    /// Asks the leader to append the fence of a backup's restore. Returns `None` if the node is stopping.
+    pub async fn fence_era(&self, stream: StreamId, era: u32) -> Option<()> {
+        self.requests.send(ShardRequest::FenceEra(stream, era)).await.ok()
     }
 
     /// Passes frames from the origin region to this mirror's leader in `epoch`. The frames must be committed and in

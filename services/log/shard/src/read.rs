@@ -209,6 +209,12 @@ impl LogReader {
         Ok(self.index.state_rows(shard, prefix, after, limit)?)
     }
 
+    /// Returns whether the shard has applied the fence of a stream's era. False if the index cannot be read.
+    pub fn has_era_fence(&self, shard: ShardId, stream: StreamId, era: u32) -> bool {
+        let key = meridian_storage::partition_barrier::BarrierRowKind::EraFence.key(stream, era);
+        self.state_rows(shard, &key, None, 1).is_ok_and(|rows| !rows.is_empty())
+    }
+
     /// Returns a shard's applied frames starting at `from`, from memory only. `None` if they are not cached.
     pub fn cached_applied_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         self.tail(shard)?.frames_from(from, max_bytes)

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use meridian_storage::FRAME_HEADER_BYTES;
 use meridian_storage::index::{Index, LaneState};
+use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
 
@@ -94,6 +95,14 @@ impl LaneRetention {
                 start_offset..expired_end_offset,
                 (now, max_age),
             )?;
+        }
+        if start_offset > trim_point && self.restored_at.is_none() {
+            let prefix = BarrierRowKind::EraFence.stream_prefix(lane.stream);
+            let fences = reader.state_rows(state.shard, &prefix, None, usize::MAX)?;
+            if fences.iter().any(|fence| fence.value == BACKUP_ERA_FENCE) {
+                // The limits come from a catalog that lacks the restore.
+                return Ok(trim_point);
+            }
         }
         Ok(reader.retention_holds().first_offset_held_for_mirrors(
             reader.index(),

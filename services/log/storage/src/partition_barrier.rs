@@ -28,6 +28,9 @@ pub enum BarrierRowKind {
     Barrier = 253,
 }
 
+/// The value of an era fence that a restore from a backup has written. Other fences have the value 1.
+pub const BACKUP_ERA_FENCE: &[u8] = &[2];
+
 impl BarrierRowKind {
     /// Returns the key prefix of a stream's rows.
     pub fn stream_prefix(self, stream: StreamId) -> Vec<u8> {

@@ -11,7 +11,7 @@ use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
 use meridian_reads::gather::parse_unserved_shards;
 use meridian_region::LeaderLocation;
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Cursor, NodeId, Origin, ShardId, StreamId};
+use meridian_types::{Cursor, Lane, NodeId, Origin, Partition, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::timeout;
 
@@ -37,7 +37,7 @@ pub(crate) async fn local_settled_extents(
     };
     let shards = shards_in(admin, &row, admin.shard_host().local_origin());
     let settle = |shard: ShardId| async move {
-        timeout(SETTLE_TIMEOUT, wait_for_appended(admin, shard)).await.ok()?.map(|()| shard)
+        timeout(SETTLE_TIMEOUT, fence_and_wait(admin, stream, shard)).await.ok()?.map(|()| shard)
     };
     let settled: Vec<ShardId> =
         join_all(shards.iter().copied().map(settle)).await.into_iter().flatten().collect();
@@ -46,10 +46,27 @@ pub(crate) async fn local_settled_extents(
     Ok((extents, other_shards))
 }
 
-async fn wait_for_appended(admin: &Admin, shard: ShardId) -> Option<()> {
+/// Returns the era of the stream's lanes in `shard`, while a restore places its batches.
+fn era_to_fence(admin: &Admin, stream: StreamId, shard: ShardId) -> Option<u32> {
+    let catalog = admin.catalog().state();
+    let row =
+        catalog.stream(stream).filter(|_| catalog.restores().phase(stream) == v1::RestorePhase::Placing)?;
+    let lane = (0..row.settings.partitions)
+        .map(|no| Lane { stream, partition: Partition(no), origin: shard.origin })
+        .find(|lane| catalog.shard_of(*lane) == Some(shard))?;
+    Some(catalog.era_of(lane))
+}
+
+/// Waits until the leader's log is applied. The era fence stops a later leader whose catalog lacks the restore.
+async fn fence_and_wait(admin: &Admin, stream: StreamId, shard: ShardId) -> Option<()> {
     let LeaderLocation::Local(leader) = admin.region().leader_location(shard) else { return None };
+    let era = era_to_fence(admin, stream, shard);
+    if let Some(era) = era {
+        leader.fence_era(stream, era).await?;
+    }
     let appended = leader.appended_seq().await?;
-    leader.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
+    leader.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)?;
+    era.is_none_or(|era| admin.shard_host().reader().has_era_fence(shard, stream, era)).then_some(())
 }
 
 fn shards_in(admin: &Admin, stream: &StreamRow, origin: Origin) -> BTreeSet<ShardId> {

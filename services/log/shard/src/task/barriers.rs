@@ -7,7 +7,9 @@ use bytes::Bytes;
 use meridian_batch::{BatchLimits, decode_batch};
 use meridian_storage::StateRow;
 use meridian_storage::index::{Index, IndexError};
-use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier, parse_barrier_key};
+use meridian_storage::partition_barrier::{
+    BACKUP_ERA_FENCE, BarrierRowKind, PartitionBarrier, parse_barrier_key,
+};
 use meridian_types::home::{ORDER_PARTITION, StreamHome};
 use meridian_types::{
     Hlc, Incarnation, Lane, LeaderEpoch, Offset, Origin, Partition, ShardId, StreamId, TenantId, Timestamp,
@@ -117,12 +119,23 @@ impl ShardTaskState {
         if era.number < fenced_era {
             return Err(PublishRejection::NotLeader);
         }
-        if era.number > fenced_era && self.task.placement.accepts_internal_writes(shard) {
-            self.barriers.fenced_eras.insert(stream, era.number);
-            let key = BarrierRowKind::EraFence.key(stream, era.number).into();
-            self.append_row(StateRow { key, value: Bytes::from_static(&[1]) }, Timestamp(0));
+        if era.number > fenced_era {
+            let is_from_backup = publish.position.is_some_and(|position| position.original_hlc.is_some());
+            self.append_era_fence(stream, era.number, is_from_backup);
         }
         Ok(era)
+    }
+
+    pub(super) fn append_era_fence(&mut self, stream: StreamId, era: u32, is_from_backup: bool) {
+        if self.load_seals()
+            && self.task.placement.accepts_internal_writes(self.task.shard)
+            && self.barriers.fenced_eras.get(&stream).is_none_or(|fenced| *fenced < era)
+        {
+            self.barriers.fenced_eras.insert(stream, era);
+            let key = BarrierRowKind::EraFence.key(stream, era).into();
+            let value = Bytes::from_static(if is_from_backup { BACKUP_ERA_FENCE } else { &[1] });
+            self.append_row(StateRow { key, value }, Timestamp(0));
+        }
     }
 
     fn stored_barrier_keys(&self, prefix: &[u8]) -> BTreeSet<(StreamId, u32)> {

@@ -44,6 +44,7 @@ impl ShardTaskState {
                     self.apply_pending_frames();
                 }
             }
+            ShardRequest::FenceEra(stream, era) => self.append_era_fence(stream, era, true),
             ShardRequest::SealLanes(stream, partition_count) => self.append_seal(stream, partition_count),
             ShardRequest::BarrierCollected(stream, barrier) => {
                 if let Some(barrier) = &barrier {

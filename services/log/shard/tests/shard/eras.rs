@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use meridian_shard::{
-    BatchPosition, LaneEra, PublishError, PublishRejection, ShardElectionResult, ShardPlacementView,
-    ShardPublishRequest, SingleNodePlacement,
+    BatchPosition, LaneEra, LaneRetention, PublishError, PublishRejection, ShardElectionResult,
+    ShardPlacementView, ShardPublishRequest, SingleNodePlacement,
 };
-use meridian_types::{Hlc, Lane, LeaderEpoch, LogEnd, Offset, ShardId};
+use meridian_types::{Hlc, Lane, LeaderEpoch, LogEnd, Offset, ShardId, Timestamp};
 
 use crate::node::{STREAM, SimNode, build_publish, partition_in_shard, runtime};
 
@@ -86,4 +86,34 @@ fn restored_lane_continues_in_the_next_era() {
         drop(runtime);
         node.shut_down(process);
     }
+}
+
+#[test]
+fn fence_stops_publishes_and_retention_under_a_stale_catalog() {
+    let (node, partition, runtime) = (SimNode::new(35), partition_in_shard(0), runtime());
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let (shard, reader) = (process.host.local_shard(STREAM, partition).unwrap(), process.host.reader());
+        let lane = shard.publish(build_publish(partition, 0, 1, 10)).await.unwrap().lane;
+        shard.publish(build_publish(partition, 1, 1, 10)).await.unwrap();
+        shard.fence_era(STREAM, 1).await.unwrap();
+        let appended = shard.appended_seq().await.unwrap();
+        shard.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.unwrap();
+        assert!(reader.has_era_fence(shard.id, STREAM, 1));
+        let result = shard.publish(build_publish(partition, 2, 1, 10)).await;
+        assert_eq!(result, Err(PublishError::Rejected(PublishRejection::NotLeader)));
+
+        let state = reader.lane_state(lane).unwrap().unwrap();
+        for (restored_at, start) in [(None, 0), (Some(Timestamp(0)), 1)] {
+            let retention = LaneRetention { max_retained_bytes: Some(1), restored_at, ..Default::default() };
+            assert_eq!(
+                retention.retained_start_offset(&reader, lane, &state, Timestamp(1)).unwrap(),
+                Offset(start)
+            );
+        }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
 }

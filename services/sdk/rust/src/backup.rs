@@ -189,7 +189,9 @@ impl Admin {
         };
         let mut request_bytes = 0;
         for placed in batches {
-            if request.batches.len() == PLACED_BATCHES
+            // Outside a restore, the node commits one batch at a time, and all must fit in the call's timeout.
+            let max_batches = if placed.hlc == 0 { 16 } else { PLACED_BATCHES };
+            if request.batches.len() >= max_batches
                 || (request_bytes > 0 && request_bytes + placed.batch.len() > BATCH_BYTES)
             {
                 let response = call!(self.call_backup_service, place_batches, request)?;

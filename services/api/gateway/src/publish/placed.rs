@@ -74,18 +74,20 @@ pub async fn place_batches(
     if let Some((_, last)) = validated.last_mut() {
         last.memory = BatchMemoryPermits::new(permit, Default::default());
     }
-    let mut queued = Vec::new();
+    // Outside a restore, a publish can take exactly one batch's offsets, and the next batch would still fit.
+    let window = if placement.is_restoring { PLACED_BATCHES } else { 1 };
+    let (mut queued, mut read_back) = (Vec::new(), VecDeque::new());
+    let last_offset = validated.last().map(|(position, _)| position.offset);
     for (position, batch) in validated {
-        queued.push((
-            position,
-            batch.publish_request.batch.clone(),
-            Box::pin(placement.enqueue(batch)).await?,
-        ));
-    }
-    let mut read_back = VecDeque::new();
-    for (position, bytes, batch) in queued {
-        if Box::pin(placement.finish(position, batch)).await?.duplicate {
-            Box::pin(placement.check_stored(position, &bytes, &mut read_back)).await?;
+        let bytes = batch.publish_request.batch.clone();
+        queued.push((position, bytes, Box::pin(placement.enqueue(batch)).await?));
+        if queued.len() < window && Some(position.offset) != last_offset {
+            continue;
+        }
+        for (position, bytes, batch) in std::mem::take(&mut queued) {
+            if Box::pin(placement.finish(position, batch)).await?.duplicate {
+                Box::pin(placement.check_stored(position, &bytes, &mut read_back)).await?;
+            }
         }
     }
     Ok(end)

@@ -3,11 +3,18 @@
 use bytes::Bytes;
 use meridian_batch::{BatchError, BatchView, clear_transactional_flag};
 use meridian_storage::index::TransactionStatus;
-use meridian_types::{Lane, Offset};
+use meridian_types::{Lane, Offset, ProducerId};
 use meridian_wire::v1::read_lane_response::Fate as WireStatus;
 use meridian_wire::{ApiError, Reason};
 
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
+
+/// The producer of the marker that stands for a gap in a restored backup. Reads omit the marker, and so also its hole.
+pub const GAP_MARKER_PRODUCER: ProducerId = ProducerId(i64::MAX - 1);
+
+pub fn is_gap_marker(batch: &[u8]) -> bool {
+    BatchView::new(batch).is_ok_and(|view| view.is_control() && view.producer_id() == GAP_MARKER_PRODUCER)
+}
 
 /// A stored batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,7 +140,7 @@ where
 #[cfg(test)]
 mod tests {
     use meridian_batch::{BatchBuilder, Codec, Event, TransactionMarker, set_transactional_flag};
-    use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
+    use meridian_types::{ProducerEpoch, Timestamp};
 
     use super::*;
 

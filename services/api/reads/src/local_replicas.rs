@@ -14,7 +14,7 @@ use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
 use crate::extents::StoredLaneExtent;
-use crate::lane_read::LaneBatch;
+use crate::lane_read::{LaneBatch, is_gap_marker};
 use crate::reads::ReadRouter;
 use crate::visibility::{ReadLimit, lane_visibility};
 
@@ -120,6 +120,13 @@ impl ReadRouter {
         if lane_read.frames.is_empty() && from < end {
             // No events are retained between `from` and the end offset observed before the read.
             return Ok((vec![LaneBatch::gap_before(end)], end));
+        }
+        let last_base_offset = lane_read.frames.last().map(|frame| frame.header.base_offset);
+        lane_read
+            .frames
+            .retain(|frame| frame.header.event_hlc() == frame.header.hlc || !is_gap_marker(&frame.payload));
+        if let Some(marker_offset) = last_base_offset.filter(|_| lane_read.frames.is_empty()) {
+            return Ok((vec![LaneBatch::gap_before(marker_offset.plus(1))], end));
         }
         let events = lane_read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
         let batches = events.map(|frame| LaneBatch {

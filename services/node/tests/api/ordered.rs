@@ -126,7 +126,8 @@ async fn restored_cuts_order_the_events_and_can_be_exported() {
     admin.restore_cuts(STREAM, &cuts).await.unwrap();
     for (origin, previous_end, offset, value) in [(us, 0, 1, "b"), (eu, 0, 0, "a"), (eu, 1, 1, "c")] {
         let lane = Lane { stream, partition: Partition(0), origin };
-        let batch = v1::PlacedBatch { offset, hlc: 10 + offset, batch: batch_of(&[value], None) };
+        let batch =
+            v1::PlacedBatch { offset, hlc: 10 + offset, ends_gap: false, batch: batch_of(&[value], None) };
         admin.place_batches(STREAM, lane, Offset(previous_end), vec![batch]).await.unwrap();
     }
     admin.end_stream_restore(STREAM, &cursor(&[(us, 2), (eu, 2)]), Default::default()).await.unwrap();

@@ -1,10 +1,12 @@
 //! Tests the calls that restore a stream's lanes at their original offsets.
 
 use bytes::Bytes;
+use kafka_protocol::ResponseError::OffsetOutOfRange;
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item, SdkError, StartFrom};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, StreamId, Timestamp};
 use meridian_wire::{Reason, v1};
 
+use crate::kafka_client::{KafkaClient, add_kafka_listener};
 use crate::support::*;
 
 #[track_caller]
@@ -46,6 +48,7 @@ async fn restored_lane_keeps_offsets_and_cursors() {
     let place = async |values: [&str; 2]| {
         let batches = [(0, 3), (1, 7)].map(|(index, offset): (usize, u64)| v1::PlacedBatch {
             offset,
+            ends_gap: false,
             hlc: Hlc::at(Timestamp(offset)).0,
             batch: batch_of(&[values[index]], Some((producer, 0, index as i32))),
         });
@@ -72,4 +75,54 @@ async fn restored_lane_keeps_offsets_and_cursors() {
         while !matches!(consumer.next().await.unwrap(), Item::Event(_)) {}
         assert_eq!(consumer.cursor().unwrap().next(lane.origin, lane.partition), Offset(expected + 1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kafka_fetch_crosses_holes_but_not_gaps() {
+    let nodes = TestNode::start_regions(&["us"], add_kafka_listener).await;
+    let (us, origin) = (&nodes[0], Origin::first(RegionId(1)));
+    let client =
+        Client::connect(vec![format!("http://{}", us.config.listen.client)], ClientOptions::default())
+            .unwrap();
+    let (admin, stream) = (client.admin(), StreamId(us.create_stream("orders", 1).await.id));
+    let lane = Lane { stream, partition: Partition(0), origin };
+    let source = v1::StreamSource {
+        cluster_uuid: "00000000-0000-0000-0000-000000000007".to_owned(),
+        stream_id: stream.0,
+        origins: vec![v1::OriginMapping { source: Some(origin.into()), target: Some(origin.into()) }],
+        era: 1,
+        ..Default::default()
+    };
+    admin.begin_stream_restore("orders", source).await.unwrap();
+    let placed = |offset: u64, hlc: u64| v1::PlacedBatch {
+        offset,
+        hlc,
+        batch: batch_of(&["placed"], None),
+        ends_gap: false,
+    };
+    let gap = v1::PlacedBatch { batch: Bytes::new(), ends_gap: true, ..placed(9, 3) };
+    let batches = vec![placed(3, 1), placed(7, 2), gap, placed(12, 4)];
+    for _ in 0..2 {
+        assert_eq!(admin.place_batches("orders", lane, Offset::ZERO, batches.clone()).await, Ok(Offset(13)));
+    }
+    admin.end_stream_restore("orders", &cursor_at(stream, origin, 13), Bytes::new()).await.unwrap();
+
+    let (mut kafka, new) = (KafkaClient::connect(us).await, Offset::ERA_LENGTH + 13);
+    for (offset, expected) in
+        [(0, Ok(vec![3, 7])), (5, Ok(vec![7])), (8, Err(OffsetOutOfRange)), (10, Ok(vec![12]))]
+    {
+        assert_eq!(kafka.fetch("orders", offset).await, expected, "offset {offset}");
+    }
+    // A position past the end waits for the next event.
+    let publish = async {
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        us.publish_values("orders", 0, &["new"]).await;
+    };
+    assert_eq!(tokio::join!(kafka.fetch("orders", 100), publish).0, Ok(vec![new]));
+    assert_eq!(kafka.fetch("orders", (new + 5).cast_signed()).await, Err(OffsetOutOfRange));
+
+    // The publish has taken the first batch's offset, so the second must not be stored.
+    let late = vec![placed(new, 0), placed(new + 1, 0)];
+    assert_refused(admin.place_batches("orders", lane, Offset(13), late).await, Reason::OutOfSequence);
+    assert_eq!(admin.place_batches("orders", lane, Offset::ZERO, Vec::new()).await, Ok(Offset(new + 1)));
 }

@@ -77,7 +77,10 @@ impl ExactRestore {
         for saved in entry.restored_lanes() {
             let Some(lane) = self.target_lane(id, saved.lane) else { continue };
             let stored_end = self.stored_ends.get(&saved.lane).copied().unwrap_or(Offset::ZERO);
-            placers.insert(saved.lane, (lane, LanePlacer::new(saved.first_offset, stored_end)));
+            let mut placer = LanePlacer::new(saved.first_offset, stored_end);
+            let gaps = entry.gaps.iter().filter(|gap| gap.lane == saved.lane);
+            placer.gaps.extend(gaps.map(|gap| gap.first_offset..gap.next_offset));
+            placers.insert(saved.lane, (lane, placer));
         }
         while let Some(batches) = pack {
             for batch in batches {

@@ -1,5 +1,8 @@
 //! Turns the backed-up batches of one lane into `PlaceBatches` calls. Performs no I/O.
 
+use std::collections::VecDeque;
+use std::ops::Range;
+
 use bytes::Bytes;
 use meridian_batch::clear_transactional_flag;
 use meridian_sdk::v1;
@@ -29,6 +32,8 @@ pub(crate) struct LanePlacer {
     /// The end of the lane after all calls so far.
     pub end: Offset,
     last_hlc: u64,
+    /// The backup's gaps that are not placed yet, in ascending order.
+    pub gaps: VecDeque<Range<Offset>>,
     pub pending_calls: Vec<PlaceCall>,
 }
 
@@ -40,17 +45,19 @@ impl LanePlacer {
             start: None,
             end: stored_end,
             last_hlc: HISTORY_MARKER_HLC,
+            gaps: VecDeque::new(),
             pending_calls: Vec::new(),
         }
     }
 
     pub fn push(&mut self, batch: PackedBatch) {
         self.start_at_or_before(batch.base_offset);
+        self.place_gaps_before(batch.base_offset);
         // The visible parts of a late batch share its HLC, but those of a lane must increase.
         self.last_hlc = batch.hlc.0.max(self.last_hlc + 1);
         let (offset, hlc) = (batch.base_offset.0, self.last_hlc);
         self.place(
-            v1::PlacedBatch { offset, hlc, batch: clear_transactional_flag(batch.bytes) },
+            v1::PlacedBatch { offset, hlc, batch: clear_transactional_flag(batch.bytes), ends_gap: false },
             batch.event_count.into(),
         );
     }
@@ -58,7 +65,22 @@ impl LanePlacer {
     /// Extends the lane to `end`, if its last offsets have no events.
     pub fn finish(&mut self, end: Offset) {
         self.start_at_or_before(end);
+        self.place_gaps_before(end);
         self.place_marker_before(end, self.last_hlc + 1);
+    }
+
+    fn place_gaps_before(&mut self, limit: Offset) {
+        while let Some(gap) = self.gaps.front().filter(|gap| gap.start < limit).cloned() {
+            self.gaps.pop_front();
+            if gap.is_empty() || Some(gap.end) <= self.start {
+                continue;
+            }
+            // A hole before the gap is no loss.
+            self.place_marker_before(gap.start, self.last_hlc + 1);
+            self.last_hlc += 2;
+            let (offset, hlc) = (gap.end.min(limit).0 - 1, self.last_hlc);
+            self.place(v1::PlacedBatch { offset, hlc, batch: Bytes::new(), ends_gap: true }, 0);
+        }
     }
 
     fn start_at_or_before(&mut self, offset: Offset) {
@@ -72,7 +94,7 @@ impl LanePlacer {
 
     fn place_marker_before(&mut self, end: Offset, hlc: u64) {
         if let Some(offset) = end.0.checked_sub(1) {
-            self.place(v1::PlacedBatch { offset, hlc, batch: Bytes::new() }, 0);
+            self.place(v1::PlacedBatch { offset, hlc, batch: Bytes::new(), ends_gap: false }, 0);
         }
     }
 
@@ -141,6 +163,16 @@ mod tests {
         assert_eq!(calls(Some(0), 0, &[28]), [(0, vec![28])]);
         assert_eq!(calls(None, 0, &[28]), [(0, vec![27, 28])]);
         assert_eq!(calls(Some(30), 0, &[]), [(0, vec![29])]);
+    }
+
+    #[test]
+    fn gaps_are_marked_apart_from_holes() {
+        let mut placer = LanePlacer::new(Some(Offset(5)), Offset::ZERO);
+        placer.gaps.extend([(0, 5), (8, 9), (20, 40)].map(|(first, next)| Offset(first)..Offset(next)));
+        placer.finish(Offset(30));
+        let markers: Vec<_> =
+            placer.pending_calls[0].batches.iter().map(|batch| (batch.offset, batch.ends_gap)).collect();
+        assert_eq!(markers, [(4, false), (7, false), (8, true), (19, false), (29, true)]);
     }
 
     #[test]

@@ -586,7 +586,7 @@ impl PartitionCopier {
                 ImportProducerSession::for_placed_batch(event_number).producer_for_batch_at(event_number);
             let batch = rewrite_batch_producer(&converted.batch, producer)
                 .map_err(|error| self.to_import_error(&error.into(), offset))?;
-            placed.push(v1::PlacedBatch { offset: offset.0, hlc: 0, batch });
+            placed.push(v1::PlacedBatch { offset: offset.0, hlc: 0, batch, ends_gap: false });
             event_number += u64::from(converted.event_count);
         }
         self.place_batches(placed, event_number).await?;

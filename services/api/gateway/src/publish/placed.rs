@@ -12,7 +12,7 @@ use meridian_batch::{
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::confirmation::Unconfirmed;
-use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::lane_read::{GAP_MARKER_PRODUCER, LaneBatch, is_gap_marker};
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_shard::{BatchPosition, PublishRejection};
 use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
@@ -85,7 +85,7 @@ pub async fn place_batches(
             continue;
         }
         for (position, bytes, batch) in std::mem::take(&mut queued) {
-            if Box::pin(placement.finish(position, batch)).await?.duplicate {
+            if Box::pin(placement.finish(position, batch)).await?.duplicate && !is_gap_marker(&bytes) {
                 Box::pin(placement.check_stored(position, &bytes, &mut read_back)).await?;
             }
         }
@@ -168,11 +168,16 @@ impl<'a> Placement<'a> {
         let Self { gateway, stream, ack_policy, .. } = *self;
         let (partition, memory) = (self.lane.partition, BatchMemoryPermits::default());
         gateway.admit_publish(stream, &placed.batch)?;
+        if placed.ends_gap && (placed.hlc == 0 || !placed.batch.is_empty()) {
+            return Err(self.invalid("`ends_gap` needs an `hlc` and an empty `batch`"));
+        }
         if placed.batch.is_empty() {
+            let producer = if placed.ends_gap { GAP_MARKER_PRODUCER } else { FILLER.producer };
             let mut marker = gateway.build_transaction_marker_batch(stream, partition, FILLER, ack_policy)?;
             // The current time would mislead lookups by timestamp, and differ in a retry.
-            marker.publish_request.batch =
-                FILLER.to_batch(Hlc(placed.hlc).time()).map_err(batch_error_to_api)?;
+            marker.publish_request.batch = TransactionMarker { producer, ..FILLER }
+                .to_batch(Hlc(placed.hlc).time())
+                .map_err(batch_error_to_api)?;
             return Ok(marker);
         }
         if !self.is_restoring {

@@ -1,10 +1,10 @@
 //! Decides whether a restored region's new events must wait for the old events that its restore recovered
-//! (docs/internals/stream-order.md).
+//! (docs/internals/stream-order.md), and whether a mirror must wait for the rest of a restored backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::catalog::{FeatureLevel, StreamRow};
-use meridian_types::{Lane, Offset, Origin, Seq, ShardId};
+use meridian_types::{Cursor, Lane, Offset, Origin, Seq, ShardId};
 
 use crate::known_barriers::can_still_write;
 use crate::log_ends::{extents_on, replicas_at};
@@ -21,6 +21,8 @@ pub struct RecoveredLogs {
     reached_targets: BTreeSet<(ShardId, Seq)>,
     /// The new shards that wait for nothing, each with the partition count at which it was checked.
     ready_shards: BTreeSet<(ShardId, u32)>,
+    /// The origins whose lanes from a backup this region stores completely, each with the revision of that restore.
+    mirrored_backups: BTreeSet<(Origin, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +37,24 @@ impl RecoveredLogs {
     /// Checks which of `lanes` must wait. An old shard that cannot be read now counts as incomplete.
     pub async fn check(&mut self, reads: &ReadRouter, row: &StreamRow, lanes: Vec<Lane>) -> RecoveryCheck {
         let (mut check, mut unreached) = (RecoveryCheck::default(), BTreeSet::new());
+        let (catalog, mut incomplete_origins) = (reads.catalog().state(), BTreeSet::new());
+        let backup = catalog.restores().of_stream(row.id).filter(|restore| !restore.ends.is_empty());
         for lane in lanes {
+            if let Some(backup) = backup
+                && !self.mirrored_backups.contains(&(lane.origin, backup.revision))
+            {
+                if !incomplete_origins.contains(&lane.origin)
+                    && let Some(ends) =
+                        Box::pin(mirrored_backup_ends(reads, row, lane.origin, &backup.ends)).await
+                {
+                    self.mirrored_backups.insert((lane.origin, backup.revision));
+                    check.recovered_ends.extend(ends);
+                } else {
+                    incomplete_origins.insert(lane.origin);
+                    check.waiting_lanes.insert(lane);
+                    continue;
+                }
+            }
             if !is_restored(lane.origin) {
                 continue;
             }
@@ -67,6 +86,30 @@ impl RecoveredLogs {
         }
         check
     }
+}
+
+/// Returns the ends of an origin's restored lanes, or `None` while this region lacks some of their events. Those lanes
+/// have no partition barriers, so they can be merged only once all are complete.
+async fn mirrored_backup_ends(
+    reads: &ReadRouter,
+    row: &StreamRow,
+    origin: Origin,
+    ends: &[u8],
+) -> Option<Vec<(Lane, Offset)>> {
+    let mut ends: Vec<(Lane, Offset)> = Cursor::from_bytes(ends).ok()?.lanes().collect();
+    ends.retain(|(lane, end)| lane.origin == origin && *end > Offset::ZERO);
+    if ends.is_empty() || !can_still_write(reads, row, origin) {
+        return Some(Vec::new());
+    }
+    if origin == reads.shard_host().local_origin() {
+        return Some(ends);
+    }
+    let shards: BTreeSet<ShardId> = ends.iter().filter_map(|(lane, _)| reads.shard_of(*lane)).collect();
+    let extents = Box::pin(reads.stored_lane_extents(row.id, shards, None)).await.ok()?;
+    let stored: BTreeMap<Lane, Offset> =
+        extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
+    let is_complete = ends.iter().all(|(lane, end)| stored.get(lane) >= Some(end));
+    is_complete.then_some(ends)
 }
 
 /// Returns the old shards that can hold the keys of `shard`, with their recorded ends. The origin recovered them before it

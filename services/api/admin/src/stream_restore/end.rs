@@ -22,6 +22,8 @@ pub(crate) async fn end_restore(
         let message = format!("stream {} is not being restored; call BeginStreamRestore first", stream.name);
         return Err(ApiError::new(Reason::CatalogRefused, message));
     };
+    // The row may have been read before this node applied the partition history.
+    let stream = admin.catalog().state().stream(stream.id).cloned().unwrap_or(stream);
     let ends = parse_stream_cursor(&admin.catalog().state(), &stream, &request.ends)?;
     let stored = Box::pin(settled_ends(admin, &stream, source)).await?;
     if restore.phase() == RestorePhase::Unspecified && stored.has_reached(&ends) {
@@ -34,6 +36,7 @@ pub(crate) async fn end_restore(
         phase: RestorePhase::Unspecified.into(),
         expected_revision: restore.revision,
         source: None,
+        ends: if stream.past_partition_counts.is_empty() { Vec::new() } else { ends.to_bytes() }.into(),
         order: Box::pin(check_restored_order(admin.gateway(), &stream, &ends, request.order)).await?,
     });
     Box::pin(admin.gateway().commit_change(CatalogChange::RestoreStream(command))).await?;

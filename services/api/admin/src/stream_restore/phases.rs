@@ -47,7 +47,7 @@ pub(super) async fn enter_phase(
         phase: phase.into(),
         expected_revision: restore.revision,
         source,
-        order: None,
+        ..Default::default()
     });
     Box::pin(admin.gateway().commit_change(CatalogChange::RestoreStream(command))).await.map(drop)
 }

@@ -97,7 +97,8 @@ impl KeyOrderMerge {
     /// Records a batch's HLC, to find the time after which the origin's lanes need no merging. A batch in a newly added
     /// partition proves that its origin knew of the partition increase by that HLC.
     pub fn record_batch(&mut self, lane: Lane, hlc: Hlc) {
-        if self.is_added_partition(lane) {
+        // The markers at the start of a restored lane have no time.
+        if self.is_added_partition(lane) && hlc.time() > Timestamp(0) {
             let merge_end_hlc = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_METADATA_AGE_MS));
             let earliest_end_hlc = self.merge_end_hlc_by_origin.entry(lane.origin).or_insert(merge_end_hlc);
             *earliest_end_hlc = merge_end_hlc.min(*earliest_end_hlc);

@@ -143,3 +143,10 @@ fn releases_gaps_and_first_batch_despite_byte_limit() {
     assert_eq!(merge.release_deliverable_batches(added_lane, &batches(&[1, 2]), 0, |_| None), 1);
     assert!(merge.held_back_hlc(added_lane).is_some() && !merge.must_wait(added_lane, |_| None));
 }
+
+#[test]
+fn marker_without_a_time_does_not_end_the_merge() {
+    let mut merge = new_lane_merge(&[US], 2, &[1]);
+    merge.record_batch(lane(US, 1), Hlc(2));
+    assert!(!merge.is_merge_end_hlc_known(US));
+}

@@ -52,6 +52,7 @@ pub(super) fn restore_stream(
                 install_order(catalog, &stream, order, at)?;
             }
             (restore.ended_at_ms, restore.retention_changed) = (Some(at.0), false);
+            restore.ends = command.ends;
         }
         _ => return Err(conflict()),
     }

@@ -27,7 +27,7 @@ fn enter(catalog: &mut Catalog, phase: RestorePhase, source: &v1::StreamSource) 
         phase: phase.into(),
         expected_revision: catalog.restores().of_stream(STREAM).map_or(0, |restore| restore.revision),
         source: Some(source.clone()),
-        order: None,
+        ..Default::default()
     };
     catalog.apply(command_at(1_000, CatalogChange::RestoreStream(Box::new(command))))
 }

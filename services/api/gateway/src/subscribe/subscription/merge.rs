@@ -338,9 +338,11 @@ impl Subscription {
         if let Some(row) = row.as_ref().filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(row);
         }
-        if is_restored(lane.origin)
-            && !batches.is_empty()
+        if !batches.is_empty()
             && let Some(row) = &row
+            && (is_restored(lane.origin)
+                || (!row.past_partition_counts.is_empty()
+                    && self.gateway.catalog().state().restores().source(row.id).is_some()))
             && Box::pin(self.awaits_recovered_events(row, lane)).await
         {
             return Ok(false);
@@ -404,7 +406,9 @@ impl Subscription {
         let check = Box::pin(merge.recovered_logs.check(self.gateway.reads(), row, vec![lane])).await;
         for (old_lane, end) in check.recovered_ends {
             self.plan.expect_end(old_lane, end);
-            self.plan.requeue_lane(old_lane);
+            if old_lane != lane {
+                self.plan.requeue_lane(old_lane);
+            }
         }
         let must_wait = check.waiting_lanes.contains(&lane);
         if must_wait {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::dead_letters::{ExactStream, find_dead_letters};
+use crate::group_mark::{mark_of, read_mark, write_mark};
 use crate::group_progress::{GroupProgressTranslator, RestoredProgress};
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
@@ -87,6 +88,7 @@ pub(crate) enum ExistingGroupPolicy {
 }
 
 /// A restored stream whose groups are to be recreated.
+#[derive(Clone, Copy)]
 pub(crate) struct GroupRestore<'a> {
     pub archive: &'a Archive,
     pub stream_entry: &'a StreamEntry,
@@ -159,7 +161,13 @@ impl GroupRestore<'_> {
             None => Box::pin(self.merged_progress(stream_end)).await?,
         };
         let mut unavailable_regions: BTreeMap<&str, String> = BTreeMap::new();
+        let admin = self.client.admin();
+        let interrupted = Box::pin(read_mark(&admin, self.stream_name)).await?;
         for (group, progress) in groups.iter().zip(&progress) {
+            let mut step = *self;
+            if interrupted == Some(mark_of(group)) {
+                step.existing_group_policy = ExistingGroupPolicy::Overwrite;
+            }
             let (tenant, region) = (&self.stream_entry.tenant, group.region.as_str());
             let group_description =
                 format!("group {} of {tenant}/{} in region {region}", group.name, self.stream_name);
@@ -167,8 +175,8 @@ impl GroupRestore<'_> {
             let result = match (self.region_clients.get(region), unavailable_regions.get(region)) {
                 // Restore a global group in this region, whichever region it came from, because the group moves
                 // automatically to the region where its members run.
-                _ if is_global => self.restore(self.client, group, progress, &end, outcome).await,
-                (Some(client), None) => self.restore(client, group, progress, &end, outcome).await,
+                _ if is_global => step.restore(self.client, group, progress, &end, outcome).await,
+                (Some(client), None) => step.restore(client, group, progress, &end, outcome).await,
                 (Some(_), Some(reason)) => Err(BackupError::InvalidInput(reason.clone())),
                 (None, _) => Err(BackupError::InvalidInput(
                     "the cluster has no nodes in the group's region".to_owned(),
@@ -201,7 +209,7 @@ impl GroupRestore<'_> {
                 }
             }
         }
-        Ok(())
+        Ok(Box::pin(write_mark(&admin, self.stream_name, None)).await?)
     }
 
     async fn exact_progress(&self, stream: ExactStream<'_>) -> Result<Vec<RestoredProgress>, BackupError> {
@@ -272,6 +280,7 @@ impl GroupRestore<'_> {
         }
         let restores_settings = !group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite;
         if restores_settings {
+            Box::pin(write_mark(&self.client.admin(), stream, Some(mark_of(group)))).await?;
             let scope = (settings.scope() == v1::GroupScope::Global).then_some(GroupScope::Global);
             if let Some(mut queue) = settings.queue.clone() {
                 if stream != self.stream_entry.name {

@@ -28,6 +28,7 @@ mod exact_restore;
 mod expiry;
 mod extents;
 mod filled_gaps;
+mod group_mark;
 mod group_progress;
 mod groups;
 mod homes;

@@ -122,6 +122,12 @@ impl Offset {
     /// The last era. Its offsets stay below 2^53, which JavaScript numbers represent exactly.
     pub const MAX_ERA: u32 = 899;
 
+    /// Returns the last era that repeated restores may take, so that drills leave eras for real losses. The offsets of a
+    /// stream with a home are sums over its lanes, and run out sooner.
+    pub const fn last_era_for_repeated_restores(has_home: bool) -> u32 {
+        if has_home { 32 } else { 400 }
+    }
+
     /// Returns the era that contains this offset.
     pub const fn era(self) -> u32 {
         (self.0 / Self::ERA_LENGTH) as u32

@@ -17,6 +17,7 @@ use crate::{BackupError, BackupLocation, chain, join_task};
 /// The file that identifies the cluster that the backups belong to.
 const MARKER_FILE: &str = "meridian-backup.json";
 const BACKUPS_DIR: &str = "backups";
+const RESTORES_DIR: &str = "restores";
 const STREAMS_DIR: &str = "streams";
 /// The size of the first read from a pack when only its index is needed.
 const INITIAL_INDEX_READ_BYTES: u64 = 64 * 1024;
@@ -183,6 +184,34 @@ impl Archive {
             "cannot record this backup: another process has just created backup {} in {location}; run the \
              command again to back up newer data",
             manifest.backup_number
+        )))
+    }
+
+    /// Raises `era` above those of earlier restores into the stream `name`, but not beyond `last`, and records it for
+    /// `owner`. After an error, `era` is the best choice, but may be shared.
+    pub async fn claim_era(
+        &self,
+        name: &str,
+        owner: &str,
+        era: &mut u32,
+        last: u32,
+    ) -> Result<(), BackupError> {
+        let (dir, last) = (format!("{RESTORES_DIR}/{name}"), last.max(*era));
+        let claims = self.location.list(&dir).await?;
+        let first = claims
+            .iter()
+            .filter_map(|(name, _)| name.parse::<u32>().ok())
+            .map(|used| used.saturating_add(1))
+            .fold(*era, u32::max);
+        for candidate in first.min(last)..=last {
+            *era = candidate;
+            if self.location.write_if_absent(&format!("{dir}/{candidate}"), owner.to_owned().into()).await? {
+                return Ok(());
+            }
+        }
+        Err(BackupError::InvalidInput(format!(
+            "earlier restores have used all offset ranges; if they were drills, remove {dir} from {}",
+            self.location.name()
         )))
     }
 
@@ -389,4 +418,22 @@ fn parse_pack_name(name: &str, size_bytes: u64) -> Option<(StreamId, PackEntry)>
     let (backup, blake3) = pack.split_once('-')?;
     let entry = PackEntry { backup_number: backup.parse().ok()?, blake3: blake3.to_owned(), size_bytes };
     Some((StreamId(stream.parse().ok()?), entry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_restore_claims_its_own_era() {
+        let dir = tempfile::tempdir().unwrap();
+        let location =
+            BackupLocation::open(dir.path().to_str().unwrap(), std::time::Duration::from_secs(5)).unwrap();
+        let archive = Archive::open_or_create(&location, "cluster").await.unwrap();
+        for (owner, expected) in [("a", (true, 1)), ("b", (true, 2)), ("c", (false, 2))] {
+            let mut era = 1;
+            let result = archive.claim_era("shop/orders", owner, &mut era, 2).await;
+            assert_eq!((result.is_ok(), era), expected);
+        }
+    }
 }

@@ -8,6 +8,7 @@
 //! | `meridian-backup.json` | the id of the backed-up cluster | first |
 //! | `streams/ID/NUMBER-BLAKE3` | a [pack](pack): batches of one stream | as batches are read |
 //! | `backups/NUMBER.json` | a [manifest](manifest): the catalog, the schemas, the groups, and each stream's packs | last |
+//! | `restores/TENANT/STREAM/ERA` | the cluster and stream that use an era of offsets | by a restore |
 //!
 //! A backup exists only once its manifest does. The next run reuses the packs that an interrupted one left behind.
 //!

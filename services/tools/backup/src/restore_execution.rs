@@ -406,6 +406,8 @@ async fn place_missing_events(
         return Ok(Some(failure));
     }
     let (admin, events_before) = (client.admin(), progress.processed_events);
+    let mut exact = exact.clone();
+    summary.warnings.extend(Box::pin(exact.claim_era(archive, &admin, (&stream.tenant, name))).await?);
     let PlacedLanes { starts, ends } = Box::pin(exact.place_lanes(
         (&admin, name),
         stream_entry,

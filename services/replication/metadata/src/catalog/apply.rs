@@ -424,7 +424,7 @@ impl Catalog {
         self.streams.remove_mut(&id);
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
-        self.restores.streams.remove_mut(&id);
+        super::stream_restores::record_deletion(self, &stream);
         self.homes.remove(id);
         self.failovers.paths.remove_mut(&id);
         self.schemas.remove_stream(stream.tenant, id);

@@ -61,6 +61,34 @@ pub(super) fn restore_stream(
     Ok(CommandOutcome::StreamUpdated(stream))
 }
 
+fn name_with_tenant(stream: &StreamRow) -> String {
+    format!("{}/{}", stream.tenant.0, stream.name)
+}
+
+/// Returns the id and last era of the deleted stream that had this stream's name.
+fn deleted_namesake(catalog: &Catalog, stream: &StreamRow) -> Option<(StreamId, u32)> {
+    let name = name_with_tenant(stream);
+    let row = catalog.restores.streams.values().find(|row| row.deleted_name == name)?;
+    Some((StreamId(row.stream_id), row.deleted_era))
+}
+
+/// Keeps only the last era of a deleted stream, in which Kafka consumers may still have offsets.
+pub(super) fn record_deletion(catalog: &mut Catalog, stream: &StreamRow) {
+    let mut deleted_era = catalog.highest_era_of(stream);
+    catalog.restores.streams.remove_mut(&stream.id);
+    if deleted_era == 0 {
+        return;
+    }
+    if let Some((id, era)) = deleted_namesake(catalog, stream) {
+        catalog.restores.streams.remove_mut(&id);
+        deleted_era = deleted_era.max(era);
+    }
+    let deleted_name = name_with_tenant(stream);
+    let row =
+        v1::CatalogStreamRestore { stream_id: stream.id.0, deleted_name, deleted_era, ..Default::default() };
+    catalog.restores.streams.insert_mut(stream.id, Arc::new(row));
+}
+
 /// Validates a source, and combines it with that of an earlier backup of the same stream.
 fn merged_source(
     catalog: &Catalog,
@@ -76,6 +104,10 @@ fn merged_source(
         source.era = source.era.max(previous.era);
         source.origins.retain(|mapping| !previous.origins.contains(mapping));
         source.origins.extend_from_slice(&previous.origins);
+    } else if let Some((_, era)) = deleted_namesake(catalog, stream) {
+        let has_home =
+            catalog.homes().get(stream.id).is_some() || catalog.homes().home_of_cuts(stream.id).is_some();
+        source.era = source.era.max((era + 1).min(Offset::last_era_for_repeated_restores(has_home)));
     }
     if !source.past_partition_counts.iter().all(|count| (1..stream.settings.partitions).contains(count)) {
         return Err(error("each of `past_partition_counts` must be below its partition count"));

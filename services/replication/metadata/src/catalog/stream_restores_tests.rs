@@ -124,3 +124,24 @@ fn retention_counts_from_the_end_of_the_restore() {
     assert_eq!(policy.size_counts_from, Offset(Offset::ERA_LENGTH));
     assert_eq!(set_limits(&mut catalog, 11).size_counts_from, Offset::ZERO);
 }
+
+#[test]
+fn second_restore_under_one_name_gets_a_later_era() {
+    let source = source(9, 1, &[(1, 1)]);
+    let mut catalog = restoring_catalog(&source);
+    catalog.apply(command_at(2, CatalogChange::DeleteStream(STREAM))).unwrap();
+    catalog.apply(command_at(3, create_stream_change("orders", 2))).unwrap();
+    let id = catalog.streams().last().unwrap().id;
+    for phase in [Fenced, Placing, Placing] {
+        let command = v1::CatalogRestoreStream {
+            stream_id: id.0,
+            phase: phase.into(),
+            expected_revision: catalog.restores().of_stream(id).map_or(0, |restore| restore.revision),
+            source: Some(source.clone()),
+            ..Default::default()
+        };
+        catalog.apply(command_at(4, CatalogChange::RestoreStream(Box::new(command)))).unwrap();
+    }
+    assert_eq!(catalog.restores().restored_before(id).era(), 2);
+    assert_eq!(Catalog::from_bytes(&catalog.to_bytes()).unwrap(), catalog);
+}

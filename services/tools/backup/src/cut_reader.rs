@@ -64,6 +64,7 @@ pub(crate) struct LaneSummary {
 #[derive(Debug, Default)]
 pub(crate) struct CutSummary {
     pub event_count: u64,
+    pub newest_batch_ms: u64,
     /// The batches below the requested ends.
     pub lanes: BTreeMap<LaneKey, LaneSummary>,
     pub damage: Option<String>,
@@ -77,7 +78,8 @@ pub(crate) async fn summarise_cut(
 ) -> Result<CutSummary, BackupError> {
     let (mut reader, mut summary) = (CutReader::new(archive, entry), CutSummary::default());
     while let Some(batches) = reader.next_pack().await? {
-        for PackedBatch { lane, base_offset, event_count, .. } in batches {
+        for PackedBatch { lane, base_offset, event_count, hlc, .. } in batches {
+            summary.newest_batch_ms = summary.newest_batch_ms.max(hlc.time().0);
             summary.event_count += u64::from(event_count);
             if ends.is_none_or(|ends| ends.get(&lane).is_some_and(|end| base_offset < *end)) {
                 let lane = summary.lanes.entry(lane).or_insert(LaneSummary {

@@ -264,6 +264,9 @@ pub(crate) struct StreamEntry {
     /// Why the tenant's transactions may be split.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inconsistency: Option<String>,
+    /// The time of the newest HLC in the packs, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest_batch_ms: Option<u64>,
     /// The highest era of the stream's lanes.
     #[serde(default, skip_serializing_if = "is_first_era")]
     pub era: u32,

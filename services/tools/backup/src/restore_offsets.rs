@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_sdk::{Admin, v1};
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::{Lane, NodeId, Offset, Origin, StreamId};
+use meridian_types::{Clock as _, Lane, NodeId, Offset, Origin, StreamId, SystemClock};
 use meridian_wire::parse_origin;
 use tokio::time::timeout;
 
@@ -20,10 +20,13 @@ use crate::origin_map::{OriginMap, OriginMapper};
 use crate::restored_order::{last_stream_era, restored_order};
 
 const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A shard rejects a batch from the future. The client's retries outlast this much.
+const MAX_CLOCK_LEAD_MS: u64 = 2_000;
 
 pub(super) struct ExactPlanner<'a> {
     manifest: &'a Manifest,
     topology: &'a v1::GetTopologyResponse,
+    cluster_time_ms: u64,
     pub unreachable_regions: BTreeSet<String>,
 }
 
@@ -35,7 +38,11 @@ impl<'a> ExactPlanner<'a> {
             .map(|region| name_if_unreachable(admin, topology, &region.name))
             .collect();
         let unreachable_regions = join_all(probes).await.into_iter().flatten().collect();
-        Self { manifest, topology, unreachable_regions }
+        // Not all credentials may read a node's clock.
+        let condition = Box::pin(admin.node()).await.ok().and_then(|node| node.condition);
+        let node_time_ms = condition.map(|condition| condition.answered_at_ms).filter(|time| *time > 0);
+        let cluster_time_ms = node_time_ms.unwrap_or_else(|| SystemClock.now().0);
+        Self { manifest, topology, cluster_time_ms, unreachable_regions }
     }
 
     /// Plans to keep the offsets of a stream that has `settings` and is stored in `regions`. `earlier` is the source
@@ -47,7 +54,7 @@ impl<'a> ExactPlanner<'a> {
         regions: &[String],
         earlier: Option<&v1::StreamSource>,
     ) -> Result<ExactRestore, String> {
-        let Self { manifest, topology, unreachable_regions } = self;
+        let Self { manifest, topology, unreachable_regions, .. } = self;
         if topology.active_feature_level < FeatureLevel::V0_4.number() {
             return Err("the cluster's upgrade to release 0.4.0 is not finalised".to_owned());
         }
@@ -149,6 +156,19 @@ impl<'a> ExactPlanner<'a> {
             && home.region != self.topology.region
         {
             return Ok(Err(format!("the stream's home is region {}", home.region)));
+        }
+        if plan.is_ok() {
+            let newest_ms = match entry.newest_batch_ms {
+                Some(time) => time,
+                None => summarise_cut(target.archive, entry, None).await?.newest_batch_ms,
+            };
+            let lead_ms = newest_ms.saturating_sub(self.cluster_time_ms);
+            if lead_ms > MAX_CLOCK_LEAD_MS {
+                return Ok(Err(format!(
+                    "its newest event is {} s ahead of the cluster's clock",
+                    lead_ms / 1000
+                )));
+            }
         }
         // The order must not name events that the restore cannot supply.
         if plan.is_ok()

@@ -43,6 +43,7 @@ pub(crate) struct StreamCopier<'a> {
     pub pack_builder: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
     pending_write: Option<JoinHandle<Result<(), BackupError>>>,
+    newest_batch_ms: Option<u64>,
     pub copied_events: u64,
     pub copied_bytes: u64,
     last_transaction_ms: BTreeMap<RegionId, u64>,
@@ -66,6 +67,7 @@ impl<'a> StreamCopier<'a> {
         for (entry, index) in
             archive.resumable_packs(id, backup, copier.last_pack_hash(), stored_packs).await?
         {
+            copier.newest_batch_ms = None;
             copier.add_pack(entry, index);
         }
         Ok(copier)
@@ -91,6 +93,7 @@ impl<'a> StreamCopier<'a> {
             cluster_lacks_backed_up_events: false,
             pack_builder: PackBuilder::default(),
             pending_write: None,
+            newest_batch_ms: previous.map_or(Some(0), |previous| previous.newest_batch_ms),
             copied_events: 0,
             copied_bytes: 0,
             last_transaction_ms: previous
@@ -109,6 +112,7 @@ impl<'a> StreamCopier<'a> {
     ) -> Result<Self, BackupError> {
         let mut copier = Self {
             entry_being_recopied: Some(earlier),
+            newest_batch_ms: earlier.newest_batch_ms,
             last_transaction_ms: earlier.last_transaction_ms.clone(),
             ..Self::from_entry(archive, earlier.id, backup, None)
         };
@@ -338,6 +342,7 @@ impl<'a> StreamCopier<'a> {
             StoredItem::Batch(batch) => {
                 let is_lane_pending = pending_lane_ends.contains_key(&batch.lane);
                 self.copied_events += u64::from(batch.events);
+                self.newest_batch_ms = self.newest_batch_ms.map(|newest| newest.max(batch.hlc.time().0));
                 self.copied_bytes += batch.bytes.len() as u64;
                 if BatchView::new(&batch.bytes).is_ok_and(|view| view.is_transactional()) {
                     let time_ms = self.last_transaction_ms.entry(batch.lane.origin.region).or_default();
@@ -430,6 +435,7 @@ impl<'a> StreamCopier<'a> {
             packs: self.packs,
             gaps: self.gaps,
             gaps_to_retry: deferred_ranges,
+            newest_batch_ms: self.newest_batch_ms,
             last_transaction_ms: self.last_transaction_ms,
             ..StreamEntry::default()
         })

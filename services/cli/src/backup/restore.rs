@@ -419,16 +419,10 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
              restore the others"
         }
         (false, _) => {
-            check_retention_not_shorter(plan)?;
+            check_retention_not_shorter(plan)
+                .map_err(|failure| CommandFailure { exit_code: CommandExitCode::CheckFailed, ..failure })?;
             "some streams or settings cannot be restored; the others would be restored"
         }
     };
-    // A stream that cannot be created in this region fails as in the real run. Scripts expect 1 if a name is taken.
-    let cannot_create_stream = !skip_conflicts
-        && plan.streams.iter().any(|stream| {
-            matches!(stream.state, StreamRestoreState::Conflict(_)) && stream.existing_settings.is_none()
-        });
-    let exit_code =
-        if cannot_create_stream { CommandExitCode::BadInput } else { CommandExitCode::CheckFailed };
-    Err(CommandFailure { exit_code, message: message.to_owned() })
+    Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message: message.to_owned() })
 }

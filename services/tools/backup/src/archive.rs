@@ -428,7 +428,7 @@ mod tests {
     async fn each_restore_claims_its_own_era() {
         let dir = tempfile::tempdir().unwrap();
         let location =
-            BackupLocation::open(dir.path().to_str().unwrap(), std::time::Duration::from_secs(5)).unwrap();
+            BackupLocation::new(dir.path().to_str().unwrap(), std::time::Duration::from_secs(5)).unwrap();
         let archive = Archive::open_or_create(&location, "cluster").await.unwrap();
         for (owner, expected) in [("a", (true, 1)), ("b", (true, 2)), ("c", (false, 2))] {
             let mut era = 1;

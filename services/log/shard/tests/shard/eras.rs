@@ -90,7 +90,7 @@ fn restored_lane_continues_in_the_next_era() {
 
 #[test]
 fn fence_stops_publishes_and_retention_under_a_stale_catalog() {
-    let (node, partition, runtime) = (SimNode::new(35), partition_in_shard(0), runtime());
+    let (mut node, partition, runtime) = (SimNode::new(35), partition_in_shard(0), runtime());
     let process = runtime.block_on(async {
         let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);

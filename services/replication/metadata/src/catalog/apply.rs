@@ -37,7 +37,7 @@ use super::shard_set_changes::{
 };
 use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
-use super::stream_restores::restore_stream;
+use super::stream_restores::{record_deletion, restore_stream};
 use crate::catalog::FeatureLevel;
 
 /// Number of stream id ranges, each with `STREAM_ID_RANGE_SIZE` ids. A cluster's UUID selects the range in which the
@@ -424,7 +424,7 @@ impl Catalog {
         self.streams.remove_mut(&id);
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
-        super::stream_restores::record_deletion(self, &stream);
+        record_deletion(self, &stream);
         self.homes.remove(id);
         self.failovers.paths.remove_mut(&id);
         self.schemas.remove_stream(stream.tenant, id);

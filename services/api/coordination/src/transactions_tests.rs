@@ -36,6 +36,26 @@ fn add_lane_request(partition: u32) -> Ask {
 }
 
 #[test]
+fn lanes_count_towards_a_cut_until_their_transaction_is_complete() {
+    let mut coordinator = TestCoordinator::new();
+    let producer = coordinator.init_producer(None).unwrap();
+    let lanes = (1..super::adoption::MAX_TRANSACTION_LANES_PER_DOMAIN as u32).map(lane).collect();
+    assert_eq!(
+        coordinator.request(producer, Ask::Add(Add { lanes, ..Add::default() })),
+        Refusal::Unspecified
+    );
+    let keys = [transaction_key(), (TENANT, "other".to_owned()), (TenantId(4), "other".to_owned())];
+    let overflows = |coordinator: &TestCoordinator| {
+        keys.each_ref().map(|key| coordinator.transactions.would_overflow_cut(key, &[lane(0), lane(1)]))
+    };
+    assert_eq!(overflows(&coordinator), [false, true, false]);
+    assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Unspecified);
+    assert_eq!(overflows(&coordinator), [false, true, false]);
+    coordinator.complete_decided_transaction();
+    assert_eq!(overflows(&coordinator), [false; 3]);
+}
+
+#[test]
 fn transaction_keeps_the_era_in_which_each_lane_was_first_added() {
     let mut coordinator = TestCoordinator::new();
     let producer = coordinator.init_producer(None).unwrap();

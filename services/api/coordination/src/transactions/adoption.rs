@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::TenantId;
 use meridian_wire::v1::stored_transaction::State;
-use meridian_wire::v1::{StoredTransaction, TransactionTableVersion};
+use meridian_wire::v1::{Lane, StoredTransaction, TransactionTableVersion};
 
 use super::{TRANSACTION_KEY_PREFIX, TransactionKey, TransactionTable, transaction_row_key};
 use crate::group::CurrentTime;
 use crate::stored::encode_row;
+
+/// A domain's cut has 3 MiB for open transactions, and takes up to 70 bytes for each lane of each one.
+pub const MAX_TRANSACTION_LANES_PER_DOMAIN: usize = 40_000;
 
 /// How far the home of a failover domain has completed a decided transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +76,21 @@ impl TransactionTable {
 
     pub fn rows(&self, tenant: TenantId) -> Vec<StoredTransaction> {
         self.tenant_transactions(tenant).cloned().collect()
+    }
+
+    /// Whether adding `lanes` to a transaction would take its tenant past [`MAX_TRANSACTION_LANES_PER_DOMAIN`].
+    pub fn would_overflow_cut(&self, key: &TransactionKey, lanes: &[Lane]) -> bool {
+        let unfinished = self.open_transactions.keys().chain(self.ending_transactions.keys());
+        let rows = unfinished.filter(|other| other.0 == key.0).filter_map(|other| self.get(other));
+        let used: usize = rows.map(|row| row.lanes.len()).sum();
+        let free = MAX_TRANSACTION_LANES_PER_DOMAIN.saturating_sub(used);
+        // While its last transaction is ending, the producer is told to retry instead.
+        if lanes.len() <= free || self.is_ending(key) {
+            return false;
+        }
+        let id = |lane: &Lane| (lane.stream_id, lane.partition);
+        let known: BTreeSet<_> = self.get(key).into_iter().flat_map(|row| &row.lanes).map(id).collect();
+        lanes.iter().filter(|lane| !known.contains(&id(lane))).count() > free
     }
 
     /// Replaces all of a tenant's transactions. Open ones get their full timeout, and decided ones are completed anew.

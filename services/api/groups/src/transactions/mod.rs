@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use meridian_coordination::commit_journal::JOURNAL_KEY_PREFIX;
 use meridian_coordination::group::CurrentTime;
-use meridian_coordination::transactions::adoption::CompletionStage;
+use meridian_coordination::transactions::adoption::{CompletionStage, MAX_TRANSACTION_LANES_PER_DOMAIN};
 use meridian_coordination::transactions::{TRANSACTION_KEY_PREFIX, TransactionTable};
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
@@ -168,6 +168,18 @@ impl GroupManager {
             self.update_transactions(coordinator, transactions, |table, now| {
                 if Role::of(self, table, tenant) != role {
                     return Err(home_unavailable_error());
+                }
+                if let Some(Operation::Add(add)) = &request.ask
+                    && role != Role::Regional
+                    && table.would_overflow_cut(&key, &add.lanes)
+                {
+                    let message = format!(
+                        "cannot add partitions to the transaction of {:?}: with `--survive region`, a tenant's \
+                         unfinished transactions can have {MAX_TRANSACTION_LANES_PER_DOMAIN} partitions in total; \
+                         write to fewer partitions per transaction, or use several tenants",
+                        key.1
+                    );
+                    return Err(ApiError::new(Reason::PlacementRefused, message));
                 }
                 let decided = table.get(&key).filter(|stored| {
                     is_commit && stored.state() == State::Open && stored.producer == request.producer

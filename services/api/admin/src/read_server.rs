@@ -223,7 +223,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (extents, other_shards) = if request.for_restore {
             local_settled_extents(&admin, stream, request.revision).await?
         } else {
-            local_fenced_end_offsets(&admin, stream, request.revision).await?
+            local_fenced_end_offsets(&admin, stream, request.revision, request.divides_coupled_set).await?
         };
         let not_here = other_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse {

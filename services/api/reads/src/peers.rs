@@ -331,12 +331,14 @@ impl PeerReadClient<'_> {
         node: NodeId,
         stream: StreamId,
         revision: u64,
+        divides_coupled_set: bool,
     ) -> Result<v1::ReadExtentsResponse, PeerError> {
         let request = v1::ReadFencedEndsRequest {
             call: self.call_header(node),
             stream_id: stream.0,
             revision,
             for_restore: false,
+            divides_coupled_set,
         };
         let mut client = self.client(node)?;
         Ok(with_timeout(client.read_fenced_ends(request)).await?.into_inner())
@@ -350,7 +352,13 @@ impl PeerReadClient<'_> {
         revision: u64,
     ) -> Result<v1::ReadExtentsResponse, PeerError> {
         let call = self.call_header(node);
-        let request = v1::ReadFencedEndsRequest { call, stream_id: stream.0, revision, for_restore: true };
+        let request = v1::ReadFencedEndsRequest {
+            call,
+            stream_id: stream.0,
+            revision,
+            for_restore: true,
+            divides_coupled_set: false,
+        };
         let mut client = self.client(node)?;
         Ok(with_timeout(client.read_fenced_ends(request)).await?.into_inner())
     }

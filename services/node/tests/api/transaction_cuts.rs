@@ -605,8 +605,18 @@ async fn planned_move_of_one_output_waits_until_a_majority_has_its_commits() {
     let mut moving = Box::pin(topology.move_home(request));
     let early = tokio::time::timeout(std::time::Duration::from_secs(1), &mut moving).await;
     assert!(early.is_err(), "ap and sa could still exclude the commit from the other output: {early:?}");
+
+    let (mut other_topology, stream) = (bank.eu().topology(), Some(stream_ref(bank.outputs[1])));
+    let request = v1::MoveHomeRequest { stream, region: "eu".into(), ..Default::default() };
+    let mut other = Box::pin(other_topology.move_home(request));
+    tokio::select! {
+        early = &mut moving => panic!("the second move could still be cancelled: {early:?}"),
+        early = &mut other => panic!("the first move could still be cancelled: {early:?}"),
+        () = tokio::time::sleep(std::time::Duration::from_secs(1)) => {}
+    }
     resume(&bank.nodes[2]).await;
     moving.await.unwrap();
+    other.await.unwrap();
 }
 
 async fn assert_cut_with_lag(lagging: Shard, last: i64, excluded: &[i32]) {

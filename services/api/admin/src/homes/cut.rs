@@ -47,8 +47,8 @@ pub(super) fn shards_of_stream(
 }
 
 /// Implements `ReadFencedEnds` for a home move. Returns the stream's final lane offset ranges in the shards that this
-/// node leads, and the IDs of the stream's other shards in this region. Those include the [`journal_to_fence`], unless
-/// this node has fenced it and the earlier commits have settled.
+/// node leads, and the IDs of the stream's other shards in this region. With `divides_coupled_set`, those include the
+/// [`journal_to_fence`], unless this node has fenced it and the earlier commits have settled.
 ///
 /// # Errors
 /// NOT_READY if this node does not learn of the move in time.
@@ -56,6 +56,7 @@ pub(crate) async fn local_fenced_end_offsets(
     admin: &Admin,
     stream: StreamId,
     revision: u64,
+    divides_coupled_set: bool,
 ) -> Result<(Vec<StoredLaneExtent>, BTreeSet<ShardId>), ApiError> {
     let is_fenced =
         |_: &u64| admin.catalog().state().homes().get(stream).is_some_and(|home| home.revision >= revision);
@@ -78,7 +79,7 @@ pub(crate) async fn local_fenced_end_offsets(
         join_all(shards.iter().copied().map(wait_for_appended)).await.into_iter().flatten().collect();
     let (extents, mut other_shards) = admin.reads().confirm_local_extents(stream, &settled).await?;
     other_shards.extend(shards.into_iter().filter(|shard| !settled.contains(shard)));
-    if let Some((journal, target)) = journal_to_fence(admin, &row) {
+    if divides_coupled_set && let Some((journal, target)) = journal_to_fence(admin, &row) {
         let fence_journal = Box::pin(async {
             let LeaderLocation::Local(leader) = admin.region().leader_location(journal) else { return false };
             fence_shard(admin, &leader, stream, revision).await.is_some()
@@ -93,19 +94,16 @@ pub(crate) async fn local_fenced_end_offsets(
     Ok((extents, other_shards))
 }
 
-/// Returns the shard of the old home's transaction coordinator and the move's target, if a stream's pending move leaves
-/// coupled streams behind, and other regions could force those away.
+/// Returns the shard of the old home's transaction coordinator and the move's target, if other regions could force away
+/// the coupled streams that a stream's pending move leaves behind.
 fn journal_to_fence(admin: &Admin, stream: &StreamRow) -> Option<(ShardId, RegionId)> {
     let catalog = admin.catalog().state();
-    let homes = catalog.homes();
-    let home = homes.get(stream.id).filter(|_| homes.is_coupled(stream.id))?;
+    let home = catalog.homes().get(stream.id)?;
     let (target, journal) = (home.pending_move?.to, journal_shard(admin, home.origin, stream.tenant)?);
-    let stays = |id: StreamId| homes.get(id).is_some_and(|other| other.pending_move != home.pending_move);
     let needs_fence = target != home.origin.region
         && catalog.domain_of(stream.id).is_none()
         && survives_region_loss(&catalog)
-        && regions_of_shard(&catalog, journal.no).any(|region| region.id == home.origin.region)
-        && homes.coupled_streams(&BTreeSet::from([stream.id])).into_iter().any(stays);
+        && regions_of_shard(&catalog, journal.no).any(|region| region.id == home.origin.region);
     needs_fence.then_some((journal, target))
 }
 
@@ -138,16 +136,22 @@ async fn fetch_fenced_end_offsets(
     admin: &Admin,
     stream: &StreamRow,
     home: &StreamHome,
+    divides_coupled_set: bool,
 ) -> BTreeMap<Lane, Offset> {
     let (mut pending_shards, mut ends) =
         (shards_of_stream(admin, stream, |origin| origin == home.origin), BTreeMap::new());
-    pending_shards.extend(journal_to_fence(admin, stream).map(|(journal, _)| journal));
+    pending_shards
+        .extend(journal_to_fence(admin, stream).filter(|_| divides_coupled_set).map(|(journal, _)| journal));
     let query = |node: NodeId| async move {
         if node == admin.local_node().node {
-            return local_fenced_end_offsets(admin, stream.id, home.revision).await.ok();
+            return local_fenced_end_offsets(admin, stream.id, home.revision, divides_coupled_set).await.ok();
         }
-        let response =
-            admin.reads().peers().final_extents_of_old_home(node, stream.id, home.revision).await.ok()?;
+        let response = admin
+            .reads()
+            .peers()
+            .final_extents_of_old_home(node, stream.id, home.revision, divides_coupled_set)
+            .await
+            .ok()?;
         Some((extents_from_wire(&response).ok()?, parse_unserved_shards(&response.not_here)))
     };
     loop {
@@ -194,10 +198,17 @@ pub(super) async fn find_planned_cut(
     admin: &Admin,
     streams: &[(Arc<StreamRow>, Arc<StreamHome>)],
 ) -> Result<Vec<v1::CatalogEndMove>, ApiError> {
+    // Only the moves that end in one command are sure to end together. Any other can be cancelled or forced.
+    let initial_catalog = admin.catalog().state();
+    let homes = initial_catalog.homes();
+    let moving: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();
+    let divided_sets: &BTreeSet<StreamId> =
+        &homes.coupled_streams(&moving).into_iter().map(|id| homes.coupled_set(id)).collect();
     let find_ends = |index: usize| async move {
         let (stream, home) = &streams[index];
+        let is_divided = divided_sets.contains(&homes.coupled_set(stream.id));
         let (mut wanted_ends, mut interval) =
-            (fetch_fenced_end_offsets(admin, stream, home).await, INITIAL_MIRROR_POLL_INTERVAL);
+            (fetch_fenced_end_offsets(admin, stream, home, is_divided).await, INITIAL_MIRROR_POLL_INTERVAL);
         // The new home also needs the earlier homes' lanes, to recognise retries.
         let catalog = admin.catalog().state();
         for origin in home

@@ -67,10 +67,11 @@ pub(super) fn spans_planned_move(
 ) -> bool {
     let origin = coordinator.shard_leader.id.origin;
     let streams: Vec<u64> = written_parts(record).map(|part| part.stream_id).collect();
-    let left_count = streams.iter().filter(|id| has_left(catalog, origin, **id)).count();
-    let is_uncertain =
-        streams.len() > 1 && streams.iter().any(|id| has_missed_move(catalog, coordinator, *id));
-    (is_uncertain || (1..streams.len()).contains(&left_count))
+    // A pending move can still be cancelled or forced, so its stream counts on both sides.
+    let may_stay = |id: &u64| catalog.homes().get(StreamId(*id)).is_some_and(|home| home.origin == origin);
+    let is_divided = streams.iter().any(|id| has_left(catalog, origin, *id)) && streams.iter().any(may_stay);
+    streams.len() > 1
+        && (is_divided || streams.iter().any(|id| has_missed_move(catalog, coordinator, *id)))
         && !NodeMutant::CommitWithoutMajority.is_enabled()
 }
 
@@ -91,16 +92,23 @@ pub async fn have_shared_commits_settled(
             .is_some_and(|regions| regions.len() == 2 && !regions.contains(&target))
     };
     let is_shared = |record: &v1::CommitRecord| {
-        record.waiting_id.is_empty()
-            && written_parts(record).count() > 1
-            && written_parts(record).any(|part| part.stream_id == stream.id.0)
+        written_parts(record).count() > 1 && written_parts(record).any(|part| part.stream_id == stream.id.0)
     };
-    let is_pending = table
+    let shared: Vec<(String, u64)> = table
         .lock()
         .journal(stream.tenant)
         .pending()
         .take_while(|commit| !commit.record.parts.iter().any(needs_third_region))
-        .any(|commit| is_shared(&commit.record));
+        .filter(|commit| is_shared(&commit.record))
+        .map(|commit| (commit.record.waiting_id.clone(), commit.record.number))
+        .collect();
+    // A commit that waited for a move is released if that move is cancelled, although its record has not settled.
+    let is_pending = shared.into_iter().any(|(id, number)| {
+        let table = table.lock();
+        table
+            .get(&(stream.tenant, id))
+            .is_none_or(|stored| !stored.awaits_regions || stored.commit_number != number)
+    });
     let writer = &coordinator.row_writer;
     !is_pending
         && writer.wait_committed(writer.last_queued_ticket()).await.is_ok()

@@ -167,6 +167,22 @@ fn split_served_and_unserved_shards(
     (served_shards, not_here.into_iter().map(v1::ShardRef::from).collect())
 }
 
+/// Whether all `stream_ids` are home streams of tenants that have a forced move to the region of `node`. That move needs
+/// their end offsets, even if its region may not store their events.
+fn is_cutting_commits_of(admin: &Admin, node: NodeId, stream_ids: &[u64]) -> bool {
+    let catalog = admin.catalog().state();
+    let (homes, region) = (catalog.homes(), catalog.node(node).map(|row| row.region));
+    let tenant_of = |stream: StreamId| catalog.stream(stream).map(|row| row.tenant);
+    let is_being_cut = |stream: StreamId| {
+        homes.iter().any(|(other, home)| {
+            home.pending_move.is_some_and(|pending| pending.is_forced && Some(pending.to) == region)
+                && tenant_of(other) == tenant_of(stream)
+        })
+    };
+    homes.has_moving_streams()
+        && stream_ids.iter().all(|id| homes.has_journal(StreamId(*id)) && is_being_cut(StreamId(*id)))
+}
+
 /// A node of another region may read the index and the rows of only those shards that its region may store.
 fn check_may_mirror(admin: &Admin, node: NodeId, shards: &[ShardId]) -> Result<(), ApiError> {
     let (catalog, local) = (admin.catalog().state(), admin.reads().shard_host().local_origin().region);
@@ -316,7 +332,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let shards = parse_shards(&request.shards)?;
-        if self.authenticate(request.call.as_ref(), &extensions).is_err() {
+        if self.authenticate(request.call.as_ref(), &extensions).is_err()
+            && !is_cutting_commits_of(&admin, node, &request.stream_ids)
+        {
             check_may_mirror(&admin, node, &shards)?;
         }
         let streams = request.stream_ids.into_iter().map(StreamId).collect();

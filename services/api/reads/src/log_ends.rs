@@ -72,7 +72,7 @@ pub async fn local_applied_ends(
 }
 
 /// Returns each shard's end on a node, and whether the node is its confirmed leader. Empty if the node fails.
-async fn applied_ends_on(
+pub async fn applied_ends_on(
     reads: &ReadRouter,
     node: NodeId,
     shards: &BTreeSet<ShardId>,

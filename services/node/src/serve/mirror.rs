@@ -142,8 +142,8 @@ fn interrupted_links(links: &Links) -> BTreeSet<RegionName> {
 
 /// Returns the old homes whose shards this region also fetches from all third regions:
 /// - During a forced move to this region, because the cut must include whatever any of them has.
-/// - After a forced move, while the old home's link is interrupted. Readers need the frames up to the cut, and the
-///   link's one relay may lack them.
+/// - During and after any forced move, while the old home's link is interrupted. The cut can wait for a majority to have
+///   its frames, readers need them, and the link's one relay may lack them.
 fn old_homes_to_fetch(
     catalog: &Catalog,
     local_region: RegionId,
@@ -164,6 +164,10 @@ fn old_homes_to_fetch(
             && home.pending_move.is_some_and(|pending| pending.is_forced && pending.to == local_region)
         {
             roles.insert(home.origin, LinkRole::Takeover);
+        } else if interrupted.contains(&home.origin)
+            && home.pending_move.is_some_and(|pending| pending.is_forced)
+        {
+            roles.entry(home.origin).or_insert(LinkRole::Supplementary);
         }
         for &origin in interrupted.iter().filter(|origin| **origin != home.origin) {
             if home

@@ -619,6 +619,65 @@ async fn planned_move_of_one_output_waits_until_a_majority_has_its_commits() {
     other.await.unwrap();
 }
 
+/// In four regions, confirms transfer 1, and mirrors the commit of transfer 2 only to eu. Returns the request that forces
+/// the debits there.
+async fn leave_commit_unconfirmed(bank: &Bank) -> v1::MoveHomeRequest {
+    let mut producer = Producer::init(bank, bank.us(), "sink").await;
+    producer.send_events(1).await;
+    wait_until("the commit is confirmed", async || producer.commit().await.is_ok()).await;
+    pause(&bank.nodes[2]).await;
+    pause(&bank.nodes[3]).await;
+    producer.send_events(2).await;
+    assert_eq!(producer.commit().await, Err(ResponseError::CoordinatorLoadInProgress));
+    bank.wait_until_mirrored(bank.us(), Shard::ALL).await;
+    let stream = Some(stream_ref(bank.outputs[0]));
+    v1::MoveHomeRequest { stream, region: "eu".into(), force: true, ..Default::default() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_move_of_one_output_keeps_a_commit_only_once_a_majority_has_it() {
+    simulate!();
+    let bank = Box::pin(Bank::start_in(&["us", "eu", "ap", "sa"], "us", 2, None)).await;
+    let request = Box::pin(leave_commit_unconfirmed(&bank)).await;
+    let mut topology = bank.eu().topology();
+    let mut moving = Box::pin(topology.move_home(request));
+    let early = tokio::time::timeout(std::time::Duration::from_secs(1), &mut moving).await;
+    assert!(early.is_err(), "ap and sa could still exclude the commit from the other output: {early:?}");
+    resume(&bank.nodes[2]).await;
+    moving.await.unwrap();
+    for stream in bank.outputs {
+        assert_eq!(read_with_kafka(bank.eu(), stream, "2").await, [1, 2], "{stream}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_move_excludes_a_commit_that_the_regions_of_its_other_output_lack() {
+    simulate!();
+    let mut bank = Box::pin(Bank::start_in(&["us", "eu", "ap", "sa"], "us", 1, None)).await;
+    bank.outputs[1] = "restricted";
+    let settings = Some(v1::StreamSettings {
+        partitions: 1,
+        home: Some(v1::HomeSettings { region: "us".into(), ..Default::default() }),
+        regions: Some(v1::StreamRegions { names: ["us", "ap", "sa"].map(String::from).to_vec() }),
+        ..Default::default()
+    });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("restricted")), settings, timeout_ms: 0 };
+    bank.us().streams().create_stream(request).await.unwrap();
+    let publish = async |node: &TestNode, stream: &str, value: &str| {
+        let request = batch_request(stream, 0, batch_of(&[value], None));
+        wait_until("the stream accepts events", async || node.publish_batch(request.clone()).await.is_ok())
+            .await;
+    };
+    publish(bank.us(), "restricted", "start").await;
+
+    let request = Box::pin(leave_commit_unconfirmed(&bank)).await;
+    bank.eu().topology().move_home(request).await.unwrap();
+    for (node, stream) in [(bank.eu(), bank.outputs[0]), (bank.us(), bank.outputs[1])] {
+        publish(node, stream, "end").await;
+        assert_eq!(read_with_kafka(node, stream, "end").await, [1], "{stream}");
+    }
+}
+
 async fn assert_cut_with_lag(lagging: Shard, last: i64, excluded: &[i32]) {
     let bank = Box::pin(Bank::start("us", 1, None)).await;
     Box::pin(bank.commit_with_lag(lagging, [1, 2, 3])).await;

@@ -6,28 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix};
+use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix, written_parts};
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_groups::transactions::journal::{is_excluded, needed_lane_ends};
-use meridian_metadata::catalog::{Catalog, FeatureLevel, StreamRow, regions_of_shard};
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_index::query_local_lane_index;
-use meridian_reads::log_ends::{RegionLogEnds, SURVEY_TIMEOUT, extents_on, log_ends_by_region, scan_rows_on};
+use meridian_reads::log_ends::{RegionLogEnds, extents_on, scan_rows_on};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::cut::{
     MAX_CONCURRENT_STREAM_QUERIES, choose_cut_offsets, has_commits, journal_shard, shards_of_stream,
     wait_for_replicas,
 };
+use super::survey::{RemoteLanes, survey_log_ends, survey_remote_lanes, wait_for_majority};
 use crate::admin::Admin;
 
 /// How long a forced move waits for events that only the old home has. Those that it does not get become late events.
 const OLD_HOME_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A tenant's logs in the old home, as this region has mirrored them.
 struct MirroredLogs<'a> {
@@ -72,13 +72,14 @@ pub(super) async fn find_forced_cut(
     }
 
     // Streams that do not move count too, so that moving them later keeps the same transactions.
-    let mut ids: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();
-    ids.extend(
-        journal
-            .pending()
-            .flat_map(|commit| needed_lane_ends(catalog, origin, &commit.record))
-            .map(|(lane, _)| lane.stream),
-    );
+    let moving: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();
+    let lanes: BTreeSet<Lane> = journal
+        .pending()
+        .flat_map(|commit| needed_lane_ends(catalog, origin, &commit.record))
+        .map(|(lane, _)| lane)
+        .collect();
+    let ids: BTreeSet<StreamId> =
+        lanes.iter().map(|lane| lane.stream).chain(moving.iter().copied()).collect();
     let mut queries = Vec::new();
     for row in ids.into_iter().filter_map(|id| catalog.stream(id)) {
         queries.extend(shards_of(row).into_iter().map(|shard| (row.id, shard)));
@@ -87,7 +88,17 @@ pub(super) async fn find_forced_cut(
         queries.iter().map(|(_, shard)| *shard).filter(|shard| !shards.contains(shard)).collect();
     logs.replicas.extend(catch_up(admin, origin, &other_shards, needs_quorum).await);
     let extents = logs.extents(queries).await?;
-    logs.settle_complete_commits(&mut journal, &extents).await?;
+    let divided_count = logs.count_divided_commits(&journal, &moving);
+    let mut remote = RemoteLanes::default();
+    if divided_count > 0 {
+        remote = Box::pin(survey_remote_lanes(admin, origin, &lanes)).await?;
+    }
+    logs.settle_complete_commits(&mut journal, &extents, &remote.ends).await?;
+    if logs.count_divided_commits(&journal, &moving) < divided_count {
+        // A later cut of the other streams may ask other regions, and must keep these commits too.
+        remote.replicas.extend(&logs.replicas);
+        Box::pin(wait_for_majority(admin, origin, &remote.replicas)).await?;
+    }
 
     let mut extents_by_stream: BTreeMap<StreamId, Vec<StoredLaneExtent>> = BTreeMap::new();
     extents
@@ -142,7 +153,7 @@ pub(super) async fn cut_lost_commits(
         let end = cursors[&lane.stream].next(origin, lane.partition);
         extent.end_offset = end.max(earlier.unwrap_or_default());
     }
-    logs.settle_complete_commits(&mut journal, &extents).await?;
+    logs.settle_complete_commits(&mut journal, &extents, &BTreeMap::new()).await?;
     for end in streams {
         let stream = StreamId(end.stream_id);
         let (Some(home), Some(cursor)) = (catalog.homes().get(stream), cursors.get(&stream)) else {
@@ -173,46 +184,16 @@ async fn catch_up(
     shards: &BTreeSet<ShardId>,
     needs_quorum: bool,
 ) -> BTreeMap<ShardId, NodeId> {
-    let (local_region, mut survey_timeout) = (admin.shard_host().local_origin().region, SURVEY_TIMEOUT);
-    loop {
-        let (catalog, unreachable) =
-            (admin.catalog().state(), admin.unreachable_home_regions().lock().clone());
-        let is_asked = |region| region != old_home.region || !unreachable.contains(&region);
-        let mut reports = log_ends_by_region(admin.reads(), shards, is_asked, survey_timeout).await;
-        let is_enough = |reports: &BTreeMap<RegionId, RegionLogEnds>| {
-            shards.iter().all(|shard| {
-                // Nodes of release 0.3.0 do not confirm their reports.
-                let has_reported = |region: RegionId| {
-                    reports.get(&region).is_some_and(|report| {
-                        match catalog.has_feature_level(FeatureLevel::V0_4) {
-                            true => report.confirmed.contains(shard),
-                            false => report.ends.contains_key(shard),
-                        }
-                    })
-                };
-                let (reporting, silent): (Vec<_>, Vec<_>) =
-                    regions_of_shard(&catalog, shard.no).partition(|region| has_reported(region.id));
-                // A removed home still belongs to the majorities that confirmed its commits.
-                let is_removed = reporting.iter().chain(&silent).all(|region| region.id != old_home.region);
-                has_reported(local_region)
-                    && (!needs_quorum || reporting.len() >= silent.len() + usize::from(is_removed))
-            })
-        };
-        if !is_enough(&reports) {
-            survey_timeout += SURVEY_TIMEOUT;
-            sleep(SURVEY_RETRY_DELAY).await;
-            continue;
-        }
+    let (mut reports, optional) = Box::pin(survey_log_ends(admin, old_home, shards, needs_quorum)).await;
+    let required_ends = highest_ends(&reports);
+    if let Some(report) = optional {
+        reports.insert(old_home.region, report);
         let all_ends = highest_ends(&reports);
-        reports.remove(&old_home.region);
-        if !is_enough(&reports) {
-            return wait_for_replicas(admin, &all_ends).await;
+        if let Ok(replicas) = timeout(OLD_HOME_CATCH_UP_TIMEOUT, wait_for_replicas(admin, &all_ends)).await {
+            return replicas;
         }
-        return match timeout(OLD_HOME_CATCH_UP_TIMEOUT, wait_for_replicas(admin, &all_ends)).await {
-            Ok(replicas) => replicas,
-            Err(_) => wait_for_replicas(admin, &highest_ends(&reports)).await,
-        };
     }
+    wait_for_replicas(admin, &required_ends).await
 }
 
 fn highest_ends(reports: &BTreeMap<RegionId, RegionLogEnds>) -> BTreeMap<ShardId, Seq> {
@@ -268,11 +249,25 @@ impl MirroredLogs<'_> {
         Ok(transactions.iter().map(|open| (open.producer_id, open.first)).collect())
     }
 
-    /// Settles the commits whose events, input and groups are all mirrored.
+    /// Counts the waiting commits that wrote both to a `moving` stream and to a home stream that stays.
+    fn count_divided_commits(&self, journal: &CommitJournal, moving: &BTreeSet<StreamId>) -> usize {
+        let moves = |part: &v1::CommitPart| moving.contains(&StreamId(part.stream_id));
+        let stays = |part: &v1::CommitPart| {
+            let home = self.catalog.homes().get(StreamId(part.stream_id));
+            !moves(part) && home.is_some_and(|home| home.origin == self.origin)
+        };
+        let waiting =
+            journal.pending().map(|commit| &commit.record).filter(|record| !record.waiting_id.is_empty());
+        waiting.filter(|record| written_parts(record).any(moves) && written_parts(record).any(stays)).count()
+    }
+
+    /// Settles the commits whose events, input and groups are all mirrored. A lane that this region does not store counts
+    /// as mirrored, unless `remote_ends` has it.
     async fn settle_complete_commits(
         &self,
         journal: &mut CommitJournal,
         extents: &BTreeMap<Lane, StoredLaneExtent>,
+        remote_ends: &BTreeMap<Lane, u64>,
     ) -> Result<(), ApiError> {
         let Self { catalog, tenant, origin, .. } = *self;
         let group_of = |part: &v1::CommitPart| GroupId {
@@ -294,7 +289,10 @@ impl MirroredLogs<'_> {
         let is_mirrored = |(lane, end): (Lane, u64)| {
             let is_stored_here =
                 catalog.shard_of(lane).is_some_and(|shard| self.replicas.contains_key(&shard));
-            !is_stored_here || end <= extents.get(&lane).map_or(0, |extent| extent.end_offset.0)
+            match is_stored_here {
+                true => end <= extents.get(&lane).map_or(0, |extent| extent.end_offset.0),
+                false => remote_ends.get(&lane).is_none_or(|stored| end <= *stored),
+            }
         };
         journal.settle(|commit| {
             let is_complete = !is_excluded(catalog, origin, &commit.record)

@@ -13,4 +13,5 @@ pub(crate) mod failover_records;
 mod forced_cut;
 pub mod mover;
 pub(crate) mod probes;
+mod survey;
 mod voters;

@@ -89,6 +89,8 @@ pub struct KeyPartitioning {
     /// Whether a partition increase moved the batch's keys to this partition. If so, a producer that is new to this
     /// partition may continue the sequence numbers that it used in the previous partition.
     pub may_continue_producer_sequence: bool,
+    /// For a home stream, the term in which the batch was not found in its keys' previous partitions. Otherwise 0.
+    pub probed_home_term: u16,
 }
 
 impl KeyPartitioning {
@@ -98,6 +100,7 @@ impl KeyPartitioning {
             assumed_partitions: partitions,
             current_partitions: partitions,
             may_continue_producer_sequence: false,
+            probed_home_term: 0,
         }
     }
 

@@ -4,8 +4,8 @@
 //! A row follows its batch in the log, so it proves that the batch was stored, even after the batch is deleted. A rejected
 //! batch must never get a row, because the old home can still acknowledge another attempt.
 //!
-//! A key is kind u8 ‖ stream u64 ‖ partition u32 ‖ span start u64 ‖ batch offset u64. A value is fingerprint u64. All
-//! integers are big-endian. A row never changes.
+//! A key is kind u8 ‖ stream u64 ‖ partition u32 ‖ span start u64 ‖ batch offset u64. A value is fingerprint u64,
+//! followed by the byte 1 if the batch is [repartitioned](is_repartitioned). All integers are big-endian. A row never changes.
 
 use bytes::Buf as _;
 use meridian_batch::{BatchRecordIter, Record};
@@ -53,6 +53,13 @@ pub fn expects_late_events(home: &StreamHome) -> bool {
     })
 }
 
+/// Whether late events were appended after a search for a batch's earlier copy in `probed_term`, which is 0 without a
+/// search. A row could no longer hide that copy.
+pub(crate) fn is_probe_outdated(home: &StreamHome, probed_term: u16) -> bool {
+    let mut later = home.segments.iter().rev().take_while(|segment| segment.term >= probed_term);
+    probed_term > 0 && later.any(|segment| segment.kind == SegmentKind::Late && !segment.is_hole())
+}
+
 /// Returns the key prefix of the rows of the term in which a home wrote its lane from `span_start` on.
 pub fn retry_rows_prefix(lane: Lane, span_start: Offset) -> Vec<u8> {
     let mut prefix = BarrierRowKind::Retry.key(lane.stream, lane.partition.0);
@@ -60,9 +67,22 @@ pub fn retry_rows_prefix(lane: Lane, span_start: Offset) -> Vec<u8> {
     prefix
 }
 
-pub(crate) fn retry_row(mut prefix: Vec<u8>, offset: Offset, fingerprint: u64) -> StateRow {
+pub(crate) fn retry_row(
+    mut prefix: Vec<u8>,
+    offset: Offset,
+    fingerprint: u64,
+    repartitioned: bool,
+) -> StateRow {
     prefix.extend(offset.0.to_be_bytes());
-    StateRow { key: prefix.into(), value: fingerprint.to_be_bytes().to_vec().into() }
+    let mut value = fingerprint.to_be_bytes().to_vec();
+    value.extend(repartitioned.then_some(1_u8));
+    StateRow { key: prefix.into(), value: value.into() }
+}
+
+/// Whether a node chose the partition of a row's batch, and would have chosen another before partitions were added. No
+/// other row may hide a batch of another partition, because a client can send equal batches to several partitions.
+pub fn is_repartitioned(row: &StateRow) -> bool {
+    row.value.get(8) == Some(&1)
 }
 
 /// Returns the offset and the fingerprint of a row's batch.
@@ -108,13 +128,33 @@ mod tests {
         let stored = StateRow { key: Bytes::from_static(key), value: Bytes::from_static(value) };
         assert_eq!(parse_retry_row(&stored), Some((Offset(4), 0xd52d_6cd2_c227_8b2f)));
         let lane = Lane { stream: StreamId(6), partition: Partition(2), origin: Origin::first(RegionId(1)) };
-        assert_eq!(retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 0xd52d_6cd2_c227_8b2f), stored);
+        assert_eq!(
+            retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 0xd52d_6cd2_c227_8b2f, false),
+            stored
+        );
+        let moved = retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 0xd52d_6cd2_c227_8b2f, true);
+        assert_eq!(moved.value, Bytes::from_static(b"\xd5\x2d\x6c\xd2\xc2\x27\x8b\x2f\x01"));
+        assert_eq!(parse_retry_row(&moved), parse_retry_row(&stored));
+        assert_eq!([&stored, &moved].map(is_repartitioned), [false, true]);
+    }
+
+    #[test]
+    fn only_late_events_outdate_a_probe() {
+        let [us, eu] = [1, 2].map(|region| Origin::first(RegionId(region)));
+        let (mut home, mut ends) = (StreamHome::new(us, false), Cursor::start(StreamId(1)));
+        for (is_forced, end, expected) in [(true, 1, [false; 4]), (false, 2, [false, true, true, false])] {
+            ends.set(us, Partition(0), Offset(end));
+            home.begin_move(Move { to: eu.region, is_forced });
+            home.finish_move(eu, &ends, Timestamp(1));
+            home.add_hole_after_cut(1);
+            assert_eq!([0, 1, 2, 3].map(|term| is_probe_outdated(&home, term)), expected);
+        }
     }
 
     #[test]
     fn compaction_finds_the_stream_of_a_row() {
         let lane = Lane { stream: StreamId(6), partition: Partition(2), origin: Origin::first(RegionId(1)) };
-        let row = retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 5);
+        let row = retry_row(retry_rows_prefix(lane, Offset(3)), Offset(4), 5, false);
         assert_eq!(parse_barrier_key(&row.key), Some((StreamId(6), 2)));
         assert_eq!(parse_retry_row(&row), Some((Offset(4), 5)));
     }

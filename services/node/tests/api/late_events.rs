@@ -224,13 +224,26 @@ async fn late_batch_is_either_abandoned_or_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_retry_still_hides_its_late_copy() {
+async fn deleted_or_repartitioned_retry_still_hides_its_late_copy() {
     simulate!();
     let retried = batch_of(&["retried"], Some((7, 0, 0)));
-    let late = vec![retried.clone(), batch_of(&["next"], Some((7, 0, 1)))];
-    let nodes = Box::pin(fail_over(v1::CleanupPolicy::Unspecified, late, retried)).await;
-    trim_first_event_of_eu(&nodes[1]).await;
-    assert_values(&nodes[1], false, &["next (late)"]).await;
+    let (moved, broadcast) = (batch_of(&["moved"], Some((9, 0, 0))), batch_of(&["both"], Some((11, 0, 0))));
+    let late = vec![retried.clone(), moved, broadcast.clone(), batch_of(&["next"], Some((7, 0, 1)))];
+    let nodes = Box::pin(force_move(v1::CleanupPolicy::Unspecified, late)).await;
+    let eu = &nodes[1];
+    assert!(!eu.publish_batch(batch_request(STREAM, 0, retried)).await.unwrap().duplicate);
+
+    // `Publish` now sends an odd producer's keyless events to partition 1. A batch for an explicit partition is no retry.
+    increase_partitions(eu, STREAM, 2).await;
+    let producer = Some(v1::Producer { id: 9, epoch: 0, sequence: 0 });
+    let request = v1::PublishRequest { producer, ..publish_request(STREAM, vec![event_with_value("moved")]) };
+    Box::pin(eu.publish(request)).await.unwrap();
+    eu.publish_batch(batch_request(STREAM, 1, broadcast)).await.unwrap();
+
+    resume(eu).await;
+    wait_for_segment(&nodes, Some(Kind::Late)).await;
+    trim_first_event_of_eu(eu).await;
+    assert_values(eu, false, &["moved", "both", "both (late)", "next (late)"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -371,12 +371,17 @@ pub fn publish_from_wire(publish: v1::ForwardPublish) -> Option<ShardPublishRequ
 }
 
 fn partitioning_to_wire(partitioning: KeyPartitioning) -> v1::PartitionChoice {
-    let KeyPartitioning { assumed_partitions, current_partitions, may_continue_producer_sequence } =
-        partitioning;
+    let KeyPartitioning {
+        assumed_partitions,
+        current_partitions,
+        may_continue_producer_sequence,
+        probed_home_term,
+    } = partitioning;
     v1::PartitionChoice {
         among: assumed_partitions,
         of: current_partitions,
         goes_on: may_continue_producer_sequence,
+        probed_home_term: probed_home_term.into(),
     }
 }
 
@@ -385,8 +390,15 @@ fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning 
         among: assumed_partitions,
         of: current_partitions,
         goes_on: may_continue_producer_sequence,
+        probed_home_term,
     } = partitioning;
-    KeyPartitioning { assumed_partitions, current_partitions, may_continue_producer_sequence }
+    let probed_home_term = u16::try_from(probed_home_term).unwrap_or(0);
+    KeyPartitioning {
+        assumed_partitions,
+        current_partitions,
+        may_continue_producer_sequence,
+        probed_home_term,
+    }
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.

@@ -23,7 +23,9 @@ use meridian_reads::residency::stores_stream;
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_reads::visibility::quarantine_end;
-use meridian_shard::retry_rows::{MAX_RETRY_ROWS_PER_SPAN, fingerprint, parse_retry_row, retry_rows_prefix};
+use meridian_shard::retry_rows::{
+    MAX_RETRY_ROWS_PER_SPAN, fingerprint, is_repartitioned, parse_retry_row, retry_rows_prefix,
+};
 use meridian_storage::index::{MAX_RECENT_BATCHES, TransactionStatus};
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_types::home::{SegmentKind, Span, StreamHome};
@@ -218,6 +220,32 @@ impl FirstBatches {
     }
 }
 
+/// Collects the other partitions to which a retried `Publish` call could have sent a late batch.
+struct RetryPartitions {
+    late_partition: Partition,
+    partition_counts: Vec<u32>,
+    partitions: BTreeSet<Partition>,
+}
+
+impl RetryPartitions {
+    fn add(&mut self, batch: LaneBatch) -> Result<(), BatchError> {
+        let view = BatchView::new(&batch.batch)?;
+        let producer = view.producer_id().0;
+        if producer < 0 || view.is_transactional() {
+            return Ok(());
+        }
+        // All events of an idempotent call go to one partition. Those without a key follow the producer ID.
+        let key = decode(batch)?.next().and_then(|record| record.event.key);
+        let partitions = self.partition_counts.iter().map(|&count| match &key {
+            Some(key) => partition_for_key(key, count),
+            None => Partition(producer as u32 % count),
+        });
+        let late = self.late_partition;
+        self.partitions.extend(partitions.skip_while(|other| *other != late).filter(|other| *other != late));
+        Ok(())
+    }
+}
+
 /// Collects the keys of late events, and then removes those that a newer home has written.
 struct LateKeys {
     filter_key: FilterKey,
@@ -315,12 +343,50 @@ impl FilterScan {
                 let (batches, _) = self.fold(lane, range, FirstBatches::default(), FirstBatches::add).await?;
                 filter.fingerprints.extend(batches.fingerprints);
             }
-            filter.fingerprints.extend(Box::pin(self.read_retry_rows(span)).await?);
+            filter.fingerprints.extend(Box::pin(self.read_retry_rows(lane.partition, span)).await?);
         }
+        filter.fingerprints.extend(Box::pin(self.find_repartitioned_retries()).await?);
         if is_compacted {
             filter.key_statuses = self.find_key_statuses().await?;
         }
         Ok(filter)
+    }
+
+    /// Returns the stream's past and current partition counts.
+    fn partition_counts(&self) -> Vec<u32> {
+        self.reads.catalog().state().stream(self.key.lane.stream).map_or_else(Vec::new, |row| {
+            row.past_partition_counts.iter().copied().chain([row.settings.partitions]).collect()
+        })
+    }
+
+    fn late_offsets(&self) -> Range<Offset> {
+        self.key.first_offset..self.key.first_offset.plus(OFFSETS_PER_FILTER).min(self.late_span.lane_end)
+    }
+
+    /// Returns the fingerprints of the possible retries that went to other partitions, because partitions were added.
+    async fn find_repartitioned_retries(&self) -> Result<Vec<u64>, PeerError> {
+        let (lane, partition_counts, mut fingerprints) = (self.key.lane, self.partition_counts(), Vec::new());
+        if partition_counts.len() < 2 {
+            return Ok(fingerprints);
+        }
+        let search =
+            RetryPartitions { late_partition: lane.partition, partition_counts, partitions: BTreeSet::new() };
+        let (search, _) = self.fold(lane, self.late_offsets(), search, RetryPartitions::add).await?;
+        for partition in search.partitions {
+            for span in spans_since_cut(&self.home, partition, &self.late_span) {
+                // Reading the span's last event fails until the span is mirrored.
+                let last = Offset(span.lane_end.0.saturating_sub(1)).max(span.lane_start);
+                self.fold(
+                    Lane { partition, origin: span.origin, ..lane },
+                    last..span.lane_end,
+                    (),
+                    |_, _| Ok(()),
+                )
+                .await?;
+                fingerprints.extend(Box::pin(self.read_retry_rows(partition, span)).await?);
+            }
+        }
+        Ok(fingerprints)
     }
 
     /// Returns the era of a span's first event, which can follow a hole.
@@ -335,8 +401,8 @@ impl FilterScan {
     }
 
     /// Returns the fingerprints that a span's home recorded, including those of deleted batches.
-    async fn read_retry_rows(&self, span: Span) -> Result<Vec<u64>, PeerError> {
-        let lane = Lane { origin: span.origin, ..self.key.lane };
+    async fn read_retry_rows(&self, partition: Partition, span: Span) -> Result<Vec<u64>, PeerError> {
+        let lane = Lane { partition, origin: span.origin, ..self.key.lane };
         let is_visible = span.lane_start < span.lane_end
             && quarantine_end(&self.reads.catalog().state(), lane, span.lane_start).is_none();
         let Some(shard) = self.reads.shard_of(lane).filter(|_| is_visible) else { return Ok(Vec::new()) };
@@ -351,7 +417,10 @@ impl FilterScan {
         let (_, rows) = rows_by_shard
             .pop()
             .ok_or_else(|| PeerError::Unreachable(format!("no reachable node serves shard {shard}")))?;
-        let batches = rows.iter().filter_map(parse_retry_row);
+        let batches = rows
+            .iter()
+            .filter(|row| partition == self.key.lane.partition || is_repartitioned(row))
+            .filter_map(parse_retry_row);
         Ok(batches
             .filter(|(offset, _)| (span.lane_start..span.lane_end).contains(offset))
             .map(|(_, hash)| hash)
@@ -361,14 +430,8 @@ impl FilterScan {
     /// Fails instead of waiting for a pending key, so that other scans can use the permit. A transaction ends without this
     /// filter, because its outcome comes from the lane's index, even if its marker follows the late span.
     async fn find_key_statuses(&self) -> Result<Vec<KeyStatus>, PeerError> {
-        let FilterKey { lane, first_offset, .. } = self.key;
-        let partition_counts =
-            self.reads.catalog().state().stream(lane.stream).map_or_else(Vec::new, |row| {
-                row.past_partition_counts.iter().copied().chain([row.settings.partitions]).collect()
-            });
-        let keys = LateKeys::new(self.key, partition_counts);
-        let range = first_offset..first_offset.plus(OFFSETS_PER_FILTER).min(self.late_span.lane_end);
-        let (mut keys, _) = self.fold(lane, range, keys, LateKeys::add).await?;
+        let (lane, keys) = (self.key.lane, LateKeys::new(self.key, self.partition_counts()));
+        let (mut keys, _) = self.fold(lane, self.late_offsets(), keys, LateKeys::add).await?;
         let (cut_segment, mut gap_status) =
             (writing_segment(&self.home, &self.late_span), KeyStatus::Current);
         for partition in std::mem::take(&mut keys.partitions) {

@@ -106,9 +106,8 @@ pub(crate) async fn publish_idempotent(
         && !gateway.partition_increases().may_retry_predate_increase(stream_row, Instant::now())
     {
         let partitioning = (!candidates.has_explicit_partition).then_some(KeyPartitioning {
-            assumed_partitions: stream_partition_count,
             current_partitions,
-            may_continue_producer_sequence: false,
+            ..KeyPartitioning::new(stream_partition_count)
         });
         let probe = gateway
             .validate_admitted_batch(
@@ -133,6 +132,10 @@ pub(crate) async fn publish_idempotent(
             }
         }
     }
+    let probed_home_term = match candidates.previous_partitions.is_empty() {
+        true => 0,
+        false => gateway.catalog().state().homes().get(stream_row.id).map_or(0, |home| home.term),
+    };
     let mut may_continue_producer_sequence = false;
     for CandidatePartition { partition, stream_partition_count } in candidates.previous_partitions {
         let shard =
@@ -140,11 +143,8 @@ pub(crate) async fn publish_idempotent(
         if !gateway.region().leader_supports_duplicate_check(shard) {
             continue;
         }
-        let partitioning = Some(KeyPartitioning {
-            assumed_partitions: stream_partition_count,
-            current_partitions,
-            may_continue_producer_sequence: false,
-        });
+        let partitioning =
+            Some(KeyPartitioning { current_partitions, ..KeyPartitioning::new(stream_partition_count) });
         let probe = gateway
             .validate_admitted_batch(
                 stream_row,
@@ -172,6 +172,7 @@ pub(crate) async fn publish_idempotent(
         assumed_partitions: stream_partition_count,
         current_partitions,
         may_continue_producer_sequence,
+        probed_home_term,
     });
     let checked_batch = gateway
         .validate_admitted_batch(

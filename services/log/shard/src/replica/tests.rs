@@ -304,6 +304,7 @@ fn keyed_publish(
         assumed_partitions: assumed_partition_count,
         current_partitions: 8,
         may_continue_producer_sequence,
+        probed_home_term: 0,
     });
     ReplicaInput::Publish(ShardPublishRequest { partitioning, ..build_publish(request, 1, producer) })
 }

@@ -51,6 +51,7 @@ pub(super) struct PossibleRetry {
     span_start: Offset,
     offset: Offset,
     batch: Bytes,
+    is_repartitioned: bool,
 }
 
 /// Returns the highest HLC in the shard's past incarnations, which a leader recovers before it receives publishes.
@@ -244,13 +245,14 @@ impl ShardTaskState {
             span_start,
             offset: self.task.replica.next_offset(stream, partition).advanced_to_era(era.number),
             batch: publish.batch.clone(),
+            is_repartitioned: publish.partitioning.is_some_and(|choice| choice.probed_home_term > 0),
         })
     }
 
     /// Appends the row of the batch that the replica has just handled, unless it was rejected or was a duplicate.
     pub(super) fn append_retry_row(
         &mut self,
-        PossibleRetry { lane, span_start, offset, batch }: PossibleRetry,
+        PossibleRetry { lane, span_start, offset, batch, is_repartitioned }: PossibleRetry,
     ) {
         if self.task.replica.next_offset(lane.stream, lane.partition) <= offset {
             return;
@@ -264,7 +266,7 @@ impl ShardTaskState {
             && let Ok(records) = decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)
         {
             *count += 1;
-            self.append_row(retry_row(prefix, offset, fingerprint(records)), Timestamp(0));
+            self.append_row(retry_row(prefix, offset, fingerprint(records), is_repartitioned), Timestamp(0));
         }
     }
 

@@ -208,7 +208,7 @@ impl ProducerCache {
         Some(oldest == Some(sequence))
     }
 
-    /// Makes the next attempt of the batch at `sequence` count as its first, because its predecessor was just rejected.
+    /// Makes the next attempt of the batch at `sequence` count as its first, because it or its predecessor was just rejected.
     /// The client assumes that such a batch is not stored, and publishes its events again.
     pub(crate) fn forget_gap_attempt(&mut self, key: ProducerKey, sequence: i32) {
         if let Some(entry) = self.entries.get_mut(&key) {

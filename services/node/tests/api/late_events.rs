@@ -221,6 +221,12 @@ async fn late_batch_is_either_abandoned_or_acknowledged() {
     let without_producer = batch_request(STREAM, 0, batch_of(&["plain"], None));
     let request = v1::PublishBatchesRequest { partitions: 1, abandon_term: 3, ..without_producer };
     assert!(Box::pin(eu.publish_batch(request)).await.is_err_and(is_final));
+
+    // A keyless batch that was stored across a gap must not be published again with its rejected predecessor.
+    let keyless = batch_request(STREAM, 0, batch_of(&["keyless"], Some((9, 0, 4))));
+    wait_until("the gap is accepted", async || eu.publish_batch(keyless.clone()).await.is_ok()).await;
+    let request = v1::PublishBatchesRequest { abandon_term: 3, ..keyless };
+    assert!(Box::pin(eu.publish_batch(request)).await.unwrap().duplicate);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,15 +3,15 @@
 
 use meridian_batch::{BatchLimits, decode_batch};
 use meridian_metadata::catalog::{Catalog, CatalogChange, CommandOutcome, HomeChange};
+use meridian_shard::PublishRejection;
 use meridian_shard::retry_rows::{expects_late_events, fingerprint};
-use meridian_shard::{PublishRejection, ShardPublishRequest};
 use meridian_types::StreamId;
 use meridian_types::feature_level::FeatureLevel;
 use meridian_types::home::{Segment, SegmentKind};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::gateway::Gateway;
-use crate::publish::batch::publish_error_to_api;
+use crate::publish::batch::{BatchMemoryPermits, ValidatedBatch, publish_error_to_api};
 
 /// Whether clients must abandon the stream's rejected batches before they split them.
 pub(super) fn must_abandon_batches(catalog: &Catalog, stream: StreamId) -> bool {
@@ -26,15 +26,35 @@ pub(super) fn must_abandon_batches(catalog: &Catalog, stream: StreamId) -> bool 
             .is_some_and(|home| expects_late_events(home) && home.segments.iter().any(has_visible_tail))
 }
 
-/// Records a batch as abandoned, unless `term` has ended. Returns `Ok` only if it can never be abandoned in `term`.
+/// Whether the batch has a copy that is not late, which abandoning it would not hide. A new home can store a batch behind
+/// a rejected one, because it accepts a gap in the sequence.
+async fn has_visible_copy(gateway: &Gateway, batch: &ValidatedBatch) -> Result<bool, ApiError> {
+    let publish_request = batch.publish_request.clone();
+    let probe = ValidatedBatch { publish_request, memory: BatchMemoryPermits::default(), ..*batch };
+    let mut queued = gateway.enqueue_batch(probe).await?;
+    match gateway.wait_for_ack(&mut queued).await? {
+        Ok(ack) => {
+            let (catalog, lane) = (gateway.catalog().state(), ack.lane);
+            let home = catalog.homes().get(lane.stream);
+            let span = home.and_then(|home| home.span_of(lane.partition, lane.origin, ack.base_offset));
+            Ok(span.is_some_and(|span| !span.is_late))
+        }
+        Err(PublishRejection::PartitionsChanged { .. }) => Ok(false),
+        Err(rejection) => Err(publish_error_to_api(rejection.into())),
+    }
+}
+
+/// Records a batch as abandoned. Returns `Ok` only if it can never be abandoned in `term`, or has a visible copy. The
+/// batch's partition count must be outdated, so that no shard stores it.
 ///
 /// # Errors
 /// PARTITIONS_CHANGED if the batch is abandoned, or a retryable error if that is unknown.
 pub(super) async fn reject_if_abandoned(
     gateway: &Gateway,
-    request: &ShardPublishRequest,
+    batch: &ValidatedBatch,
     term: u32,
 ) -> Result<(), ApiError> {
+    let request = &batch.publish_request;
     // The barrier also keeps proposals from piling up in the log of a leader that has no majority.
     if Box::pin(gateway.catalog().read_barrier_failing_on_outage()).await.is_err() {
         let message =
@@ -47,7 +67,10 @@ pub(super) async fn reject_if_abandoned(
     let (stream, partition) = (request.stream, request.partition);
     // If this has become false, the term has ended or the limit is reached, so no earlier attempt can still succeed.
     let is_needed = must_abandon_batches(&gateway.catalog().state(), stream);
-    let is_abandoned = if is_needed && request.producer.is_some() {
+    let is_abandoned = if is_needed
+        && request.producer.is_some()
+        && !Box::pin(has_visible_copy(gateway, batch)).await?
+    {
         let command =
             v1::CatalogAbandonBatch { stream_id: stream.0, term, partition: partition.0, fingerprint: hash };
         let change = CatalogChange::from_home_change(HomeChange::AbandonBatch(command));

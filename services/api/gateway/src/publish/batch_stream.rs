@@ -467,7 +467,7 @@ async fn abandon_and_respond(mut pending: PendingResponse, batch: ValidatedBatch
         // Such a batch cannot be abandoned, so naming a term again would make its client resend it forever.
         pending.home_term = None;
     }
-    let result = reject_if_abandoned(&pending.gateway, &batch.publish_request, term).await;
+    let result = reject_if_abandoned(&pending.gateway, &batch, term).await;
     if let Err(error) = result {
         pending.home_term = None;
         return pending.send(Err(error));

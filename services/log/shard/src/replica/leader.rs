@@ -313,12 +313,17 @@ impl Replica {
                 }
             }
         }
-        if let Some(KeyPartitioning { current_partitions, .. }) =
+        if let Some(KeyPartitioning { assumed_partitions, current_partitions, .. }) =
             partitioning.filter(KeyPartitioning::is_outdated)
         {
             if let Some(producer) = producer {
                 let next_sequence = producer.base_sequence.plus(event_count).get();
-                leader.producers.forget_gap_attempt((stream, partition, producer.id), next_sequence);
+                let key = (stream, partition, producer.id);
+                leader.producers.forget_gap_attempt(key, next_sequence);
+                // The batch is being given up, so a delayed attempt must not count as its retry.
+                if assumed_partitions == 0 {
+                    leader.producers.forget_gap_attempt(key, producer.base_sequence.get());
+                }
             }
             let rejection = PublishRejection::PartitionsChanged {
                 partition_count: current_partitions,

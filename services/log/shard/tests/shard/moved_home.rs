@@ -180,10 +180,17 @@ fn gap_is_not_accepted_behind_a_batch_with_outdated_partitions() {
         assert!(process.wait_ready().await);
         let shard = process.host.local_shard(STREAM, partition).unwrap();
         let outdated = Some(KeyPartitioning { assumed_partitions: 1, ..KeyPartitioning::new(64) });
-        // Batch 6 is stored only once it is retried without batch 5.
-        for (sequence, partitioning, is_stored) in
-            [(5, outdated, false), (6, None, false), (5, outdated, false), (6, None, false), (6, None, true)]
-        {
+        let abandoned = Some(KeyPartitioning { assumed_partitions: 0, ..KeyPartitioning::new(64) });
+        // Batch 6 is stored only once it is retried without batch 5, and without an attempt to abandon it.
+        for (sequence, partitioning, is_stored) in [
+            (5, outdated, false),
+            (6, None, false),
+            (5, outdated, false),
+            (6, None, false),
+            (6, abandoned, false),
+            (6, None, false),
+            (6, None, true),
+        ] {
             let request = ShardPublishRequest { partitioning, ..build_publish(partition, sequence, 1, 0) };
             assert_eq!(shard.begin_publish(request).await.unwrap().await.unwrap().is_ok(), is_stored);
         }

@@ -235,6 +235,13 @@ impl Origin {
         LeaderEpoch((if earlier_incarnations > 255 { 255 } else { earlier_incarnations as u32 }) << 22)
     }
 
+    /// The epoch whose promise seals a replica for a region restore. It lies between the elections of this incarnation
+    /// and those of the next. `None` if the two incarnations share their epochs.
+    pub fn seal_epoch(self) -> Option<LeaderEpoch> {
+        let next = Self { incarnation: Incarnation(self.incarnation.0.saturating_add(1)), ..self };
+        (next.epochs_after() > self.epochs_after()).then_some(next.epochs_after())
+    }
+
     /// Returns whether this origin is an earlier incarnation of the same region as `current_origin`.
     pub fn is_past(self, current_origin: Self) -> bool {
         self.region == current_origin.region && self.incarnation < current_origin.incarnation

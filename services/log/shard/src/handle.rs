@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::pending_requests::{PublishError, PublishReply};
 use crate::producer_lookups::{LaneProducerState, LookupContext};
 use crate::producers::ProducerKey;
-use crate::replica::{LogCopy, RefillError, RefillStep};
+use crate::replica::{LogCopy, LogOutline, RefillError, RefillStep};
 use crate::{
     FenceResponse, FrameQuarantine, PublishAck, PublishRejection, ReplicaMessage, ReplicaProgress,
     ShardElectionResult, ShardPublishRequest,
@@ -49,6 +49,7 @@ pub(crate) enum ShardRequest {
     GetSeqFlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
     GetLogEnd(oneshot::Sender<Seq>),
     DescribeLog(oneshot::Sender<LogCopy>),
+    SealLog(oneshot::Sender<Option<LogOutline>>),
     Refill(LeaderEpoch, RefillStep, oneshot::Sender<Result<(), RefillError>>),
 }
 
@@ -207,6 +208,14 @@ impl ShardHandle {
         let (reply, response) = oneshot::channel();
         self.requests.send(ShardRequest::DescribeLog(reply)).await.ok()?;
         response.await.ok()
+    }
+
+    /// Outlines the log for a region restore. An origin's replica is first sealed, which ends its writes permanently.
+    /// Returns `None` until the seal is synced, or if the node is stopping.
+    pub async fn seal_log(&self) -> Option<LogOutline> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(ShardRequest::SealLog(reply)).await.ok()?;
+        response.await.ok().flatten()
     }
 
     /// Takes one step in refilling a replica that is fenced in `epoch`. No other replica may be electable.

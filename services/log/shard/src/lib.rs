@@ -72,7 +72,7 @@ pub use io::{
 };
 pub use marks::LogPositions;
 pub use message::{LogPoint, ReplicaMessage};
-pub use open_plan::ShardOpenPlan;
+pub use open_plan::{ShardOpenPlan, keep_sealed_frames};
 pub use past_producers::find_producer_in_past_incarnations;
 pub use peers::{NoopPeerTransport, PeerTransport};
 pub use pending_requests::{PublishError, PublishReply};
@@ -84,7 +84,7 @@ pub use progress::{ReplicaProgress, ShardTotals};
 pub use quarantine::{FrameQuarantine, ScrubStatus};
 pub use read::{LaneFrames, LogReader, ReadError};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
-pub use replica::{LogCopy, RecoveredReplicaState, RefillError, RefillStep, Replica, ShardKind};
+pub use replica::{LogCopy, LogOutline, RecoveredReplicaState, RefillError, RefillStep, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
 pub use retention::{LaneRetention, RetentionLookup, first_offset_after_time};
 pub use retention_holds::{MirroredSeqLookup, RetentionHolds};

@@ -4,8 +4,21 @@
 //! The plan says which frames are quarantined (not served until repaired), in doubt, replayed or discarded. An applied
 //! frame is never treated as lost, because it was committed and its effects are in the index.
 
-use meridian_storage::{FrameLocation, RecoveredShard, SeqRanges};
+use meridian_storage::{FrameLocation, RecoveredShard, RecoveredVolume, SeqRanges};
 use meridian_types::{Incarnation, LeaderEpoch, Origin, Seq, ShardId};
+
+/// Makes a sealed replica apply its frames up to `seq` when it opens. A region restore must have listed that seq for this
+/// node. Without the seal, the log may differ from the one that the restore saw, and nothing changes.
+pub fn keep_sealed_frames(volume: &mut RecoveredVolume, shard: ShardId, seq: Seq) {
+    if volume
+        .epoch_promises
+        .get(&shard)
+        .is_some_and(|promise| Some(promise.epoch) == shard.origin.seal_epoch())
+        && let Some(recovered) = volume.shards.get_mut(&shard)
+    {
+        recovered.applied_seq = recovered.applied_seq.max(seq);
+    }
+}
 
 /// The recovery actions needed to open a shard.
 #[derive(Debug, Default)]
@@ -265,6 +278,23 @@ mod tests {
             ShardOpenPlan::new(Some(&short_log_plan), Seq(1), true, false).doubt_start_seq,
             Some(Seq(2))
         );
+    }
+
+    #[test]
+    fn only_a_sealed_replica_keeps_the_frames_that_a_restore_lists() {
+        let shard = crate::tests_support::TEST_SHARD;
+        let next_origin = Origin { incarnation: Incarnation(2), ..shard.origin };
+        for (epoch, first_discarded) in [(LeaderEpoch(3), 6), (shard.origin.seal_epoch().unwrap(), 9)] {
+            let mut volume = RecoveredVolume::default();
+            volume.shards.insert(shard, recovered_shard(6..=9));
+            let promise =
+                meridian_storage::EpochPromise { shard, epoch, boot_count: meridian_types::Boot(1) };
+            volume.epoch_promises.insert(shard, promise);
+            keep_sealed_frames(&mut volume, shard, Seq(8));
+            let is_past = ShardOpenPlan::is_past_incarnation(shard, next_origin, epoch);
+            let plan = ShardOpenPlan::new(volume.shards.get(&shard), Seq(5), false, is_past);
+            assert_eq!(plan.first_seq_to_discard, Some(Seq(first_discarded)));
+        }
     }
 
     #[test]

@@ -64,3 +64,15 @@ pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)
         position: None,
     }
 }
+
+/// Builds a log with one frame in each of `epochs`.
+pub(crate) fn log_with_epochs(epochs: &[u32]) -> Vec<Frame> {
+    let mut frames: Vec<Frame> = Vec::new();
+    for (seq, epoch) in (1..).zip(epochs) {
+        let tick = tick_frame(seq);
+        let previous = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
+        let header = FrameHeader { log_epoch: LogEpoch(*epoch), ..tick.header };
+        frames.push(Frame::build(header, previous, tick.payload));
+    }
+    frames
+}

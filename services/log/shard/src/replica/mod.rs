@@ -15,6 +15,7 @@ mod leader;
 mod log;
 mod refill;
 mod removed;
+mod seal;
 
 use std::collections::BTreeMap;
 
@@ -37,6 +38,7 @@ use follower::Follower;
 use leader::Leader;
 use log::{LogMetadata, TimestampedLogPoint};
 pub use refill::{LogCopy, RefillError, RefillStep};
+pub use seal::LogOutline;
 
 /// Whether this region is the shard's origin or mirrors it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -323,6 +325,11 @@ impl Replica {
     /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: ReplicaInput, now: Timestamp, out: &mut Vec<ReplicaEffect>) {
         match input {
+            ReplicaInput::Fence { .. }
+            | ReplicaInput::Elected(_)
+            | ReplicaInput::LatestEpoch { .. }
+            | ReplicaInput::RemovedFromReplicaSet { .. }
+                if self.is_sealed() => {}
             ReplicaInput::Fence { epoch } => self.on_fence(epoch, out),
             ReplicaInput::PromiseSynced { epoch } => self.on_promise_synced(epoch, now, out),
             ReplicaInput::LatestEpoch { epoch, never_had_leader } => {

@@ -129,26 +129,14 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use meridian_storage::{ChainHash, DroppedFrameRun, FrameHeader};
-    use meridian_types::{Boot, LogEpoch, NodeId, Timestamp};
+    use meridian_storage::DroppedFrameRun;
+    use meridian_types::{Boot, NodeId, Timestamp};
 
     use super::*;
-    use crate::tests_support::{TEST_SHARD, tick_frame};
+    use crate::tests_support::{TEST_SHARD, log_with_epochs as log};
     use crate::{RecoveredReplicaState, ReplicaInput};
 
     const EPOCH: LeaderEpoch = LeaderEpoch(9);
-
-    /// Builds a log with one frame in each of `epochs`.
-    fn log(epochs: &[u32]) -> Vec<Frame> {
-        let mut frames: Vec<Frame> = Vec::new();
-        for (seq, epoch) in (1..).zip(epochs) {
-            let tick = tick_frame(seq);
-            let previous = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
-            let header = FrameHeader { log_epoch: LogEpoch(*epoch), ..tick.header };
-            frames.push(Frame::build(header, previous, tick.payload));
-        }
-        frames
-    }
 
     fn refilling_replica(epochs: &[u32], commits_log: bool) -> Replica {
         let state = RecoveredReplicaState { promised_epoch: EPOCH, ..RecoveredReplicaState::default() };

@@ -132,6 +132,13 @@ impl ShardTaskState {
                 let has_queued_frames = self.checkpoint_queue.must_queue_frames(&[]);
                 reply.send(self.task.replica.describe_log(has_queued_frames)).ok();
             }
+            ShardRequest::SealLog(reply) => {
+                let mut effects = Vec::new();
+                let outline =
+                    self.task.replica.seal(self.checkpoint_queue.must_queue_frames(&[]), &mut effects);
+                effects.into_iter().for_each(|effect| self.execute(effect));
+                reply.send(outline).ok();
+            }
             ShardRequest::Refill(epoch, step, reply) => {
                 let mut effects = Vec::new();
                 let result = self.task.replica.refill(epoch, step, &mut effects).map(|checkpoint| {

@@ -80,7 +80,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::RemoveNode(_) | CatalogChange::RestoreRegion(_) => FeatureLevel::NodeMembershipChanges,
         CatalogChange::RecordDeletionProgress(_) => FeatureLevel::StreamDeletionTracking,
         CatalogChange::ChangeAccess(change) => change.required_feature_level(),
-        CatalogChange::RaiseShardEra(_) => FeatureLevel::V0_4,
+        CatalogChange::RaiseShardEra(_) | CatalogChange::BeginRegionRestore(_) => FeatureLevel::V0_4,
         CatalogChange::Audit(_) => FeatureLevel::Audit,
         CatalogChange::Billing(command) => required_billing_feature_level(command),
     }
@@ -176,6 +176,7 @@ impl Catalog {
                 super::eras::raise_shard_era(self, shard).map(|()| CommandOutcome::ShardSetsChanged(true))
             }
             CatalogChange::RemoveNode(id) => self.remove_node(id),
+            CatalogChange::BeginRegionRestore(pending) => self.begin_region_restore(pending),
             CatalogChange::RestoreRegion(restore) => self.restore_region(restore),
             CatalogChange::RemoveRegion(region, step) => remove_region(self, region, step),
             CatalogChange::Region(change) => change_region(self, change, at),

@@ -1,12 +1,9 @@
 //! Commands of the catalog state machine.
 
-use std::fmt;
-
 use bytes::Bytes;
 use meridian_access::{Grant, HomeTenant, KeyId, PrincipalName, StoredApiKey};
 use meridian_types::{
-    ClusterUuid, Cursor, Incarnation, NodeId, RegionId, StreamId, StreamName, TenantId, TenantName,
-    Timestamp, listed,
+    ClusterUuid, Cursor, NodeId, RegionId, StreamId, StreamName, TenantId, TenantName, Timestamp,
 };
 use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
@@ -16,9 +13,9 @@ pub use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 use uuid::Uuid;
 
 use super::links::UpdateLink;
-use super::past_incarnation::PastIncarnation;
 use super::region_change::RegionChange;
 use super::removal_step::RegionRemovalStep;
+use super::restore_command::{PendingRestore, RestoreRegion};
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::shard_set_wire::ShardSetChange;
 use super::trim_times::TrimTimes;
@@ -79,6 +76,8 @@ pub enum CatalogChange {
     RemoveNode(NodeId),
     /// Moves the lanes of a restored shard to their next era, so that lost offsets are not used again.
     RaiseShardEra(meridian_types::ShardId),
+    /// Begins a region's restore, or adds lost nodes to one that has begun. It cannot be cancelled.
+    BeginRegionRestore(PendingRestore),
     /// Starts the next incarnation of a region that lost a majority of its disks.
     RestoreRegion(RestoreRegion),
     /// Adds a region, or changes a region's state.
@@ -215,37 +214,4 @@ pub struct RecordDeletionProgress {
     /// The cursor before which an operator has discarded or republished the stray events (those published after the
     /// deletion).
     pub stray_events_resolved_before: Option<Cursor>,
-}
-
-/// The command that restores a region under a new incarnation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestoreRegion {
-    pub region: RegionId,
-    /// Must match the region's current incarnation, so that concurrent requests restore it only once.
-    pub expected_incarnation: Incarnation,
-    /// The voter set that lost a majority of its members. It is the set of either the region's placement group or one
-    /// of the region's shards.
-    pub voters_without_quorum: Vec<NodeId>,
-    /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
-    pub lost_nodes: Vec<NodeId>,
-    /// The data that survives from ended incarnations of this region and of other regions.
-    ///
-    /// The restored region accepts no publishes until it has recovered its own surviving data. The nodes that store
-    /// this data join the first replica sets. If an incarnation of this region is not listed, its entry from an earlier
-    /// restore, if any, is kept.
-    pub past_incarnations: Vec<PastIncarnation>,
-    /// Whether the new lanes start in a later era than the old ones, instead of at offset 0.
-    pub continues_offsets: bool,
-}
-
-impl fmt::Display for RestoreRegion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { region, expected_incarnation, voters_without_quorum, lost_nodes, .. } = self;
-        write!(
-            f,
-            "region {region} after incarnation {expected_incarnation}; voters: {}; lost: {}",
-            listed(voters_without_quorum),
-            listed(lost_nodes)
-        )
-    }
 }

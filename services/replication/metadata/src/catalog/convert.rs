@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::command::{
     AuditChange, BootstrapCluster, CatalogChange, Command, CreateStream, RecordDeletionProgress, RequestId,
-    RestoreRegion, UpdateStream,
+    UpdateStream,
 };
 use super::error::{CatalogError, CatalogErrorCode, malformed_error};
 use super::fields::{field_to_u16, invalid_name_error, parse_cursor, parse_uuid};
@@ -23,6 +23,7 @@ use super::past_incarnation::{PastIncarnation, past_incarnation_from_legacy_seqs
 use super::region_state::RegionState;
 use super::removal_step::{removal_from_wire, removal_to_wire};
 use super::reply::{CommandOutcome, Reply};
+use super::restore_command::{PendingRestore, RestoreRegion};
 use super::rows::{
     NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
 };
@@ -67,15 +68,8 @@ impl From<&Command> for v1::CatalogCommand {
             }
             CatalogChange::RaiseShardEra(shard) => WireChange::RaiseShardEra((*shard).into()),
             CatalogChange::RemoveNode(id) => WireChange::RemoveNode(v1::CatalogRemoveNode { id: id.0 }),
-            CatalogChange::RestoreRegion(restore) => WireChange::RestoreRegion(v1::CatalogRestoreRegion {
-                region: u32::from(restore.region.0),
-                incarnation: u32::from(restore.expected_incarnation.0),
-                voters: restore.voters_without_quorum.iter().map(|node| node.0).collect(),
-                lost: restore.lost_nodes.iter().map(|node| node.0).collect(),
-                recovered: Vec::new(),
-                past: restore.past_incarnations.iter().map(Into::into).collect(),
-                continue_offsets: restore.continues_offsets,
-            }),
+            CatalogChange::BeginRegionRestore(pending) => WireChange::BeginRegionRestore(pending.into()),
+            CatalogChange::RestoreRegion(restore) => WireChange::RestoreRegion(restore.into()),
             CatalogChange::RecordDeletionProgress(settle) => {
                 WireChange::SettleDeletion(v1::CatalogSettleDeletion {
                     stream_id: settle.stream.0,
@@ -151,23 +145,8 @@ impl TryFrom<v1::CatalogCommand> for Command {
                     .map_err(|error| malformed_error(error.to_string()))?,
             ),
             WireChange::RemoveNode(remove) => CatalogChange::RemoveNode(NodeId(remove.id)),
-            WireChange::RestoreRegion(restore) => {
-                let region = RegionId(field_to_u16("region", restore.region)?);
-                let expected_incarnation = Incarnation(field_to_u16("incarnation", restore.incarnation)?);
-                CatalogChange::RestoreRegion(RestoreRegion {
-                    region,
-                    expected_incarnation,
-                    voters_without_quorum: restore.voters.into_iter().map(NodeId).collect(),
-                    lost_nodes: restore.lost.into_iter().map(NodeId).collect(),
-                    continues_offsets: restore.continue_offsets,
-                    past_incarnations: past_incarnations_from_wire(
-                        region,
-                        expected_incarnation.0,
-                        restore.recovered,
-                        restore.past,
-                    )?,
-                })
-            }
+            WireChange::BeginRegionRestore(pending) => CatalogChange::BeginRegionRestore(pending.try_into()?),
+            WireChange::RestoreRegion(restore) => CatalogChange::RestoreRegion(restore.try_into()?),
             WireChange::SettleDeletion(settle) => {
                 CatalogChange::RecordDeletionProgress(RecordDeletionProgress {
                     stream: StreamId(settle.stream_id),
@@ -225,6 +204,63 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
                 WireAudit::Published(published) => Self::RemovePublishedEvents(published.numbers),
             },
         )
+    }
+}
+
+impl From<&RestoreRegion> for v1::CatalogRestoreRegion {
+    fn from(restore: &RestoreRegion) -> Self {
+        Self {
+            region: u32::from(restore.region.0),
+            incarnation: u32::from(restore.expected_incarnation.0),
+            voters: restore.voters_without_quorum.iter().map(|node| node.0).collect(),
+            lost: restore.lost_nodes.iter().map(|node| node.0).collect(),
+            recovered: Vec::new(),
+            past: restore.past_incarnations.iter().map(Into::into).collect(),
+            continue_offsets: restore.continues_offsets,
+        }
+    }
+}
+
+impl TryFrom<v1::CatalogRestoreRegion> for RestoreRegion {
+    type Error = CatalogError;
+
+    fn try_from(restore: v1::CatalogRestoreRegion) -> Result<Self, CatalogError> {
+        let region = RegionId(field_to_u16("region", restore.region)?);
+        let expected_incarnation = Incarnation(field_to_u16("incarnation", restore.incarnation)?);
+        Ok(Self {
+            region,
+            expected_incarnation,
+            voters_without_quorum: restore.voters.into_iter().map(NodeId).collect(),
+            lost_nodes: restore.lost.into_iter().map(NodeId).collect(),
+            continues_offsets: restore.continue_offsets,
+            past_incarnations: past_incarnations_from_wire(
+                region,
+                expected_incarnation.0,
+                restore.recovered,
+                restore.past,
+            )?,
+        })
+    }
+}
+
+impl From<&PendingRestore> for v1::CatalogPendingRestore {
+    fn from(pending: &PendingRestore) -> Self {
+        Self {
+            restore: Some((&pending.restore).into()),
+            unreachable: pending.unreachable_nodes.iter().map(|node| node.0).collect(),
+        }
+    }
+}
+
+impl TryFrom<v1::CatalogPendingRestore> for PendingRestore {
+    type Error = CatalogError;
+
+    fn try_from(wire: v1::CatalogPendingRestore) -> Result<Self, CatalogError> {
+        let restore = wire.restore.ok_or_else(|| malformed_error("the pending restore names no region"))?;
+        Ok(Self {
+            restore: restore.try_into()?,
+            unreachable_nodes: wire.unreachable.into_iter().map(NodeId).collect(),
+        })
     }
 }
 
@@ -325,6 +361,7 @@ impl From<&RegionRow> for v1::CatalogRegion {
             activated_at_ms: region.activated_at.map(|time| time.0),
             history_from_ms: region.copy_history_from.map(|time| time.0),
             removal: region.removal.map(Into::into),
+            pending_restore: region.pending_restore.as_ref().map(Into::into),
         }
     }
 }
@@ -342,6 +379,7 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
             activated_at: wire.activated_at_ms.map(Timestamp),
             copy_history_from: wire.history_from_ms.map(Timestamp),
             removal: wire.removal.map(Into::into),
+            pending_restore: wire.pending_restore.map(PendingRestore::try_from).transpose()?,
             name: RegionName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
             incarnation: Incarnation(incarnation),
             shard_count: field_to_u16("shards", wire.shards)?,

@@ -42,6 +42,7 @@ mod removal;
 mod removal_step;
 mod reply;
 mod restore;
+mod restore_command;
 mod restore_rows;
 mod restored_homes;
 mod retention;
@@ -67,7 +68,7 @@ pub use billing::{BillingState, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_RATE_CARD_BYTES, format_invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
-    DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
+    DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, UpdateStream,
 };
 pub use cut_lanes::{CutLanes, CutTransaction, LastCut};
 pub use domain_changes::{check_may_survive, majority_of_domain, may_have_late_events};
@@ -95,6 +96,7 @@ pub use removal::{ShardWriteKind, check_region_removable, shard_accepts_write};
 pub use removal_step::{RegionRemoval, RegionRemovalStep};
 pub use reply::{CommandOutcome, Reply};
 pub use restore::has_applied_recovery_targets;
+pub use restore_command::{PendingRestore, RestoreRegion};
 pub use restore_rows::Restores;
 pub use retention::RetentionPolicy;
 pub use rows::{

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, RegionName, Seq, ShardId};
 
-use super::command::RestoreRegion;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::past_incarnation::PastIncarnation;
 use super::reply::{CommandOutcome, Reply};
+use super::restore_command::{PendingRestore, RestoreRegion};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 
@@ -56,6 +57,41 @@ impl Catalog {
         self.shards_of(origin).flat_map(|shard| region.recovery_targets(shard)).collect()
     }
 
+    /// Whether a restore of the region seals its logs first, and so starts with a [`PendingRestore`].
+    pub fn restore_seals_logs(&self, region: RegionId) -> bool {
+        self.has_feature_level(FeatureLevel::V0_4)
+            && self.region(region).is_some_and(|row| row.origin().seal_epoch().is_some())
+    }
+
+    pub fn pending_restores(&self) -> impl Iterator<Item = &PendingRestore> {
+        self.event_storing_regions().filter_map(|row| row.pending_restore.as_ref())
+    }
+
+    /// Returns the restore that is about to end `origin`.
+    pub fn pending_restore(&self, origin: Origin) -> Option<&PendingRestore> {
+        self.pending_restores().find(|pending| pending.restore.ending_origin() == origin)
+    }
+
+    /// Records a restore that would succeed now. Nodes that were declared lost stay so, because a survey may already
+    /// rely on links rejecting their frames.
+    pub(super) fn begin_region_restore(&mut self, mut pending: PendingRestore) -> Reply {
+        let restore = &mut pending.restore;
+        if let Some(earlier) = self.pending_restore(restore.ending_origin()) {
+            restore.lost_nodes.extend(&earlier.restore.lost_nodes);
+            restore.lost_nodes.sort_unstable();
+            restore.lost_nodes.dedup();
+            restore.continues_offsets |= earlier.restore.continues_offsets;
+        }
+        self.clone().restore_region(restore.clone())?;
+        restore.past_incarnations.clear();
+        let region = self.event_storing_regions().find(|row| row.id == restore.region).ok_or_else(|| {
+            malformed_error(format!("cannot restore region {}: it stores no events", restore.region))
+        })?;
+        let row = Arc::new(RegionRow { pending_restore: Some(pending), ..RegionRow::clone(region) });
+        self.regions.insert_mut(row.id, Arc::clone(&row));
+        Ok(CommandOutcome::RegionChanged(row))
+    }
+
     /// Starts the region's next incarnation. The lost disks are rejected permanently, the old incarnation stops
     /// writing, and the surviving nodes bootstrap a new placement.
     pub(super) fn restore_region(&mut self, restore: RestoreRegion) -> Reply {
@@ -70,6 +106,15 @@ impl Catalog {
                      incarnation {}, but this request expected {}); check the region's status again",
                     region.name, region.incarnation, restore.expected_incarnation
                 ),
+            ));
+        }
+        if let Some(PendingRestore { restore: begun, .. }) = &region.pending_restore
+            && (begun.lost_nodes.iter().any(|node| !restore.lost_nodes.contains(node))
+                || (begun.continues_offsets && !restore.continues_offsets))
+        {
+            return Err(catalog_error(
+                Code::VersionConflict,
+                format!("cannot restore region {}: a different restore has begun; wait for it", region.name),
             ));
         }
         if region.incarnation.0 == u16::MAX {
@@ -90,7 +135,13 @@ impl Catalog {
                 self.removed_nodes.insert_mut(*id, row.disk);
             }
         }
-        let row = RegionRow { incarnation, founders, past_incarnations, ..RegionRow::clone(&region) };
+        let row = RegionRow {
+            incarnation,
+            founders,
+            past_incarnations,
+            pending_restore: None,
+            ..RegionRow::clone(&region)
+        };
         let row = Arc::new(row);
         self.regions.insert_mut(row.id, Arc::clone(&row));
         Ok(CommandOutcome::RegionRestored(row))

@@ -63,6 +63,32 @@ fn restore_starts_next_incarnation() {
 }
 
 #[test]
+fn pending_restore_is_stored_and_keeps_its_lost_nodes() {
+    let begin = |catalog: &mut Catalog, lost: &[u32]| {
+        let CatalogChange::RestoreRegion(restore) = restore_change(1, &[1, 3, 4], lost, 16) else {
+            unreachable!()
+        };
+        let pending = crate::catalog::PendingRestore { restore, unreachable_nodes: vec![NodeId(2)] };
+        let command = command_at(3, CatalogChange::BeginRegionRestore(pending));
+        catalog.apply(Command::try_from(meridian_wire::v1::CatalogCommand::from(&command)).unwrap())
+    };
+    let (mut catalog, origin) = (catalog_with_replacements(), Origin::first(RegionId(1)));
+    assert_eq!(error_code(begin(&mut catalog, &[3])), CatalogErrorCode::RegionHealthy);
+    assert_eq!(catalog.pending_restore(origin), None);
+    begin(&mut catalog, &[3, 4]).unwrap();
+    begin(&mut catalog, &[1]).unwrap();
+    assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
+
+    let outdated = catalog.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)));
+    assert_eq!(error_code(outdated), CatalogErrorCode::VersionConflict);
+    let restore = catalog.pending_restore(origin).unwrap().restore.clone();
+    assert_eq!(restore.lost_nodes, [1, 3, 4].map(NodeId));
+    catalog.apply(command_at(4, CatalogChange::RestoreRegion(restore))).unwrap();
+    assert_eq!(catalog.pending_restores().count(), 0);
+    assert_eq!(error_code(begin(&mut catalog, &[3, 4])), CatalogErrorCode::VersionConflict);
+}
+
+#[test]
 fn restore_continues_offsets_only_on_request() {
     for (continues_offsets, expected) in [(false, [0, 0, 0]), (true, [0, 1, 2])] {
         let mut catalog = catalog_with_replacements();

@@ -12,6 +12,7 @@ use meridian_types::{
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
 use super::removal_step::RegionRemoval;
+use super::restore_command::PendingRestore;
 use crate::catalog::FeatureLevel;
 
 /// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. This is enough,
@@ -40,6 +41,7 @@ pub struct RegionRow {
     pub copy_history_from: Option<Timestamp>,
     /// Set while the region is being removed, and afterwards.
     pub removal: Option<RegionRemoval>,
+    pub pending_restore: Option<PendingRestore>,
 }
 
 impl RegionRow {
@@ -57,6 +59,7 @@ impl RegionRow {
             activated_at: None,
             copy_history_from: None,
             removal: None,
+            pending_restore: None,
         }
     }
 

@@ -63,6 +63,42 @@ fn replacing_majority_restores_region_automatically() {
     run_restore_scenario(RestoreTrigger::Replacements);
 }
 
+/// The survivor crashes before it records that the last events are committed, and no mirror has them.
+#[test]
+fn restore_keeps_acknowledged_events_that_the_survivor_had_not_applied() {
+    let runtime = new_runtime();
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
+    let mut cluster = TestCluster::start_with_node_count(setup, 3);
+    cluster.create_stream(STREAM, 1);
+    let _ = cluster.wait_for_stable_shards("us");
+    let _ = cluster.run_cli(&["link", "pause", "us", "eu"]).assert_success();
+    // From now on, each acknowledgement needs the disk of us-3.
+    cluster.terminate("us-1");
+    let publisher = runtime.block_on(connect_publisher(&cluster));
+    let publish = |value: &str| {
+        let delivery = runtime.block_on(publisher.send(Event::new(value.to_owned())));
+        let delivery = delivery.expect("the publisher accepts the event");
+        runtime.block_on(delivery).expect("the event is acknowledged").lane.origin.incarnation.0
+    };
+    assert_eq!((publish("first"), publish("unapplied")), (1, 1));
+    cluster.kill_with_sigkill("us-3");
+    cluster.kill_with_sigkill("us-2");
+    cluster.spawn_node("us-3");
+    wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
+        incarnation(&cluster, &runtime, "us-3").map(drop).ok_or_else(|| cluster.log_tail("us-3"))
+    });
+
+    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
+    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    assert_eq!(publish("new"), 2);
+    let _ = cluster.run_cli(&["link", "resume", "us", "eu"]).assert_success();
+    cluster.wait_converged(STREAM, WAIT_TIMEOUT);
+    let expected = BTreeMap::from(["first", "unapplied", "new"].map(|value| (value.to_owned(), 1)));
+    for region in ["us", "eu"] {
+        assert_eq!(count_values(&cluster, region), expected, "{region}");
+    }
+}
+
 /// Adds a replacement for each lost node, and returns their names.
 fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
     let survivor_id = cluster.node_id("us-3").to_string();

@@ -17,8 +17,8 @@ use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
     BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, ClusterAccess, Founder, RegionAgent,
     RegionConfig, announce_cluster_to_founders, build_peer_validator, join_cluster, join_region,
-    reconcile_catalog_members, reconcile_nodes, report_feature_level, run_auto_restore, run_shard_restores,
-    wait_until_removed_or_superseded,
+    reconcile_catalog_members, reconcile_nodes, report_feature_level, run_auto_restore, run_region_restores,
+    run_shard_restores, wait_until_removed_or_superseded,
 };
 use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_types::{Clock, DiskUuid, Origin};
@@ -166,6 +166,7 @@ impl RaftGroups {
             peers: node.client_request_dialer.clone(),
             clock: clock.clone(),
         });
+        self.tasks.spawn(run_region_restores(node.region.clone()));
         self.tasks.spawn(run_shard_restores(node.region.clone()));
         self.tasks.spawn(run_auto_restore(
             node.config.placement.manual_restore,

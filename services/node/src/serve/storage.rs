@@ -18,6 +18,7 @@ use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
     CleanerConfig, CleanupReport, EarlyDeletion, FileRetirer, LaneEra, LaneRetention, RetentionLookup,
     ScrubConfig, Scrubber, ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
+    keep_sealed_frames,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
 use meridian_storage::volume::{VolumeMarkFile, find_missing_file, volume_file_name};
@@ -125,7 +126,14 @@ impl Storage {
             &data_dir.layout.index_dir,
             &rocks_config,
         )?))?);
-        let (mut volume, recovered) = open_volume(&node.config, data_dir, &index)?;
+        let (mut volume, mut recovered) = open_volume(&node.config, data_dir, &index)?;
+        for (shard, seqs) in region.past_shard_seqs_by_node() {
+            if let Some(seq) =
+                seqs.get(&node.local_node.node).filter(|_| shard.origin.is_past(node.local_origin))
+            {
+                keep_sealed_frames(&mut recovered, shard, *seq);
+            }
+        }
         index.open_deletion_log(data_dir.volume_disk.clone(), node.clock.now())?;
         let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_sync_latencies.clone());
         volume.set_round_observer(move |round| {

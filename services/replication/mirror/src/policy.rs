@@ -30,7 +30,7 @@ pub struct LinkSettings {
 pub trait LinkPolicy: Send + Sync + 'static {
     fn settings(&self, origin: &RegionName) -> LinkSettings;
 
-    /// Whether the node was permanently removed, so that its frames must be rejected.
+    /// Whether the node was permanently removed or a restore is removing it, so that its frames must be rejected.
     fn is_node_removed(&self, node: NodeId) -> bool;
 
     fn priority(&self, shard: ShardNo) -> Priority;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
 use meridian_metadata::catalog::{
-    Catalog, CatalogChange, Command, FeatureLevel, NodeRow, PastIncarnation, RestoreRegion,
+    Catalog, CatalogChange, Command, FeatureLevel, NodeRow, PastIncarnation, PendingRestore, RestoreRegion,
 };
 use meridian_metadata::{CatalogHandle, PeerChannels, PlacementHandle, RaftRole};
 use meridian_types::{Clock, ClusterUuid, NodeId, RegionName, Seq, ShardId, listed};
@@ -71,7 +71,8 @@ pub async fn run_auto_restore(
             }
             last_logged_nodes = std::mem::take(&mut replaced_nodes);
         }
-        let restores_shards = catalog.state().has_feature_level(FeatureLevel::V0_4);
+        let restores_shards =
+            catalog.state().has_feature_level(FeatureLevel::V0_4) && !region_handle.0.is_incarnation_ending();
         if restores_shards && last_led_at.elapsed() < LEADERLESS_TIMEOUT {
             // Resume a shard restore that was interrupted after it had banned the lost nodes.
             let state = placement.state();
@@ -221,6 +222,12 @@ async fn execute_restore(
     peers: &dyn PeerChannels,
     clock: &dyn Clock,
 ) -> Result<(), String> {
+    let has_begun = catalog.state().pending_restore(restore.ending_origin()).is_some_and(|pending| {
+        restore.lost_nodes.iter().all(|node| pending.restore.lost_nodes.contains(node))
+    });
+    if has_begun {
+        return Ok(());
+    }
     if let Some((node, witness)) =
         find_live_suspect_and_witness(catalog, restore.lost_nodes.iter().copied(), NODE_RESPONSE_TIMEOUT)
             .await
@@ -240,8 +247,13 @@ async fn execute_restore(
         ));
     }
     let restore = RestoreRegion { past_incarnations, ..restore };
-    tracing::warn!(%restore, "the region is restored");
-    let command = Command::new(clock.now(), CatalogChange::RestoreRegion(restore));
+    tracing::warn!(%restore, "restoring the region");
+    let change = if state.restore_seals_logs(restore.region) {
+        CatalogChange::BeginRegionRestore(PendingRestore { restore, unreachable_nodes: Vec::new() })
+    } else {
+        CatalogChange::RestoreRegion(restore)
+    };
+    let command = Command::new(clock.now(), change);
     match catalog.propose(command, PROPOSE_TIMEOUT).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => Err(rejection.to_string()),

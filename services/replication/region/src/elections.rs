@@ -30,6 +30,10 @@ pub(crate) async fn fence_local_replicas(
         return Vec::new();
     }
     let responses = epochs.into_iter().map(|(shard, epoch)| async move {
+        // A shard that is added during a region restore may never be sealed, so it must not get a leader.
+        if shard.origin == host.local_origin() && region.0.is_incarnation_ending() {
+            return None;
+        }
         let handle = host.get_or_open(shard).inspect_err(|error| log_open_error(shard, error)).ok()?;
         if handle.progress().awaits_latest_epoch {
             // A damaged replica must not respond until it knows the latest epoch that placement has started.

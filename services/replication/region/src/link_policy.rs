@@ -42,7 +42,9 @@ impl LinkPolicy for CatalogLinkPolicy {
     }
 
     fn is_node_removed(&self, node: meridian_types::NodeId) -> bool {
-        self.catalog.state().is_node_removed(node)
+        let catalog = self.catalog.state();
+        catalog.is_node_removed(node)
+            || catalog.pending_restores().any(|pending| pending.restore.lost_nodes.contains(&node))
     }
 
     fn priority(&self, shard: ShardNo) -> Priority {

@@ -33,7 +33,7 @@ pub(crate) struct Survey {
     pub transactional_shards: BTreeSet<ShardId>,
 }
 
-fn client(cluster: &ClusterAccess, node: NodeId) -> Option<RegionServiceClient<Channel>> {
+pub(crate) fn client(cluster: &ClusterAccess, node: NodeId) -> Option<RegionServiceClient<Channel>> {
     let channel = cluster.peers.channel(node).ok()?;
     Some(RegionServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
@@ -106,6 +106,17 @@ pub(crate) async fn read_remote_log(
     (first.seq..=first.last_seq()).contains(&from_seq).then_some(frames)
 }
 
+pub(crate) async fn wait_for_catalog_revision(region: &Region, catalog_revision: u64) -> Result<(), Status> {
+    let deadline = tokio::time::Instant::now() + CATALOG_TIMEOUT;
+    while region.0.shard_catalog.revision() < catalog_revision {
+        if tokio::time::Instant::now() >= deadline {
+            return Err(Status::unavailable("this node's catalog is out of date"));
+        }
+        tokio::time::sleep(CATALOG_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 pub(crate) async fn describe_local_logs(
     region: &Region,
     shards: Vec<(ShardId, LeaderEpoch)>,
@@ -114,13 +125,7 @@ pub(crate) async fn describe_local_logs(
     let not_running = || Status::unavailable("this node is starting or stopping");
     let host = region.0.shard_host.get().ok_or_else(not_running)?;
     let links = region.0.links.get().and_then(Weak::upgrade).ok_or_else(not_running)?;
-    let deadline = tokio::time::Instant::now() + CATALOG_TIMEOUT;
-    while region.0.shard_catalog.revision() < catalog_revision {
-        if tokio::time::Instant::now() >= deadline {
-            return Err(Status::unavailable("this node's catalog is out of date"));
-        }
-        tokio::time::sleep(CATALOG_POLL_INTERVAL).await;
-    }
+    wait_for_catalog_revision(region, catalog_revision).await?;
     // The links now reject the frames of every node that was removed up to that revision.
     let shards_with_queued_frames = links.shards_with_queued_frames().await;
     let (catalog, reader) = (region.0.cluster.get().ok_or_else(not_running)?.catalog.state(), host.reader());

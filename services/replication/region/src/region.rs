@@ -562,6 +562,15 @@ impl RegionInner {
         Some(self.shard_host.get()?.local_origin())
     }
 
+    /// Whether a restore of this process's incarnation has begun, or has completed.
+    pub fn is_incarnation_ending(&self) -> bool {
+        self.cluster.get().is_some_and(|cluster| {
+            cluster.catalog.state().region_by_name(&self.identity.region).is_some_and(|row| {
+                row.pending_restore.is_some() || row.incarnation > self.identity.incarnation
+            })
+        })
+    }
+
     /// Stores the status from a peer's heartbeat.
     pub fn record_heartbeat(&self, node: NodeId, status: PeerStatus) {
         self.peer_status_by_node.write().insert(node, status);

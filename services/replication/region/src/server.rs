@@ -22,6 +22,7 @@ use crate::inputs::AgentEvent;
 use crate::log_copies::{describe_local_logs, read_local_log};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
+use crate::sealed_logs::seal_local_logs;
 
 /// How often to recheck the volume's write queue while it exceeds `max_queued_replication_bytes`.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -84,6 +85,18 @@ impl v1::region_service_server::RegionService for RegionServer {
         let shard = convert::shard_from_wire(request.shard.as_ref())
             .map_err(|DecodeError(reason)| Status::invalid_argument(reason))?;
         read_local_log(&self.0, &hello.region, shard, Seq(request.from_seq.max(1))).await.map(Response::new)
+    }
+
+    async fn seal_logs(
+        &self,
+        request: Request<v1::SealLogsRequest>,
+    ) -> Result<Response<v1::SealLogsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let region = &self.0;
+        region.validate_cluster_peer(&request.hello.unwrap_or_default(), &extensions)?;
+        let logs =
+            seal_local_logs(region, request.origin.unwrap_or_default(), request.catalog_revision).await?;
+        Ok(Response::new(v1::SealLogsResponse { node: region.0.identity.node.0, logs }))
     }
 
     async fn speak(

@@ -43,6 +43,8 @@ pub enum ShardRestoreError {
     NeedsRegionRestore { shard: String, obstacle: String },
     #[error("this node is starting; try again")]
     Starting,
+    #[error("the whole region is being restored; wait for that restore")]
+    RegionRestorePending,
     #[error(
         "the region's placement group has no majority; start its nodes, or use `meridian region restore`"
     )]
@@ -86,6 +88,9 @@ async fn sync_metadata(region: &Region) -> Result<(&ClusterAccess, Origin), Shar
     }
     if catalog.origin_has_ended(origin) {
         return Err(ShardRestoreError::Starting);
+    }
+    if region.0.is_incarnation_ending() {
+        return Err(ShardRestoreError::RegionRestorePending);
     }
     Ok((cluster, origin))
 }
@@ -274,6 +279,9 @@ async fn refill_and_lead(
     let replica = region.0.shard_host.get().and_then(|host| host.get_or_open(shard).ok());
     let replica = replica.ok_or(RefillFailure::Replica(RefillError::Interrupted))?;
     let min_epoch = replica.progress().promised_epoch.max(origin.epochs_after().next());
+    if Some(min_epoch) == origin.seal_epoch() {
+        return Err(ShardRestoreError::RegionRestorePending);
+    }
     if epoch < min_epoch {
         let begin = PlacementChange::BeginEpoch { shard, epoch: min_epoch.next() };
         return Ok(region.request_placement_changes(vec![begin]).await?);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
+use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, PendingRestore, RestoreRegion};
 use meridian_metadata::placement::{JoinRequest, NodeState, PlacementChange};
-use meridian_region::{NodeLiveness, find_live_suspect_and_witness, survey_surviving_data};
+use meridian_region::{NodeLiveness, find_live_suspect_and_witness, seal_region, survey_surviving_data};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint_host, parse_uuid, v1};
@@ -264,7 +264,7 @@ impl Admin {
         .await?;
         // Ask the nodes again which of the region's data has survived, because this node may reach more nodes than the
         // client did.
-        let (surveyed_incarnations, _) = survey_surviving_data(
+        let (surveyed_incarnations, unreachable_nodes) = survey_surviving_data(
             &state,
             &restore_command,
             &BTreeSet::new(),
@@ -281,8 +281,16 @@ impl Admin {
         };
         tracing::warn!(%restore_command, "restoring a region at an operator's request");
         self.enable_node_membership_changes(timeout / 4).await?;
-        let change_result =
-            self.change_catalog(catalog::CatalogChange::RestoreRegion(restore_command), timeout / 4).await;
+        let change_result = if state.restore_seals_logs(region_id) {
+            let pending = PendingRestore { restore: restore_command, unreachable_nodes };
+            Box::pin(self.seal_and_restore_region(pending, timeout / 4)).await
+        } else {
+            self.change_catalog(catalog::CatalogChange::RestoreRegion(restore_command), timeout / 4).await
+        };
+        if change_result.is_err() {
+            // Another node may just have completed the restore.
+            let _ = self.catalog().read_barrier(timeout / 8).await;
+        }
         // Ignore an error if the region is already restored, because an earlier call may have succeeded and lost its
         // response.
         let state = self.catalog().state();
@@ -292,6 +300,27 @@ impl Admin {
             change_result?;
         }
         Ok(v1::RestoreRegionResponse { incarnation: u32::from(incarnation) + 1 })
+    }
+
+    /// Begins a restore, and tries once to complete it. After that, every error is temporary.
+    async fn seal_and_restore_region(
+        &self,
+        pending: PendingRestore,
+        timeout: Duration,
+    ) -> Result<(), ApiError> {
+        let (origin, reported) = (pending.restore.ending_origin(), pending.restore.past_incarnations.clone());
+        let begin = Command::new(self.clock().now(), catalog::CatalogChange::BeginRegionRestore(pending));
+        self.catalog().propose(begin, timeout).await??;
+        let unfinished = |reason: String| {
+            let message = format!("the restore has begun and continues in the background: {reason}");
+            ApiError::new(Reason::NotReady, message).retry_after(Duration::from_secs(1))
+        };
+        let restore =
+            seal_region(self.region(), origin).await.map_err(|error| unfinished(error.to_string()))?;
+        let mut restore = restore.ok_or_else(|| unfinished("check the region's status".to_owned()))?;
+        restore.past_incarnations = merge_past_incarnations(reported, restore.past_incarnations);
+        let change = catalog::CatalogChange::RestoreRegion(restore);
+        self.change_catalog(change, timeout).await.map_err(|error| unfinished(error.to_string()))
     }
 
     /// Fails if any node can still reach one of the nodes that are declared lost.

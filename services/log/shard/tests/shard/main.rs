@@ -14,4 +14,5 @@ mod past_incarnation;
 mod rebuild;
 mod removed;
 mod retention_holds;
+mod rewinds;
 mod scrub;

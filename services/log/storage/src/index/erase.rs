@@ -62,6 +62,14 @@ impl Index {
         self.delete_prefix(Family::Marks, &keys::shard_key(shard))
     }
 
+    /// Erases a shard that is not open, so that its frames can be applied again from the first one.
+    pub(crate) fn reset_shard(&self, shard: ShardId, now: Timestamp) -> Result<(), IndexError> {
+        let mut lanes = self.all_lanes()?;
+        lanes.retain(|(_, state)| state.shard == shard);
+        self.last_durable_frames.lock().remove(&shard);
+        self.erase_shard(shard, &lanes, now)
+    }
+
     /// Rewrites the index files that hold a shard's deleted state rows, so that the rows leave the disk. State rows are
     /// the only user data in the index.
     ///

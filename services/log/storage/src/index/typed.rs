@@ -48,7 +48,7 @@ pub struct Index {
     /// Dead bytes in each volume file.
     pub(super) dead_bytes: Mutex<DeadBytesByFile>,
     /// Each shard's last applied frame as of the last index flush. A crash never rolls the index back further.
-    last_durable_frames: Mutex<BTreeMap<ShardId, LastAppliedFrame>>,
+    pub(super) last_durable_frames: Mutex<BTreeMap<ShardId, LastAppliedFrame>>,
     /// The stored format number, and a lock held while upgrading it.
     format_version_and_upgrade_lock: (AtomicU32, Mutex<()>),
     lane_changes: LaneChanges,

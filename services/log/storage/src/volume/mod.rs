@@ -25,6 +25,7 @@ mod replay;
 mod replay_point;
 mod reserve;
 mod reserve_loan;
+mod rewinds;
 mod rollover;
 mod round_write;
 mod rounds;
@@ -56,6 +57,7 @@ pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
 pub use replay_point::{PendingReplayPoints, ReplayPoint};
 pub use reserve::release_reserve_for_startup;
+pub use rewinds::{prepare_rewinds, request_rewinds};
 pub use round_write::{RoundTiming, RoundWrite};
 pub(crate) use rounds::entry_count_and_bytes_that_fit;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
@@ -315,7 +317,12 @@ impl Volume {
             round_observer: None,
             fatal_error: None,
         };
-        volume.perform_startup_writes(has_volume_marker, has_discarded_tail)?;
+        let (is_rewinding, first_new_file) =
+            (recovery_outcome.rewinds.has_pending(), volume.next_file_number);
+        volume.perform_startup_writes(has_volume_marker, has_discarded_tail, is_rewinding)?;
+        if is_rewinding {
+            recovery_outcome.rewinds.finish(&*volume.disk, first_new_file)?;
+        }
         Ok((volume, recovery_outcome.recovered_volume))
     }
 
@@ -324,6 +331,7 @@ impl Volume {
         &mut self,
         has_marker: bool,
         has_discarded_tail: bool,
+        needs_new_file: bool,
     ) -> Result<(), VolumeError> {
         let to_volume_error = |error| match error {
             WriteError::NoSpace => VolumeError::NoSpace,
@@ -340,7 +348,7 @@ impl Volume {
             // The next recovery would take any remains for another discarded tail.
             self.erase_discarded_rounds().and_then(|()| self.zero_unused_space()).map_err(to_volume_error)?;
         }
-        if self.write_position.is_none() {
+        if needs_new_file || self.write_position.is_none() {
             self.file_pool.ensure_one_spare_file().map_err(to_volume_error)?;
             self.roll_file().map_err(to_volume_error)?;
         }

@@ -26,6 +26,7 @@ use super::mark::VolumeMark;
 use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, VolumeReplay};
 use super::replay_point::{LAST_FRAME_PLACEHOLDER, ReplayPoint};
+use super::rewinds::Rewinds;
 use crate::aligned::{BLOCK_BYTES, round_up_to_block};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, MAX_FRAME_HEADER_BYTES};
@@ -177,6 +178,7 @@ pub(super) struct RecoveryOutcome {
     pub released_files: ReleasedFiles,
     /// The mark, updated for a discarded tail but not yet stored.
     pub mark: VolumeMark,
+    pub rewinds: Rewinds,
 }
 
 /// Bytes that are not an intact write round. They are damage if a later round follows, and otherwise a torn write or
@@ -202,6 +204,7 @@ pub(super) struct VolumeRecovery<'a> {
     first_round_by_file: BTreeMap<u64, u64>,
     released_files: ReleasedFiles,
     mark: VolumeMark,
+    rewinds: Rewinds,
     /// Called with the number and contents of each file read.
     on_file_read: &'a dyn Fn(u64, &[u8]),
 }
@@ -218,6 +221,7 @@ impl<'a> VolumeRecovery<'a> {
         on_file_read: &'a dyn Fn(u64, &[u8]),
     ) -> Result<RecoveryOutcome, VolumeError> {
         let mark = VolumeMark::read(&**disk);
+        let rewinds = Rewinds::read_effective(&**disk, applied_seq_of)?;
         let create_recovery = || Self {
             crc_secret,
             files: VolumeFiles::new(Arc::clone(disk)),
@@ -230,6 +234,7 @@ impl<'a> VolumeRecovery<'a> {
             first_round_by_file: BTreeMap::new(),
             released_files: released.clone(),
             mark: mark.unwrap_or_default(),
+            rewinds: rewinds.clone(),
             on_file_read,
         };
         let mut recovery = create_recovery();
@@ -611,7 +616,10 @@ impl<'a> VolumeRecovery<'a> {
                     byte_offset: body_offset + byte_offset as u64,
                     len: frame_len as u32,
                 };
+                let last_kept_seq = self.rewinds.last_kept_seq(header.shard_id(), file_number);
+                let is_void = last_kept_seq.is_some_and(|kept| header.last_seq() > kept);
                 match pending_moved_frame.take() {
+                    _ if is_void => {}
                     None => {
                         self.current_file_has_new_frames = true;
                         self.replay.add_frame(header, location, is_intact, &read_frame_header);
@@ -621,7 +629,7 @@ impl<'a> VolumeRecovery<'a> {
                     }
                     Some(_) => return Ok((damaged_frames, true)),
                 }
-                if !self.replay.is_applied(&header) {
+                if !is_void && !self.replay.is_applied(&header) {
                     self.recovered_volume.frame_prefixes.add(
                         &header,
                         location,
@@ -640,7 +648,9 @@ impl<'a> VolumeRecovery<'a> {
                     // round is damaged.
                     Ok(_) if pending_moved_frame.is_some() => return Ok((damaged_frames, true)),
                     Ok(VolumeRecord::MovedFrame { shard, seq }) => pending_moved_frame = Some((shard, seq)),
-                    Ok(record) => self.replay.add_record(record, &read_frame_header),
+                    Ok(record) => self
+                        .replay
+                        .add_record(self.rewinds.limit_record(record, file_number), &read_frame_header),
                     Err(error @ RecordError::Unsupported { .. }) => {
                         return Err(newer_format_error(error.to_string()));
                     }
@@ -697,6 +707,7 @@ impl<'a> VolumeRecovery<'a> {
             first_round_by_file: self.first_round_by_file,
             released_files: self.released_files,
             mark: self.mark,
+            rewinds: self.rewinds,
         }
     }
 }

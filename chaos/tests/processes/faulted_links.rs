@@ -3,7 +3,7 @@
 //! The node's directory is copied, like a VM snapshot. The node continues and publishes events, which
 //! are mirrored. Then the snapshot is restored. If the origin reaches a mirror when it starts, it copies the events
 //! back. Otherwise the link reports FAULTED for the shards that held those events, and their mirrors append nothing
-//! more. Other shards and the other regions' links keep working.
+//! more until they are repaired. Other shards and the other regions' links keep working.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -194,5 +194,44 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
             ("differs", Some(50)),
             "{report:#?}"
         );
+    }
+    repair_and_check_both_histories(&mut cluster, &affected_stream);
+}
+
+fn read_values(cluster: &TestCluster, region: &str, stream: &str, options: &[&str]) -> Vec<String> {
+    let mut values = Vec::new();
+    meridian_chaos::consume_with_options(cluster, region, stream, options, WAIT_TIMEOUT, |row| {
+        values.push(row.value)
+    });
+    values
+}
+
+fn repair_and_check_both_histories(cluster: &mut TestCluster, stream: &str) {
+    let in_group = ["--group", "readers", "--until-caught-up"];
+    assert_eq!(read_values(cluster, "eu", stream, &in_group).len(), 550);
+    let dry_run = cluster.run_cli(&["shard", "repair", "us", "--dry-run"]).assert_success();
+    let plan = String::from_utf8_lossy(&dry_run.stdout);
+    assert!(plan.contains(&format!("{stream} partition 0: 500 events of the mirrors")), "{plan}");
+    assert_eq!(cluster.verify(stream).0, Some(1));
+
+    let _ = cluster.run_cli(&["shard", "repair", "us"]).assert_success();
+    let repeated = cluster.run_cli(&["shard", "repair", "us"]).assert_success();
+    assert!(repeated.stderr.contains("nothing was changed"), "{}", repeated.stderr);
+    cluster.kill_with_sigkill("ap");
+    cluster.start_node("ap");
+    cluster.publish("us", stream, &json_lines("after", 5), &[]);
+    cluster.wait_converged(stream, WAIT_TIMEOUT);
+    assert_eq!(cluster.verify(stream).0, Some(0));
+
+    let runs =
+        [("before", 50), ("alone", 1), ("B", 1000), ("A", 500), ("alone", 1), ("B", 1000), ("after", 5)];
+    let expected = runs.map(|(name, count)| json_lines(name, count)).concat();
+    for region in ["us", "eu", "ap"] {
+        assert_eq!(read_values(cluster, region, stream, &["--until-caught-up"]), expected, "{region}");
+    }
+    // The group is past the origin's first 500 events since the rollback, and receives their copies.
+    assert_eq!(read_values(cluster, "eu", stream, &in_group), expected[550..]);
+    for region in ["eu", "ap"] {
+        assert_eq!(link_status(cluster, "us", region).1, Vec::<String>::new());
     }
 }

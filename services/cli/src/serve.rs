@@ -37,14 +37,15 @@ pub fn run(args: &Args) -> CommandOutcome {
     // SIGTERM and Ctrl-C start a graceful shutdown.
     runtime.block_on(async { TerminationSignals::cancel_on_signal(shutdown_token.clone()) })?;
     let result = runtime.block_on(serve(config, shutdown_token));
-    if matches!(result, Err(ServeError::RegionRestored { .. } | ServeError::DiskRolledBack)) {
+    if matches!(
+        result,
+        Err(ServeError::RegionRestored { .. } | ServeError::DiskRolledBack | ServeError::MirrorDiverged)
+    ) {
         // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
         return Err(CommandFailure {
             exit_code: CommandExitCode::Rejected,
-            message: format!(
-                "cannot restart after the region or the disk was restored: {error}; start the node manually"
-            ),
+            message: format!("cannot restart after a restore or a repair: {error}; start the node manually"),
         });
     }
     // Do not wait for the remaining tasks, because all acknowledged events are already on disk.

@@ -1,5 +1,6 @@
 //! Implements `meridian shard`, which lists each shard's leader, replicas and progress, and moves replicas.
 
+mod repair;
 mod restore;
 
 use std::collections::BTreeMap;
@@ -39,6 +40,9 @@ pub enum Command {
     /// Restore the shards that have lost a majority of their replicas, or whose replicas are damaged. The region's other
     /// shards keep running. Safe to repeat.
     Restore(restore::RestoreShardsArgs),
+    /// Repair the mirrors that have diverged from a region. Publishes the events of both histories again, and restarts
+    /// the diverged nodes. If it is interrupted, run it again.
+    Repair(repair::RepairMirrorsArgs),
 }
 
 /// Arguments for `shard list`.
@@ -116,6 +120,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::List(args) => list_shards(args).await,
         Command::Move(args) => move_replica(args).await,
         Command::Restore(args) => restore::run(args).await,
+        Command::Repair(args) => Box::pin(repair::run(args)).await,
         Command::Grow(args) => meridian_topology::shard_count::run(args).await,
     }
 }

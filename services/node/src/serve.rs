@@ -293,6 +293,7 @@ async fn open_storage_and_serve(
         tokio::select! {
             cause = fatal_error => cause,
             cause = rollback => cause,
+            cause = storage::wait_for_mirror_rewind(node, data_dir) => cause,
         }
     });
     let serve_result =

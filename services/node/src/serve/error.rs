@@ -70,6 +70,8 @@ pub enum ServeError {
     },
     #[error("this node's disk was rolled back to a snapshot; restart the node to recover its replicas")]
     DiskRolledBack,
+    #[error("a diverged mirror on this node is being repaired; restart the node to finish the repair")]
+    MirrorDiverged,
     /// A listener stopped unexpectedly.
     #[error("a listener failed: {0}")]
     ListenerFailed(String),

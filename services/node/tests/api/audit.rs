@@ -198,6 +198,7 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ = owner.call_unary("TopologyService/RemoveRegion", v1::RemoveRegionRequest::default()).await;
     let _ = owner.call_unary("TopologyService/SetShardCount", v1::SetShardCountRequest::default()).await;
     let _ = owner.call_unary("LinkService/UpdateLink", v1::UpdateLinkRequest::default()).await;
+    let _ = owner.call_unary("ClusterService/RepairMirrors", v1::RepairMirrorsRequest::default()).await;
     let _ = owner.call_unary("ClusterService/RestoreShards", v1::RestoreShardsRequest::default()).await;
     let restore_request = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
     let _ = owner.call_unary("ClusterService/RestoreRegion", restore_request).await;

@@ -66,7 +66,7 @@ impl FaultReason {
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::ChainHashMismatch | Self::OriginLogShorter => {
-                "Keep the disks of both regions, and delete nothing. Restoring a disk from an old \
+                "Keep the disks of both regions, and run `meridian shard repair`. Restoring a disk from an old \
                  snapshot causes this fault."
             }
             Self::SourceDamaged => {

@@ -87,6 +87,8 @@ pub(crate) struct RegionInner {
     /// group.
     pub shards_fetching_epoch: Mutex<BTreeSet<ShardId>>,
     pub cluster: OnceLock<ClusterAccess>,
+    /// The last seq to keep of each mirror that this node must rewind.
+    pub requested_rewinds: watch::Sender<BTreeMap<ShardId, Seq>>,
     pub restart_refills: Mutex<BTreeMap<(ShardId, LeaderEpoch), RefillCompletion>>,
     /// Cancelled once placement has confirmed that this node's disk was not rolled back.
     pub rollback_check_passed: CancellationToken,
@@ -164,6 +166,7 @@ impl Region {
             members_at_startup: Mutex::default(),
             shards_fetching_epoch: Mutex::default(),
             cluster: OnceLock::new(),
+            requested_rewinds: watch::Sender::new(BTreeMap::new()),
             restart_refills: Mutex::default(),
             rollback_check_passed: CancellationToken::new(),
         }));

@@ -20,6 +20,7 @@ use crate::elections;
 use crate::gaps;
 use crate::inputs::AgentEvent;
 use crate::log_copies::{describe_local_logs, read_local_log};
+use crate::mirror_rewind::{inspect_local_log, rewind_local_mirrors};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
 use crate::sealed_logs::seal_local_logs;
@@ -97,6 +98,26 @@ impl v1::region_service_server::RegionService for RegionServer {
         let logs =
             seal_local_logs(region, request.origin.unwrap_or_default(), request.catalog_revision).await?;
         Ok(Response::new(v1::SealLogsResponse { node: region.0.identity.node.0, logs }))
+    }
+
+    async fn inspect_log(
+        &self,
+        request: Request<v1::InspectLogRequest>,
+    ) -> Result<Response<v1::InspectLogResponse>, Status> {
+        let (_, extensions, mut request) = request.into_parts();
+        let hello = request.hello.take().unwrap_or_default();
+        self.0.validate_cluster_peer(&hello, &extensions)?;
+        inspect_local_log(&self.0, &hello, request).await.map(Response::new)
+    }
+
+    async fn rewind_mirrors(
+        &self,
+        request: Request<v1::RewindMirrorsRequest>,
+    ) -> Result<Response<v1::RewindMirrorsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let hello = request.hello.unwrap_or_default();
+        self.0.validate_cluster_peer(&hello, &extensions)?;
+        rewind_local_mirrors(&self.0, &hello, request.rewinds).await.map(Response::new)
     }
 
     async fn speak(

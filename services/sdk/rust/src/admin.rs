@@ -23,6 +23,8 @@ use crate::shell::to_wire_millis;
 
 /// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
 const DIGEST_CALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Long enough to compare the mirrors of all shards.
+const REPAIR_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Extra time for each attempt of a topology call, because the server may wait for nodes that may be down.
 const TOPOLOGY_CALL_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -439,6 +441,17 @@ impl Admin {
         request: v1::RestoreShardsRequest,
     ) -> Result<Vec<v1::RestoredShard>, SdkError> {
         Ok(call!(self.call_cluster_service, restore_shards, request)?.value.shards)
+    }
+
+    /// Takes one step of repairing the mirrors that have diverged from this region.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn repair_mirrors(
+        &self,
+        request: v1::RepairMirrorsRequest,
+    ) -> Result<v1::RepairMirrorsResponse, SdkError> {
+        Ok(call!(self.call_cluster_with_timeout(REPAIR_CALL_TIMEOUT), repair_mirrors, request)?.value)
     }
 
     /// Returns the replication lag of this region's links.

@@ -275,6 +275,14 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         self.0.gateway().to_grpc_response(finalize_upgrade(&self.0, request.into_inner().dry_run).await)
     }
 
+    async fn repair_mirrors(
+        &self,
+        request: Request<v1::RepairMirrorsRequest>,
+    ) -> Result<Response<v1::RepairMirrorsResponse>, Status> {
+        let step = Box::pin(meridian_region::repair_mirrors(self.0.region(), request.into_inner()));
+        self.0.gateway().to_grpc_response(step.await)
+    }
+
     async fn restore_shards(
         &self,
         request: Request<v1::RestoreShardsRequest>,

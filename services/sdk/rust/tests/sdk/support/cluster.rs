@@ -142,6 +142,13 @@ impl ClusterService for Node {
         Err(Status::unimplemented("FinalizeUpgrade"))
     }
 
+    async fn repair_mirrors(
+        &self,
+        _request: Request<v1::RepairMirrorsRequest>,
+    ) -> Result<Response<v1::RepairMirrorsResponse>, Status> {
+        Err(Status::unimplemented("RepairMirrors"))
+    }
+
     async fn restore_shards(
         &self,
         _request: Request<v1::RestoreShardsRequest>,

@@ -9,6 +9,7 @@ use meridian_shard::{LogCopy, RefillError, RefillStep, ShardHandle};
 use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, NodeId, Seq};
 
+use crate::divergence::checkpoint_has_diverged;
 use crate::gap_recorder::GapRecorder;
 use crate::inputs::ClusterAccess;
 use crate::log_copies::{read_remote_log, survey_logs};
@@ -79,10 +80,31 @@ impl Refill<'_> {
         if is_applied { Ok(()) } else { Err(RefillError::Interrupted) }
     }
 
+    /// Checks a checkpoint of `node`, which has no hash chain to check, against the applied frames up to `end`.
+    async fn has_diverged(&self, node: NodeId, checkpoint: &Frame, end: Seq) -> Result<bool, RefillFailure> {
+        let (shard, before) = (self.replica.id, checkpoint.header.seq.prev());
+        let reader = self.region.0.shard_host.get().ok_or(RefillError::Interrupted)?.reader();
+        // Local damage proves nothing, and must not prevent a restore.
+        let read_local = move || {
+            let local_end = reader.read_applied_frames(shard, end, 1).unwrap_or_default().pop();
+            (local_end.map(|frame| frame.header), reader.chain_hash_at(shard, before).ok().flatten())
+        };
+        let (local_end, ours) =
+            tokio::task::spawn_blocking(read_local).await.map_err(|_| RefillError::Interrupted)?;
+        let mut theirs = None;
+        if before > Seq::ZERO && ours.is_some() {
+            let frames = read_remote_log(self.region, self.cluster, node, shard, before).await;
+            let header = frames.ok_or(RefillFailure::SourceFailed(node, before))?[0].header;
+            theirs = (header.last_seq() == before).then_some(header.chain_hash);
+        }
+        Ok(checkpoint_has_diverged(&checkpoint.header, local_end, ours.zip(theirs)))
+    }
+
     async fn copy_from(&self, mut sources: Vec<Source>) -> Result<(), RefillFailure> {
         let shard = self.replica.id;
         let gaps =
             GapRecorder::new(self.region.clone(), self.cluster.catalog.clone(), self.cluster.clock.clone());
+        let mut previous_source = None;
         loop {
             let committed_seq = self.local_log().await?.committed_seq;
             self.wait_until_applied(committed_seq).await?;
@@ -92,6 +114,15 @@ impl Refill<'_> {
             };
             let Some(last_frame) = frames.last() else { return Ok(()) };
             let last_seq = last_frame.header.last_seq();
+            if previous_source.replace(node) != Some(node)
+                && last_frame.header.kind == FrameKind::Checkpoint
+                && committed_seq > Seq::ZERO
+                && self.has_diverged(node, last_frame, committed_seq).await?
+            {
+                tracing::warn!(%shard, %node, "ignoring a copy of the shard whose checkpoint is of another history");
+                sources.retain(|source| source.node != node);
+                continue;
+            }
             if last_frame.header.kind == FrameKind::Checkpoint
                 && last_seq > self.local_log().await?.end.seq
                 && let Ok(run) = DroppedFrameRun::from_checkpoint(last_frame)

@@ -28,6 +28,7 @@ const SETTLED_ROW: u8 = 2;
 /// Further commits are merged into the last record, so that the journal stays small during a long outage.
 const MAX_PENDING_RECORDS: usize = 4096;
 const MAX_MERGED_RECORD_BYTES: usize = 1 << 20;
+const NUMBERS_PER_SHARD_RESTORE: u64 = 1 << 40;
 
 pub fn journal_key_prefix(tenant: TenantId) -> Vec<u8> {
     [&JOURNAL_KEY_PREFIX[..], &tenant.0.to_be_bytes()].concat()
@@ -133,6 +134,15 @@ impl CommitJournal {
         }
     }
 
+    pub(crate) fn forget_log_ends(&mut self) {
+        self.pending.values_mut().for_each(|commit| commit.log_ends = None);
+    }
+
+    /// Skips the numbers of the records that a shard restore may have lost, because groups ignore a repeated number.
+    pub(crate) fn skip_lost_numbers(&mut self, last_shard_restore: u32) {
+        self.last_number = self.last_number.max(u64::from(last_shard_restore) * NUMBERS_PER_SHARD_RESTORE);
+    }
+
     /// Gives the record the next number, and returns the rows to write.
     pub(crate) fn append(&mut self, mut record: CommitRecord) -> [StateRow; 2] {
         self.last_number += 1;
@@ -207,7 +217,7 @@ impl CommitJournal {
         }
         if removed.iter().any(|(_, verdict)| *verdict == Verdict::Exclude) {
             // A cut excludes the dependants of an excluded record until that record's deletion is mirrored too.
-            self.pending.values_mut().for_each(|commit| commit.log_ends = None);
+            self.forget_log_ends();
         }
         let settled_rows = changed.iter().map(|subject| {
             let record =

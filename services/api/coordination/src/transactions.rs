@@ -8,6 +8,7 @@
 
 pub mod adoption;
 mod holds;
+mod shard_restores;
 mod stamps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,6 +98,8 @@ pub struct TransactionTable {
     holds: BTreeMap<TenantId, CommitHold>,
     /// Each tenant's token since its last commit, and the table's revision when it was issued.
     hold_tokens: BTreeMap<TenantId, (u64, u64)>,
+    /// The number of the last shard restore against which all rows have been checked.
+    last_shard_restore: u32,
     unwritten_rows: Vec<StateRow>,
     fenced_producers: Vec<FencedProducer>,
 }
@@ -155,6 +158,8 @@ impl TransactionTable {
     pub fn record_commit(&mut self, key: &TransactionKey, record: v1::CommitRecord, now: CurrentTime) {
         debug_assert_eq!(self.ending_transactions.get(key), Some(&false), "the commit has no markers yet");
         let Some(mut stored) = self.get(key).cloned() else { return };
+        let last_shard_restore = self.last_shard_restore;
+        self.journal(key.0).skip_lost_numbers(last_shard_restore);
         let number = self.journal(key.0).last_number() + 1;
         for positions in &mut stored.positions {
             let part = record
@@ -402,12 +407,6 @@ impl TransactionTable {
             State::Open => {}
         }
         let sort_key = |lane: &v1::Lane| (lane.stream_id, lane.partition);
-        for (lane, era) in add.lanes.iter().zip(&add.eras) {
-            if *era > 0 && !stored.lanes.contains(lane) {
-                stored.lanes.push(*lane);
-                stored.era_sum += u64::from(*era);
-            }
-        }
         stored.lanes.extend(&add.lanes);
         stored.lanes.sort_by_key(sort_key);
         stored.lanes.dedup();
@@ -512,7 +511,10 @@ impl TransactionTable {
             self.batches_outside_transactions.insert(batch_key);
             return;
         }
-        let Some(mut stored) = existing_transaction else {
+        // A row that was fenced after a loss may repeat transaction numbers, whose markers the lane would ignore.
+        let is_current =
+            |row: &StoredTransaction| row.producer.unwrap_or_default().epoch < i32::from(i16::MAX);
+        let Some(mut stored) = existing_transaction.filter(is_current) else {
             self.fenced_producers.push(FencedProducer {
                 key: (tenant, String::new()),
                 producer,
@@ -678,6 +680,7 @@ impl TransactionTable {
 
     fn update(&mut self, key: TransactionKey, mut stored: StoredTransaction, now: CurrentTime) {
         stored.changed_ms = now.wall_time.0;
+        stored.last_shard_restore = stored.last_shard_restore.max(self.last_shard_restore);
         self.unwritten_rows.push(encode_row(transaction_row_key(&key), &stored));
         self.insert(key, stored, now);
     }
@@ -728,7 +731,6 @@ fn may_use_transactional_id(request: &TransactionRequest, stored: &StoredTransac
 fn begin_transaction(stored: &mut StoredTransaction, now: CurrentTime) {
     stored.set_state(State::Open);
     (stored.must_abort, stored.aborted_lanes) = (false, Vec::new());
-    stored.era_sum = 0;
     (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.wall_time.0);
 }
 

@@ -56,14 +56,30 @@ fn lanes_count_towards_a_cut_until_their_transaction_is_complete() {
 }
 
 #[test]
-fn transaction_keeps_the_era_in_which_each_lane_was_first_added() {
+fn shard_restore_fences_earlier_producers_once() {
     let mut coordinator = TestCoordinator::new();
-    let producer = coordinator.init_producer(None).unwrap();
-    for (partition, era) in [(0, 0), (1, 2), (0, 1), (1, 3)] {
-        let add = Add { lanes: vec![lane(partition)], eras: vec![era], ..Add::default() };
-        assert_eq!(coordinator.request(producer, Ask::Add(add)), Refusal::Unspecified);
-    }
-    assert_eq!(coordinator.transactions.get(&transaction_key()).unwrap().era_sum, 2);
+    let (old, now) = (coordinator.init_producer(None).unwrap(), coordinator.now);
+    coordinator.transactions.follow_shard_restores(1, |_| 0, now);
+    assert_eq!(coordinator.request(old, add_lane_request(0)), NO_ERROR);
+    coordinator.transactions.follow_shard_restores(2, |_| 2, now);
+    assert_eq!(coordinator.request(old, Ask::Commit(true)), Refusal::Fenced);
+    assert_eq!(coordinator.complete_decided_transaction().state(), State::Aborting);
+
+    let new = coordinator.init_producer(Some(old)).unwrap();
+    assert_ne!(new.id, old.id);
+    coordinator.fail_over();
+    coordinator.transactions.follow_shard_restores(2, |_| 2, now);
+    assert_eq!(
+        [add_lane_request(0), Ask::Commit(true)].map(|ask| coordinator.request(new, ask)),
+        [NO_ERROR; 2]
+    );
+    coordinator.transactions.record_commit(&transaction_key(), v1::CommitRecord::default(), now);
+    assert_eq!(coordinator.transactions.take_decided_transactions()[0].1.commit_number, (2 << 40) + 1);
+
+    // A decided commit is neither confirmed nor completed twice.
+    coordinator.transactions.follow_shard_restores(3, |_| 3, now);
+    assert_eq!(coordinator.request(new, Ask::Commit(true)), Refusal::Fenced);
+    assert!(coordinator.transactions.take_decided_transactions().is_empty());
 }
 
 impl TestCoordinator {

@@ -96,7 +96,7 @@ fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
         Refusal::Unspecified | Refusal::Ending | Refusal::PossiblyDelayed => return None,
         Refusal::Fenced => {
             "the producer is fenced: a newer producer uses the transactional id, or the coordinator \
-             aborted the transaction"
+             aborted the transaction, for example after a shard restore"
         }
         Refusal::UnknownProducer => {
             "the transactional id belongs to another producer, or expired because it was unused"
@@ -110,7 +110,7 @@ fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
         }
         Refusal::TimeoutTooLong => "transaction.timeout.ms is not between 1 ms and 15 minutes",
         Refusal::MustAbort => {
-            "the transaction cannot commit: a forced move or a shard restore may have cut off its events; abort it and repeat it"
+            "the transaction cannot commit: a forced move may have cut off its events; abort it and repeat it"
         }
         Refusal::TooMuch => {
             "the limit on partitions and committed offsets was exceeded, either by this transaction or \

@@ -14,9 +14,11 @@ use crate::stored::encode_row;
 /// A domain's cut has 3 MiB for open transactions, and takes up to 70 bytes for each lane of each one.
 pub const MAX_TRANSACTION_LANES_PER_DOMAIN: usize = 40_000;
 
-/// How far the home of a failover domain has completed a decided transaction.
+/// How far a decided transaction is completed. Only a failover domain uses the later stages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompletionStage {
+    /// All lanes have their markers.
+    Marked,
     /// The decision is confirmed, and the home's readers see it.
     Readable,
     /// The markers are confirmed, and the catalog must record the outcome for the lanes of earlier homes.
@@ -116,6 +118,8 @@ impl TransactionTable {
             self.insert(key, row, now);
         }
         obsolete.into_iter().for_each(|id| self.delete(&(tenant, id)));
+        // A shard may have been restored since the rows were read.
+        self.last_shard_restore = 0;
         self.versions.insert(tenant, version);
         self.rewrite_version(tenant);
     }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix};
-use meridian_coordination::transactions::adoption::{merge_tables, tenant_key_prefix, version_key};
+use meridian_coordination::transactions::adoption::{
+    fence_after_loss, merge_tables, tenant_key_prefix, version_key,
+};
 use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TransactionTable};
 use meridian_metadata::catalog::{Catalog, CatalogChange, DomainChange, FailoverDomain};
 use meridian_reads::log_ends::{replicas_at, scan_rows_on};
@@ -200,6 +202,16 @@ async fn read_latest_table(
             false => read_transactions(manager, tenant, log).await?,
         };
         lost.fence_producers(catalog, log.0.origin, &mut table);
+        // A restore in the home counts too, because it may have lost an earlier adoption of these rows.
+        let restores = catalog.restores();
+        let last_loss =
+            restores.last_loss(tenant, |shard| [log.0.origin, domain.home].contains(&shard.origin));
+        for row in &mut table {
+            if row.last_shard_restore < last_loss {
+                fence_after_loss(row, false);
+            }
+            row.last_shard_restore = row.last_shard_restore.max(restores.last_shard_restore());
+        }
         rows.extend(table);
     }
     rows.iter_mut().for_each(|row| move_to_home(catalog, row, domain.home));

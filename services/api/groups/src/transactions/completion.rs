@@ -40,7 +40,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// that a leader election causes no warning.
 const COMPLETION_FAILURES_BEFORE_WARNING: u32 = 25;
 
-/// The coordinator was deposed, or its role or its table has changed.
+/// The coordinator was deposed, its role or its table has changed, or a shard was restored.
 struct Interrupted;
 
 /// An attempt to complete a transaction in one role.
@@ -54,6 +54,8 @@ struct Completion<'a> {
     /// The table's revision at the decision. A table that replaces it starts its own completions.
     revision: u64,
     role: Role,
+    /// A later restore may lose the markers that this attempt has written.
+    last_shard_restore: u32,
 }
 
 /// Completes a transaction whose outcome (commit or abort) is decided. If this node loses leadership, or the tenant's
@@ -71,7 +73,17 @@ pub(super) fn complete_transaction(
         let attempts = async {
             loop {
                 let role = Role::of(manager, &table.lock(), key.0);
-                let completion = Completion { manager, coordinator, table, key, transaction, revision, role };
+                let last_shard_restore = manager.catalog().state().restores().last_shard_restore();
+                let completion = Completion {
+                    manager,
+                    coordinator,
+                    table,
+                    key,
+                    transaction,
+                    revision,
+                    role,
+                    last_shard_restore,
+                };
                 if role == Role::Outdated
                     || completion.is_replaced()
                     || (role.is_active() && Box::pin(completion.run()).await.is_ok())
@@ -94,6 +106,9 @@ impl Completion<'_> {
         let ends = self.retry(|| self.wait_until_decision_is_final()).await?;
         let (markers, offsets) = tokio::join!(self.end_in_lanes(&ends), self.commit_offsets());
         markers.and(offsets)?;
+        if self.was_shard_restored() {
+            return Err(Interrupted);
+        }
         self.update_table(|table, now| {
             table.on_completed(self.key.clone(), self.role != Role::Regional, now)
         });
@@ -170,6 +185,7 @@ impl Completion<'_> {
             writes.push(self.retry(write).boxed());
         }
         let frames: Vec<(u64, FramePosition)> = run_all(writes).await?.into_iter().flatten().collect();
+        self.set_stage(CompletionStage::Marked);
         // Only a forced move consults the journal. Otherwise, other regions learn of a commit from its markers.
         if self.is_commit() && !NodeMutant::CommitWithoutMajority.is_enabled() {
             for &(stream, frame) in &frames {
@@ -250,8 +266,14 @@ impl Completion<'_> {
             || self.table.lock().version(self.key.0).revision != self.revision
     }
 
+    fn was_shard_restored(&self) -> bool {
+        self.manager.catalog().state().restores().last_shard_restore() != self.last_shard_restore
+    }
+
     fn is_interrupted(&self) -> bool {
-        self.is_replaced() || Role::of(self.manager, &self.table.lock(), self.key.0) != self.role
+        self.is_replaced()
+            || self.was_shard_restored()
+            || Role::of(self.manager, &self.table.lock(), self.key.0) != self.role
     }
 
     async fn retry<T, F: Future<Output = Result<T, ApiError>>>(

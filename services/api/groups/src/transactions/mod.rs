@@ -54,18 +54,14 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HOLD_WAIT: Duration = Duration::from_secs(2);
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-fn lane_eras(catalog: &Catalog, lanes: &[v1::Lane]) -> Vec<u32> {
-    lanes
-        .iter()
-        .map(|lane| meridian_types::Lane::try_from(lane).map_or(0, |lane| catalog.era_of(lane)))
-        .collect()
+/// Whether a commit's markers must be stored before it is confirmed, because a lane's shard may be lost.
+fn must_await_markers(catalog: &Catalog, tenant: TenantId) -> bool {
+    catalog.has_feature_level(FeatureLevel::V0_4)
+        && catalog.homes().domain(tenant).is_none_or(|domain| domain.guaranteed_copies < 2)
 }
 
-/// Whether a shard has been restored since the transaction added one of its lanes. A failover domain that is in sync
-/// loses no acknowledged batch in a restore.
-fn may_have_lost_batches(catalog: &Catalog, tenant: TenantId, open: &v1::StoredTransaction) -> bool {
-    catalog.homes().domain(tenant).is_none_or(|domain| domain.guaranteed_copies < 2)
-        && lane_eras(catalog, &open.lanes).into_iter().map(u64::from).sum::<u64>() > open.era_sum
+fn last_loss(catalog: &Catalog, coordinator: &Coordinator, tenant: TenantId) -> u32 {
+    catalog.restores().last_loss(tenant, |shard| shard.origin == coordinator.shard_leader.id.origin)
 }
 
 /// Returns the current terms of the home streams among `lanes`.
@@ -134,7 +130,6 @@ impl GroupManager {
                     add.lanes.iter_mut().for_each(|lane| lane.origin = local);
                 }
                 add.home_terms = home_terms(&catalog, &add.lanes);
-                add.eras = lane_eras(&catalog, &add.lanes);
             }
             Some(Operation::Hold(hold)) => hold.token = rand::random(),
             // Ignore the report of an earlier home, which ends its lanes' transactions itself.
@@ -200,12 +195,6 @@ impl GroupManager {
                 if decided.is_some() && table.are_commits_held(tenant, now.instant) {
                     return Err(ApiError::new(Reason::NotReady, "a backup is starting; repeat the commit"));
                 }
-                if decided.is_some_and(|open| may_have_lost_batches(&self.catalog().state(), tenant, open)) {
-                    return Ok(v1::TransactionResponse {
-                        refusal: Refusal::MustAbort.into(),
-                        ..Default::default()
-                    });
-                }
                 let record = decided.and(record.take());
                 let response = table.handle_request(tenant, &request, now);
                 if let Some(mut record) = record.filter(|_| response.refusal() == Refusal::Unspecified) {
@@ -238,6 +227,26 @@ impl GroupManager {
                     completions.wait_for(|()| is_readable() || !transactions.lock().is_ending(&key)).await;
             };
             let _ = tokio::time::timeout_at(deadline, completion).await;
+            if let Some(committed) = committed.as_ref().filter(|_| is_end_accepted) {
+                let lacks_markers = {
+                    let table = transactions.lock();
+                    table.stage(&key).is_none()
+                        && table.get(&key).is_some_and(|stored| {
+                            stored.number == committed.number && stored.state() == State::Committing
+                        })
+                };
+                // Read the catalog afterwards, because a marker may have reached a restored shard.
+                let catalog = self.catalog().state();
+                if committed.last_shard_restore < last_loss(&catalog, coordinator, tenant) {
+                    response.set_refusal(Refusal::Fenced);
+                    return Ok(response);
+                }
+                if lacks_markers && !awaits_regions && must_await_markers(&catalog, tenant) {
+                    let message = "the commit is not confirmed yet, because a shard has not stored its marker; \
+                                   repeat it, and check `meridian shard list`";
+                    return Err(ApiError::new(Reason::DeadlineExceeded, message));
+                }
+            }
             if is_readable() {
                 // To a replaced coordinator, the end of a later transaction looks like a retry.
                 return Ok(v1::TransactionResponse { is_confirmed: write_ticket.is_some(), ..response });
@@ -333,7 +342,14 @@ impl GroupManager {
         change: impl FnOnce(&mut TransactionTable, CurrentTime) -> T,
     ) -> (T, Option<WriteTicket>) {
         let mut transactions = transactions.lock();
-        let result = change(&mut transactions, self.now());
+        let (catalog, now) = (self.catalog().state(), self.now());
+        let last_restore = catalog.restores().last_shard_restore();
+        transactions.follow_shard_restores(
+            last_restore,
+            |tenant| last_loss(&catalog, coordinator, tenant),
+            now,
+        );
+        let result = change(&mut transactions, now);
         let rows = transactions.take_unwritten_rows();
         let write_ticket = (!rows.is_empty()).then(|| coordinator.row_writer.enqueue(rows));
         for fenced in transactions.take_fenced_producers() {

@@ -44,8 +44,19 @@ impl KnownBarriers {
         self.barriers.range((origin, 0)..=(origin, u32::MAX)).map(|(_, barrier)| barrier)
     }
 
-    pub fn insert(&mut self, origin: Origin, barrier: PartitionBarrier) {
-        self.barriers.insert((origin, barrier.partition_count()), barrier);
+    /// Returns whether the barrier is new or has changed. A restored shard repeats a lost seal at a later point, so shards
+    /// can disagree. The earlier point still follows all surviving events from before the increase.
+    pub fn insert(&mut self, origin: Origin, mut barrier: PartitionBarrier) -> bool {
+        let key = (origin, barrier.partition_count());
+        if let Some(known) = self.barriers.get(&key) {
+            barrier.hlc = barrier.hlc.min(known.hlc);
+            barrier.ends.iter_mut().zip(&known.ends).for_each(|(end, known)| *end = (*end).min(*known));
+            if barrier == *known {
+                return false;
+            }
+        }
+        self.barriers.insert(key, barrier);
+        true
     }
 
     /// Returns an origin's first barrier that lies past the end of one of its lanes.
@@ -124,15 +135,14 @@ impl KnownBarriers {
         let extents = Box::pin(extents_on(reads, node, shard, row.id)).await?;
         let rows =
             Box::pin(scan_rows_on(reads, node, shard, BarrierRowKind::Barrier.stream_prefix(row.id))).await?;
-        self.drop_obsolete(reads, row);
-        let known_count = self.barriers.len();
+        let mut has_changed = false;
         for barrier in rows.iter().filter_map(PartitionBarrier::from_row) {
             self.counts_by_shard.insert(shard, barrier.partition_count());
-            self.insert(shard.origin, barrier);
+            has_changed |= self.insert(shard.origin, barrier);
         }
         self.drop_obsolete(reads, row);
         self.searched_ends.extend(extents.iter().map(|extent| (extent.lane, extent.end_offset)));
-        Ok(self.barriers.len() > known_count)
+        Ok(has_changed && can_still_write(reads, row, shard.origin))
     }
 
     /// Loads the barriers that precede the events before `ends`, from any replicas in this region.
@@ -191,5 +201,14 @@ mod tests {
         assert_eq!(known.first_blocked_hlc(lane, Offset(2), Hlc(21)), None, "the shard has passed both");
         let other = Lane { origin: Origin::first(RegionId(7)), ..lane };
         assert_eq!(known.first_blocked_hlc(other, Offset::ZERO, Hlc::ZERO), None);
+    }
+
+    #[test]
+    fn repeated_seal_does_not_move_a_barrier() {
+        let (mut known, origin) = (KnownBarriers::default(), Lane::default().origin);
+        let first = PartitionBarrier { hlc: Hlc(10), ends: vec![Offset(5), Offset(2)] };
+        let repeated = PartitionBarrier { hlc: Hlc(20), ends: vec![Offset(4).advanced_to_era(1), Offset(2)] };
+        let changes = [&repeated, &first, &repeated].map(|barrier| known.insert(origin, barrier.clone()));
+        assert_eq!((changes, known.of_origin(origin).next()), ([true, true, false], Some(&first)));
     }
 }

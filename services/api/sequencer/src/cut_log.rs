@@ -94,6 +94,10 @@ impl CutLog {
         Self { read_router, stream, cache: Mutex::default() }
     }
 
+    pub fn clear_cache(&self) {
+        *self.cache.lock() = CutCache::default();
+    }
+
     /// Returns the last of the `count` decided cuts. Also caches the most recent cuts before it, going back no further
     /// than index `from`.
     ///
@@ -215,6 +219,15 @@ impl CutLog {
                 }
                 batches = remote.batches;
             }
+            // A shard restore puts a hole and a marker in the place of the lost cuts of finished terms.
+            if let Some(marker) = batches.first()
+                && marker.is_marker_or_aborted()
+                && marker.previous_end() <= from
+            {
+                let surviving_count = term.stream_offset(marker.previous_end()).0;
+                return Box::pin(self.replace_lost_cut(home, indexes.start, surviving_count)).await.map(Some);
+            }
+            batches.retain(|batch| !batch.is_marker_or_aborted());
             let (mut first, before) = (None, term.lane_offset(Offset(indexes.end)));
             for batch in batches.iter().filter(|batch| batch.event_count > 0 && batch.base_offset < before) {
                 let (index, stored_at) = (term.stream_offset(batch.base_offset).0, Hlc(batch.hlc).time());

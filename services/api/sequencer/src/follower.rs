@@ -17,7 +17,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads new order records and keeps the decided order in `state` up to date. Never returns.
 pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
+    let mut known_restores = order_shard_restore_count(state);
     loop {
+        let restores = order_shard_restore_count(state);
+        if std::mem::replace(&mut known_restores, restores) < restores {
+            // The restored lane gives the offsets of its lost records to new ones.
+            state.has_read_order_lanes.store(false, Ordering::Relaxed);
+            state.last_order_records.lock().clear();
+            state.cut_log.clear_cache();
+            state.decided_order.send_replace(None);
+        }
         let result = refresh_decided_order(state).await;
         state.writer_wakeup.notify_one();
         match result {
@@ -28,6 +37,16 @@ pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
             _ => state.follower_wakeup.notified().await,
         }
     }
+}
+
+fn order_shard_restore_count(state: &OrderedStreamState) -> u32 {
+    let catalog = state.read_router.catalog().state();
+    let Some(row) = catalog.stream(state.stream).filter(|_| catalog.restores().last_shard_restore() > 0)
+    else {
+        return 0;
+    };
+    let shards = catalog.origins_of(row).filter_map(|origin| catalog.shard_of(order_lane(row.id, origin)));
+    shards.map(|shard| catalog.shard_era(shard)).sum()
 }
 
 async fn refresh_decided_order(state: &OrderedStreamState) -> Result<(), ApiError> {

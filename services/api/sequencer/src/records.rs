@@ -54,8 +54,11 @@ pub(crate) fn record_to_publish_request(
     })
 }
 
-/// Decodes the record in a batch of an order lane.
+/// Decodes the record in a batch of an order lane. A marker stands for lost records, and belongs to no term.
 pub(crate) fn parse_order_record(lane: Lane, batch: &LaneBatch) -> Result<OrderRecord, ApiError> {
+    if batch.is_marker_or_aborted() {
+        return Ok(OrderRecord::default());
+    }
     let mut events = decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES)
         .map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))?;
     let parse = |message: v1::OrderRecord| {

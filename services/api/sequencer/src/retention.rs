@@ -65,7 +65,12 @@ async fn expire_order_records(
     let (window, stored_at) =
         order.cut_window_with_stored_time(&decided, |cut| !starts.has_reached(cut)).await?;
     // Also keep the preceding cut, because it marks where the first retained cut's events start.
-    let first_needed = window.first_cut_index.saturating_sub(1);
+    let mut first_needed = window.first_cut_index.saturating_sub(1);
+    if reads.catalog().state().restores().last_shard_restore() > 0 {
+        // That cut may be lost, and repeat an earlier one.
+        let original = order.cut_window(&decided, |cut| cut.has_reached(&window.preceding_cut)).await?;
+        first_needed = first_needed.min(original.first_cut_index.saturating_sub(1));
+    }
     let (_, home) = order.state.stream_row_and_home()?;
     // Skip a region whose last order record is newer than this node's catalog. That region may have become the home, so
     // records that look like votes may be cuts that are still needed.

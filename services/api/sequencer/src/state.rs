@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::cut_log::{CutLog, CutLogEntry};
 
-/// The part of a stream's order that readers may receive. It only grows.
+/// The part of a stream's order that readers may receive. It only grows, unless an order lane's shard is restored.
 #[derive(Clone, Debug)]
 pub struct DecidedOrder {
     /// The last decided cut: for each lane, the offset up to which events are ordered.

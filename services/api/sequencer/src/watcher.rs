@@ -117,6 +117,7 @@ impl OrderWatcher {
                 .home_of_ordered_stream(stream)
                 .is_none_or(|previous| previous.revision != home.revision)
                 || partitions(&previous) != partitions(&self.catalog)
+                || previous.restores().last_shard_restore() != self.catalog.restores().last_shard_restore()
             {
                 self.wake_stream(stream, true);
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::possible_homes;
 use meridian_order::log::cut_count_in_finished_terms;
-use meridian_order::{Cut, LastOrderRecord, next_order_record};
+use meridian_order::{Cut, LastOrderRecord, include_lost_votes, next_order_record};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::recovered_logs::{RecoveredLogs, is_restored};
 use meridian_region::LeaderLocation;
@@ -115,6 +115,7 @@ async fn write_next_order_record(
         }
         waiting_lanes.extend(check.waiting_lanes.iter().map(|lane| (lane.origin, lane.partition)));
     }
+    let has_read_all_lanes = state.decided_order.borrow().is_some();
     let last = state.last_order_records.lock().clone();
     let previous = last.get(&local);
     let (mut finished_cut, finished_count) = (Arc::default(), cut_count_in_finished_terms(&home));
@@ -149,9 +150,15 @@ async fn write_next_order_record(
             record = next_order_record(&home, local, &last, &ends, &finished_cut);
         }
     }
-    let Some(record) = record else {
+    let Some(mut record) = record else {
         return Ok(MIN_ORDER_RECORD_INTERVAL / 2);
     };
+    if home.pending_move.is_some() && catalog.shard_era(leader.id) > 0 {
+        if !has_read_all_lanes {
+            return Err(ApiError::new(Reason::NotReady, "the home's order lane has not been read yet"));
+        }
+        include_lost_votes(&mut record, &home, local, &last);
+    }
     debug_assert!(
         previous.is_none_or(|last| last.record.home_revision <= record.home_revision),
         "the home revision never decreases within an order lane"

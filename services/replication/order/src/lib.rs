@@ -14,5 +14,5 @@ pub use consecutive_cuts::ConsecutiveCuts;
 pub use cut::Cut;
 pub use protocol::{
     LastOrderRecord, LastOrderRecords, OrderRecord, choose_voters, decided_cut_count, home_move_end_offsets,
-    next_order_record,
+    include_lost_votes, next_order_record,
 };

@@ -149,6 +149,20 @@ pub fn next_order_record(
     is_due.then_some(OrderRecord { accepted_home_lane_end: accepted, ..record })
 }
 
+/// Makes a region's first promise for a move accept every cut that it stores. Its readers may have counted a vote that a
+/// shard restore has lost. To other regions, this equals a vote just before the promise.
+pub fn include_lost_votes(
+    promise: &mut OrderRecord,
+    home: &StreamHome,
+    local: Origin,
+    last: &LastOrderRecords,
+) {
+    if last.get(&local).is_none_or(|last| last.record.home_revision < home.revision) {
+        let stored = accepted_end_of_home_lane(home, last, home.origin);
+        promise.accepted_home_lane_end = promise.accepted_home_lane_end.max(stored);
+    }
+}
+
 /// Returns the order-lane offsets at which the old term ends and the next starts, with which the catalog finishes the
 /// pending move to `local`. Returns `None` if more promises are needed. `stable_ends` is as for [`next_order_record`],
 /// and `has_ended` says whether an origin was restored or removed.
@@ -354,5 +368,18 @@ mod tests {
             let ends = home_move_end_offsets(StreamId(1), &cluster.home, US, &voters, state, |_| false);
             assert_eq!(ends.is_some(), can_finish);
         }
+    }
+
+    #[test]
+    fn forced_move_keeps_a_cut_whose_vote_was_lost() {
+        let mut cluster = Cluster::new();
+        assert!(cluster.step(US, &[(EU, 1)]) && cluster.step(AP, &[]));
+        cluster.last.remove(&AP);
+        cluster.home.begin_move(Move { to: EU.region, is_forced: true });
+        let before_promise = cluster.last.clone();
+        assert!(cluster.step(AP, &[]) && cluster.step(EU, &[]));
+        let promise = &mut cluster.last.get_mut(&AP).unwrap().record;
+        include_lost_votes(promise, &cluster.home, AP, &before_promise);
+        assert_eq!(cluster.move_ends(EU).unwrap().next(US, ORDER_LANE_PARTITION), Offset(1));
     }
 }

@@ -44,10 +44,14 @@ async fn wait_until(
     deadline: Instant,
     is_confirmed: impl Fn(&Catalog, &FailoverDomain) -> Result<bool, Unconfirmed>,
 ) -> Result<(), Unconfirmed> {
-    let mut next_chance = None;
+    let (era, mut next_chance) = (node.catalog().state().shard_era(shard), None);
     loop {
         let catalog = node.catalog().state();
         let domain = catalog.homes().domain(tenant).ok_or(Unconfirmed::HomeMoved)?;
+        if catalog.shard_era(shard) != era {
+            // The restored shard may give `seq` to another frame.
+            return Err(Unconfirmed::TimedOut);
+        }
         if is_confirmed(&catalog, domain)? {
             return Ok(());
         }

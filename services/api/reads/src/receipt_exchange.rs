@@ -134,6 +134,7 @@ impl ReceiptIssuer {
         let receipt = Receipt {
             seq: progress.majority_durable_seq,
             domain_revision: catalog.homes().domain_revision(),
+            shard_era: catalog.shard_era(shard),
         };
         if self.needed_shards.contains(&shard) && reads.receipts().record(shard, issuer, receipt) {
             reads.receipts().issued.send_modify(|issued| issued.extend([((shard, issuer), receipt)]));
@@ -145,11 +146,15 @@ async fn receive_receipts(reads: ReadRouter, node: NodeId) {
     loop {
         if let Ok(Ok(mut responses)) = timeout(SILENCE_TIMEOUT, reads.peers().watch_receipts(node)).await {
             while let Ok(Ok(Some(response))) = timeout(SILENCE_TIMEOUT, responses.message()).await {
-                for v1::ShardReceipt { shard, issuer, seq, domain_revision } in response.receipts {
+                for v1::ShardReceipt { shard, issuer, seq, domain_revision, shard_era } in response.receipts {
                     if let (Some(Ok(shard)), Ok(issuer)) =
                         (shard.as_ref().map(ShardId::try_from), parse_origin(issuer.as_ref()))
                     {
-                        reads.receipts().record(shard, issuer, Receipt { seq: Seq(seq), domain_revision });
+                        reads.receipts().record(
+                            shard,
+                            issuer,
+                            Receipt { seq: Seq(seq), domain_revision, shard_era },
+                        );
                     }
                 }
             }
@@ -171,14 +176,19 @@ pub async fn send_receipts(
             Ok(()) = issued.changed() => (issued.borrow_and_update().clone(), false),
             () = responses.closed() => return,
         };
-        known.retain(|key, receipt| sent.get(key).is_none_or(|sent| sent.seq < receipt.seq));
+        known.retain(|key, receipt| {
+            sent.get(key).is_none_or(|sent| (sent.shard_era, sent.seq) < (receipt.shard_era, receipt.seq))
+        });
         sent.extend(&known);
         let receipts =
-            known.into_iter().map(|((shard, issuer), Receipt { seq, domain_revision })| v1::ShardReceipt {
-                shard: Some(shard.into()),
-                issuer: Some(issuer.into()),
-                seq: seq.0,
-                domain_revision,
+            known.into_iter().map(|((shard, issuer), Receipt { seq, domain_revision, shard_era })| {
+                v1::ShardReceipt {
+                    shard: Some(shard.into()),
+                    issuer: Some(issuer.into()),
+                    seq: seq.0,
+                    domain_revision,
+                    shard_era,
+                }
             });
         if responses.send(Ok(v1::WatchReceiptsResponse { receipts: receipts.collect() })).await.is_err() {
             return;

@@ -15,6 +15,8 @@ use tokio::sync::{oneshot, watch};
 pub struct Receipt {
     pub seq: Seq,
     pub domain_revision: u64,
+    /// A restored shard reuses the seqs of its lost frames, so receipts of earlier eras are void.
+    pub shard_era: u32,
 }
 
 /// Receipts by shard and issuer.
@@ -22,6 +24,7 @@ pub type ReceiptMap = BTreeMap<(ShardId, Origin), Receipt>;
 
 #[derive(Default)]
 struct ShardReceipts {
+    era: u32,
     by_issuer: BTreeMap<Origin, Receipt>,
     /// Each domain's term and highest confirmed seq. A newer receipt may not count yet, but must not undo the older one.
     confirmed: BTreeMap<TenantId, (u64, Seq)>,
@@ -75,8 +78,13 @@ impl Receipts {
     /// Returns whether the receipt is new.
     pub(crate) fn record(&self, shard: ShardId, issuer: Origin, receipt: Receipt) -> bool {
         let mut shards = self.shards.lock();
-        let ShardReceipts { by_issuer, waiters, changed, .. } = shards.entry(shard).or_default();
-        if by_issuer.get(&issuer).is_some_and(|known| known.seq >= receipt.seq) {
+        let ShardReceipts { era, by_issuer, confirmed, waiters, changed } = shards.entry(shard).or_default();
+        if receipt.shard_era > *era {
+            *era = receipt.shard_era;
+            by_issuer.clear();
+            confirmed.clear();
+        }
+        if receipt.shard_era < *era || by_issuer.get(&issuer).is_some_and(|known| known.seq >= receipt.seq) {
             return false;
         }
         by_issuer.insert(issuer, receipt);
@@ -106,14 +114,16 @@ impl Receipts {
 
     /// Returns how far `copies` regions store a shard. A cut of a home stream can still exclude those frames.
     pub fn stored_seq(&self, catalog: &Catalog, shard: ShardId, copies: u32) -> Option<Seq> {
-        self.shards.lock().get(&shard)?.stored_seq(shard.origin, issuers(catalog, shard), copies, u64::MAX)
+        let shards = self.shards.lock();
+        let receipts = shards.get(&shard).filter(|receipts| receipts.era == catalog.shard_era(shard))?;
+        receipts.stored_seq(shard.origin, issuers(catalog, shard), copies, u64::MAX)
     }
 
     /// Returns the seq up to which every cut that can end the domain's term contains a shard of its home. It never
-    /// decreases within a term. Returns `None` if this node does not know yet. `domain` must be from `catalog`.
+    /// decreases within a term and era. Returns `None` if this node does not know yet. `domain` must be from `catalog`.
     pub fn confirmed_seq(&self, catalog: &Catalog, domain: &FailoverDomain, shard: ShardId) -> Option<Seq> {
         let mut shards = self.shards.lock();
-        let receipts = shards.get_mut(&shard)?;
+        let receipts = shards.get_mut(&shard).filter(|receipts| receipts.era == catalog.shard_era(shard))?;
         let copies = if NodeMutant::ConfirmedByHomeAlone.is_enabled() { 1 } else { domain.required_copies };
         // A move that `catalog` does not show begins at a later revision, and so finds these frames.
         let max_revision = if NodeMutant::ReceiptsNotFenced.is_enabled() {
@@ -161,8 +171,11 @@ mod tests {
     /// The first receipt is the origin's. The reader knows revision 5.
     fn stored(receipts: &[(u64, u64)], copies: u32) -> Option<u64> {
         let origins = (1..=5).map(|id| Origin::first(RegionId(id)));
-        let receipts =
-            receipts.iter().map(|&(seq, domain_revision)| Receipt { seq: Seq(seq), domain_revision });
+        let receipts = receipts.iter().map(|&(seq, domain_revision)| Receipt {
+            seq: Seq(seq),
+            domain_revision,
+            shard_era: 0,
+        });
         let shard =
             ShardReceipts { by_issuer: origins.clone().zip(receipts).collect(), ..Default::default() };
         shard.stored_seq(Origin::first(RegionId(1)), origins, copies, 5).map(|seq| seq.0)
@@ -181,5 +194,15 @@ mod tests {
     fn ignores_receipts_from_after_an_unknown_change() {
         assert_eq!(stored(&[(9, 5), (9, 6), (4, 5)], 2), Some(4));
         assert_eq!(stored(&[(9, 6), (9, 5), (9, 5)], 2), None);
+    }
+
+    #[test]
+    fn shard_restore_voids_earlier_receipts() {
+        let (receipts, shard) = (Receipts::default(), ShardId::default());
+        let are_new = [(9, 0), (4, 1), (9, 0)].map(|(seq, shard_era)| {
+            receipts.record(shard, shard.origin, Receipt { seq: Seq(seq), domain_revision: 1, shard_era })
+        });
+        assert_eq!(are_new, [true, true, false]);
+        assert!(receipts.issuers_with(shard, Seq(5)).is_empty());
     }
 }

@@ -66,7 +66,7 @@ impl ProtocolSession {
         // only store another duplicate.
         let late_frame =
             require_regions.then(|| under_replicated_frames.lock().get(&shard).copied()).flatten();
-        if let Some(frame) = late_frame {
+        if let Some(frame) = late_frame.filter(|frame| !gateway.may_have_lost_frame(*frame)) {
             // Clear the frame's tenant and HLC, so that a region that skipped the earlier frame still counts. That
             // region can store this batch.
             let frame = FramePosition { tenant_and_hlc: None, ..frame };

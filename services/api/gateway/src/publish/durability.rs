@@ -24,6 +24,8 @@ use meridian_reads::residency::first_shard_in_range;
 pub struct FramePosition {
     pub shard: ShardId,
     pub seq: Seq,
+    /// The shard's era at the acknowledgement, if known. In a later era, `seq` may be another frame's.
+    pub shard_era: Option<u32>,
     /// The frame's tenant and HLC, which determine whether a region that was added with `--from` skips the frame. With
     /// `None`, no region skips it.
     pub tenant_and_hlc: Option<(TenantId, Hlc)>,
@@ -92,17 +94,23 @@ impl Gateway {
     pub fn frame_position(&self, ack: &PublishAck) -> FramePosition {
         // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
         // of the region.
-        let (set, tenant) = self
-            .catalog()
-            .state()
+        let catalog = self.catalog().state();
+        let (set, tenant) = catalog
             .stream(ack.lane.stream)
             .map_or((None, None), |row| (row.shard_set_shards, Some(row.tenant)));
         let local_shard = self.shard_host().local_shard_id(ack.lane.stream, ack.lane.partition, set);
+        let shard = ShardId { origin: ack.lane.origin, ..local_shard };
         FramePosition {
-            shard: ShardId { origin: ack.lane.origin, ..local_shard },
+            shard,
             seq: ack.seq,
+            shard_era: Some(catalog.shard_era(shard)),
             tenant_and_hlc: tenant.map(|tenant| (tenant, ack.hlc)),
         }
+    }
+
+    /// Whether the frame's shard has been restored since the frame was acknowledged.
+    pub fn may_have_lost_frame(&self, frame: FramePosition) -> bool {
+        frame.shard_era.is_some_and(|era| era != self.catalog().state().shard_era(frame.shard))
     }
 
     /// Returns the names of the regions that durably store `frame`: this region, followed by each region that has
@@ -188,6 +196,9 @@ impl Gateway {
         min_regions: u32,
     ) {
         position.regions = self.regions_storing_frame(frame);
+        if self.may_have_lost_frame(frame) {
+            position.regions.truncate(1);
+        }
         let stored_region_count = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
         position.missing_regions = min_regions.saturating_sub(stored_region_count);
     }
@@ -232,7 +243,8 @@ impl Gateway {
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"
             ))
         })?;
-        let frame = FramePosition { tenant_and_hlc: Some((row.tenant, hlc)), ..frame };
+        let shard_era = Some(self.catalog().state().shard_era(frame.shard));
+        let frame = FramePosition { shard_era, tenant_and_hlc: Some((row.tenant, hlc)), ..frame };
         let mut position =
             v1::Position { lane: Some(lane.into()), offset: offset.0, hlc: hlc.0, ..v1::Position::default() };
         self.wait_for_regions(frame, request.regions, deadline).await;
@@ -277,7 +289,7 @@ impl Gateway {
             .into_iter()
             .flatten()
             .next()
-            .map(|(seq, hlc)| (FramePosition { shard, seq, tenant_and_hlc: None }, hlc)))
+            .map(|(seq, hlc)| (FramePosition { shard, seq, shard_era: None, tenant_and_hlc: None }, hlc)))
     }
 
     /// Returns the frame that contains an event in this node's replica.

@@ -432,7 +432,11 @@ pub(super) async fn settle_waiting_commit(
         let regions = needed_copies(&manager.catalog().state(), shard, &record) as u32;
         manager
             .gateway()
-            .wait_for_regions(FramePosition { shard, seq, tenant_and_hlc: None }, regions, deadline)
+            .wait_for_regions(
+                FramePosition { shard, seq, shard_era: None, tenant_and_hlc: None },
+                regions,
+                deadline,
+            )
             .await;
     }
     settle_commits(manager, coordinator, table, *tenant).await;

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     fn position_at(seq: u64) -> FramePosition {
-        FramePosition { shard: ShardId::default(), seq: Seq(seq), tenant_and_hlc: None }
+        FramePosition { shard: ShardId::default(), seq: Seq(seq), shard_era: None, tenant_and_hlc: None }
     }
 
     #[test]

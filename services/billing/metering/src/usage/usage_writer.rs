@@ -140,6 +140,7 @@ impl UsageMeteringService {
                     FramePosition {
                         shard: shard.id,
                         seq: shard.progress().appended_seq,
+                        shard_era: None,
                         tenant_and_hlc: None,
                     },
                 )

@@ -48,12 +48,8 @@ impl ProducerLoad<'_> {
                 self.index.producer_state(self.lane, id)?,
                 find_producer_in_past_incarnations(self.index, self.lane, id)?,
             );
-            // A transaction must not commit without its lost batches.
-            if !self.is_transactional
-                && self.placement.may_have_lost_batches(self.lane)
-                && let Some(producers) = replica.producers_mut()
-            {
-                producers.allow_gap_before_era(key, self.placement.era(self.lane).number);
+            if let Some(producers) = replica.producers_mut() {
+                self.allow_lost_batches(producers);
             }
         }
         let Some(producers) = replica.producers_mut() else { return Ok(Vec::new()) };
@@ -62,10 +58,20 @@ impl ProducerLoad<'_> {
         let Some(home) = home else { return Ok(Vec::new()) };
         let queries: Vec<_> = home.origins().into_iter().map(|origin| self.query(home, origin)).collect();
         // Quarantined ranges outlive their domain.
-        if self.domain_term.is_some() || queries.iter().any(|(.., filter)| !filter.excluded.is_empty()) {
-            self.load_at_cuts(producers, home, queries)
-        } else {
-            self.load_from_earlier_homes(producers, home, queries)
+        let missing =
+            if self.domain_term.is_some() || queries.iter().any(|(.., filter)| !filter.excluded.is_empty()) {
+                self.load_at_cuts(producers, home, queries)?
+            } else {
+                self.load_from_earlier_homes(producers, home, queries)?
+            };
+        self.allow_lost_batches(producers);
+        Ok(missing)
+    }
+
+    fn allow_lost_batches(&self, producers: &mut ProducerCache) {
+        // A transaction must not commit without its lost batches.
+        if !self.is_transactional && self.placement.may_have_lost_batches(self.lane) {
+            producers.allow_gap_before_era(self.key(), self.placement.era(self.lane).number);
         }
     }
 

@@ -35,7 +35,7 @@ pub trait ShardPlacementView: Send + Sync + 'static {
         LaneEra::default()
     }
 
-    /// Whether the lane's shard has been restored since the stream was created.
+    /// Whether a restore of the lane's shard may have lost acknowledged batches.
     fn may_have_lost_batches(&self, _lane: Lane) -> bool {
         false
     }

@@ -130,7 +130,7 @@ impl ProducerCache {
     pub(crate) fn allow_gap_before_era(&mut self, key: ProducerKey, era: u32) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
         let last_batch = entry.state.as_ref().and_then(|state| state.batches.last());
-        entry.may_have_unseen_batches = last_batch.is_none_or(|batch| batch.base_offset.era() < era);
+        entry.may_have_unseen_batches |= last_batch.is_none_or(|batch| batch.base_offset.era() < era);
     }
 
     /// Whether the producer's states in other homes have been loaded for a batch of `epoch` in the stream's `term`.

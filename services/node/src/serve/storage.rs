@@ -64,6 +64,9 @@ impl ShardPlacementView for CatalogBackedPlacement {
     fn may_have_lost_batches(&self, lane: Lane) -> bool {
         let catalog = self.0.state();
         catalog.era_of(lane) > catalog.restores().restored_before(lane.stream).era()
+            && catalog.domain_of(lane.stream).is_none_or(|domain| {
+                catalog.restores().last_loss(domain.tenant, |shard| shard.origin == lane.origin) > 0
+            })
     }
 
     fn home(&self, stream: StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {

@@ -24,6 +24,8 @@ pub struct Context {
     pub cluster: Rc<Cluster>,
     /// The workload's place in the plan.
     index: usize,
+    /// Replaces the kind of stream that the plan gives the workload.
+    kind_override: Option<StreamKind>,
     pub tenant: &'static str,
     api_key: Option<String>,
     initial_partitions: RefCell<BTreeMap<String, u32>>,
@@ -38,11 +40,16 @@ impl Context {
         Self {
             cluster,
             index,
+            kind_override: None,
             tenant,
             api_key,
             initial_partitions: RefCell::default(),
             circumstances: RefCell::default(),
         }
+    }
+
+    pub fn with_kind(&self, kind: StreamKind) -> Self {
+        Self { kind_override: Some(kind), ..Self::new(Rc::clone(&self.cluster), self.index) }
     }
 
     /// The kind whose rules apply. `--survive region` converts ordered streams before the first fault.
@@ -51,7 +58,7 @@ impl Context {
     }
 
     pub fn requested_kind(&self) -> StreamKind {
-        self.cluster.plan.workloads[self.index].1
+        self.kind_override.unwrap_or(self.cluster.plan.workloads[self.index].1)
     }
 
     /// The first region is the initial home.

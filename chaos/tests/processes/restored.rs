@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use meridian_chaos::{ClusterSetup, TestCluster, consume, print_uncaptured_line, wait_until};
 use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOptions};
+use meridian_types::{Offset, ShardRange};
 use tokio::runtime::Runtime;
 
 use crate::damage::{find_in_volume, flip_bit};
 
 const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
+/// In a lone region, the nodes up to this id vote in the catalog.
+const LAST_CATALOG_VOTER: u32 = 3;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of events that are published and mirrored before the disks are lost.
 const EVENTS_BEFORE_LOSS: usize = 400;
@@ -222,8 +225,56 @@ fn shard_restore_refills_a_damaged_sole_replica_from_its_mirror() {
     for region in ["us", "eu"] {
         let mut events = Vec::new();
         consume(&cluster, region, STREAM, WAIT_TIMEOUT, |row| events.push((row.offset, row.value)));
-        let offsets = [0, 1, 2, meridian_types::Offset(3).advanced_to_era(1).0];
+        let offsets = [0, 1, 2, Offset(3).advanced_to_era(1).0];
         assert_eq!(events, offsets.into_iter().zip(values.clone()).collect::<Vec<_>>(), "{region}");
+    }
+}
+
+/// The shard has no other copy, so the cuts and the barrier in other shards refer to lost offsets.
+#[test]
+fn readers_pass_the_events_that_a_shard_restore_has_lost() {
+    let mut cluster =
+        TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None });
+    let streams: [(&str, &[&str]); 3] =
+        [("grown", &[]), ("homed", &["--home", "us"]), ("ordered", &["--home", "us", "--order", "global"])];
+    let publish = |cluster: &TestCluster, value: &str| {
+        for (stream, _) in streams {
+            cluster.publish("us", stream, &[value.to_owned()], &["--codec", "none"]);
+        }
+    };
+    let read = |cluster: &TestCluster, stream: &str| {
+        let mut values = Vec::new();
+        consume(cluster, "us", stream, WAIT_TIMEOUT, |row| values.push(row.value));
+        values
+    };
+    for (stream, flags) in streams {
+        let args = [&["stream", "create", stream, "--partitions", "1"][..], flags].concat();
+        let _ = cluster.run_cli(&args).assert_success();
+    }
+    publish(&cluster, "before");
+    publish(&cluster, "damaged-event");
+    for (stream, _) in streams {
+        let _ = cluster.run_cli(&["stream", "update", stream, "--partitions", "4"]).assert_success();
+    }
+    publish(&cluster, "possibly-lost");
+    assert_eq!(read(&cluster, "ordered").len(), 3);
+    cluster.terminate("us");
+    std::fs::remove_dir_all(cluster.node_dir("us").join("index")).expect("the node has an index");
+    find_in_volume(cluster.node_dir("us"), b"damaged-event").iter().for_each(flip_bit);
+    cluster.start_node("us");
+
+    wait_until("the dry run names the streams", WAIT_TIMEOUT, || {
+        let output = cluster.run_cli(&["shard", "restore", "us", "--dry-run"]).assert_success();
+        let plan = String::from_utf8_lossy(&output.stdout).into_owned();
+        if streams.iter().all(|(stream, _)| plan.contains(*stream)) { Ok(()) } else { Err(plan) }
+    });
+    let _ = cluster.run_cli(&["shard", "restore", "us"]).assert_success();
+    publish(&cluster, "after");
+    for (stream, _) in streams {
+        let mut values = read(&cluster, stream);
+        values.retain(|value| value != "possibly-lost");
+        values.sort();
+        assert_eq!(values, ["after", "before"], "{stream}");
     }
 }
 
@@ -241,7 +292,7 @@ fn lose_two_of_five_nodes(has_own_shards: bool, trigger: RestoreTrigger) {
         let _ = cluster.run_cli(&["shard", "grow", "20"]).assert_success();
     }
     cluster.create_stream(STREAM, PARTITIONS);
-    let rows = cluster.wait_for_stable_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
     let publisher = runtime.block_on(connect_publisher(&cluster));
     let publish_events = |first_number: usize| {
         runtime.block_on(async {
@@ -261,7 +312,20 @@ fn lose_two_of_five_nodes(has_own_shards: bool, trigger: RestoreTrigger) {
     assert!(publish_events(0).iter().all(|incarnation| *incarnation == 1));
     wait_replicas_in_sync(&cluster, &runtime, "us");
 
-    let lost_nodes = [rows[0].members[0], rows[0].members[1]];
+    // Lose the majority of a shard that has events, but not the catalog's.
+    let client = Client::connect(cluster.endpoints("us"), ClientOptions::default()).expect("endpoints");
+    let lanes = runtime.block_on(client.admin().list_lanes(STREAM)).expect("the stream exists");
+    let rows = cluster.wait_for_stable_shards("us");
+    let range = match has_own_shards {
+        true => ShardRange { first: 1024, count: 20 },
+        false => ShardRange { first: 0, count: rows.len() as u16 },
+    };
+    let shards = lanes.iter().map(|extent| range.shard_of(extent.lane.stream, extent.lane.partition));
+    let lost_nodes = shards
+        .filter_map(|shard| rows.iter().find(|row| row.shard_number == u32::from(shard.0)))
+        .map(|row| [row.members[1], row.members[2]])
+        .find(|nodes| nodes.iter().any(|node| *node > LAST_CATALOG_VOTER))
+        .expect("one of the stream's shards has a replica outside the catalog's voters");
     let affected_shards =
         rows.iter().filter(|row| lost_nodes.iter().all(|node| row.members.contains(node))).count();
     let lost_names = lost_nodes.map(|id| cluster.node_name(id));
@@ -302,6 +366,9 @@ fn lose_two_of_five_nodes(has_own_shards: bool, trigger: RestoreTrigger) {
     } else {
         let _ = cluster.wait_for_stable_shards("us");
         assert_eq!(incarnation(&cluster, &runtime, &survivor), Some(1));
+        let mut has_new_era = false;
+        consume(&cluster, "us", STREAM, WAIT_TIMEOUT, |row| has_new_era |= Offset(row.offset).era() > 0);
+        assert!(has_new_era, "one of the stream's shards was restored");
     }
     let stored_counts = count_values(&cluster, "us");
     for event_number in 0..2 * EVENTS_BEFORE_LOSS {

@@ -17,6 +17,7 @@ use super::events::read_to;
 use super::writer::Writer;
 use crate::context::Context;
 use crate::node::{ADMIN_PORT, Node};
+use crate::plan::StreamKind;
 use crate::violation::Invariant::{self, *};
 use crate::violation::Violation;
 
@@ -114,10 +115,25 @@ async fn rebuild_indexes(context: &Context) -> Result<(), Violation> {
 
 /// The cluster is idle when it loses the nodes, so each shard's remaining replica has every event.
 async fn restore_shards(context: &Context) -> Result<(), Violation> {
-    let (writer, region) = (&Writer::create(context, "shards").await?, context.regions()[0]);
-    let end = fill(writer).await;
-    let mut resumed = Reading::new("the reader that resumed after the shard restore".into());
-    read_to(writer, region, &mut resumed, &end).await;
+    let kinds = [
+        ("shards", StreamKind::Regional),
+        ("shards-home", StreamKind::Home),
+        ("shards-ordered", StreamKind::Ordered),
+    ];
+    let (contexts, region) =
+        (kinds.map(|(name, kind)| (name, context.with_kind(kind))), context.regions()[0]);
+    let mut streams = Vec::new();
+    for (name, context) in &contexts {
+        let writer = Writer::create(context, name).await?;
+        if rand::random_bool(0.5) {
+            writer.publish_markers().await;
+            context.command(region, &format!("stream update {} --partitions 4", writer.stream)).await?;
+        }
+        let end = fill(&writer).await;
+        let mut resumed = Reading::new(format!("the reader of {name} that resumed after the shard restore"));
+        read_to(&writer, region, &mut resumed, &end).await;
+        streams.push((writer, resumed));
+    }
     sleep(SETTLING_TIME).await;
 
     let nodes: Vec<&Node> = context.cluster.nodes_in(region).collect();
@@ -136,8 +152,20 @@ async fn restore_shards(context: &Context) -> Result<(), Violation> {
             break output;
         }
     };
-    restored.lines().for_each(|line| writer.trace("shard restored", line));
+    for (writer, resumed) in streams {
+        if restored.split([' ', ',', '/', '\n']).any(|name| name == writer.stream) {
+            writer.trace("shard restored", &restored);
+        }
+        check_restored_stream(&writer, region, resumed).await?;
+    }
+    Ok(())
+}
 
+async fn check_restored_stream(
+    writer: &Writer<'_>,
+    region: &str,
+    mut resumed: Reading,
+) -> Result<(), Violation> {
     let end = writer.mark_end().await;
     let mut replay = Reading::new("the reader of the restored shards".into());
     for reading in [&mut resumed, &mut replay] {

@@ -30,8 +30,10 @@ use crate::commit_journal::{CommitJournal, JOURNAL_KEY_PREFIX, PendingCommit, Ve
 use crate::group::CurrentTime;
 use crate::stored::encode_row;
 
-pub use meridian_storage::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX};
-
+/// Key prefix of all transaction rows.
+pub const TRANSACTION_KEY_PREFIX: [u8; 1] = [5];
+/// The group name that is used to locate a tenant's transaction coordinator.
+pub const TRANSACTION_COORDINATOR_GROUP_NAME: &str = "transactions";
 /// Maximum length of a transactional id.
 pub const MAX_TRANSACTIONAL_ID_BYTES: usize = 512;
 /// Default limit on a transaction's timeout. Matches Kafka's `transaction.max.timeout.ms`.

@@ -68,6 +68,9 @@ pub async fn run(args: RestoreShardsArgs) -> CommandOutcome {
             shard.name,
             names.format_node(shard.restorer)
         ))?;
+        for risk in &shard.risks {
+            output::print_line(format!("  {risk}"))?;
+        }
     }
     eprintln!("events that were stored only on lost or damaged replicas cannot be recovered");
     if args.dry_run {

@@ -34,6 +34,19 @@ pub struct TransactionMarker {
 }
 
 impl TransactionMarker {
+    /// Only occupies an offset.
+    pub const FILLER: Self = Self {
+        producer: ProducerId(i64::MAX),
+        epoch: ProducerEpoch(0),
+        is_committed: false,
+        transaction_number: 0,
+        fences_previous_epoch: false,
+    };
+
+    /// Follows lost frames, and ends all of the lane's open transactions with an unknown outcome. Its number tells it from
+    /// the marker that aborts a client's batches with the same producer id. Requires feature level 14.
+    pub const LOSS: Self = Self { transaction_number: i32::MAX, ..Self::FILLER };
+
     /// Encodes the marker as a control batch.
     ///
     /// # Errors

@@ -40,6 +40,11 @@ pub fn frame_index_update(frame: &Frame, location: FrameLocation) -> FrameIndexU
     );
     let max_timestamp = Timestamp(u64::try_from(view.max_timestamp()).unwrap_or(0));
     let transaction = match TransactionMarker::from_batch(&view) {
+        Some(marker) if marker == TransactionMarker::LOSS => Some(TransactionBatchRole::Loss),
+        // No client has the last epoch, so such a commit comes from a row that was fenced after a loss.
+        Some(marker) if marker.is_committed && marker.epoch.0 == i16::MAX => {
+            Some(TransactionBatchRole::CommitAfterLoss(marker.producer, marker.transaction_number))
+        }
         Some(TransactionMarker { producer, transaction_number, is_committed, .. }) => {
             Some(TransactionBatchRole::End { producer, transaction_number, is_committed })
         }

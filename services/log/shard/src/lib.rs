@@ -84,7 +84,9 @@ pub use progress::{ReplicaProgress, ShardTotals};
 pub use quarantine::{FrameQuarantine, ScrubStatus};
 pub use read::{LaneFrames, LogReader, ReadError};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
-pub use replica::{LogCopy, LogOutline, RecoveredReplicaState, RefillError, RefillStep, Replica, ShardKind};
+pub use replica::{
+    LaneMarker, LogCopy, LogOutline, RecoveredReplicaState, RefillError, RefillStep, Replica, ShardKind,
+};
 pub use replica_set::ReplicaSet;
 pub use retention::{LaneRetention, RetentionLookup, first_offset_after_time};
 pub use retention_holds::{MirroredSeqLookup, RetentionHolds};

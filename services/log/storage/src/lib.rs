@@ -40,10 +40,7 @@ pub use location::FrameLocation;
 pub use priority::lower_thread_priority;
 pub use record::{EpochPromise, VolumeEntry};
 pub use seq_ranges::SeqRanges;
-pub use state_row::{
-    MAX_STATE_KEY_BYTES, MAX_STATE_ROWS_PER_FRAME, StateRow, TRANSACTION_COORDINATOR_GROUP_NAME,
-    TRANSACTION_KEY_PREFIX,
-};
+pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS_PER_FRAME, StateRow};
 pub use volume::{
     BufferedFileRange, DamageKind, FileSpanReader, FramePrefixes, PendingReplayPoints, ReadError,
     RecoveredShard, RecoveredVolume, ReplayPoint, RoundTiming, RoundWrite, ScannedEntry, ScannedFile,

@@ -14,10 +14,6 @@ use meridian_types::Seq;
 const STATE_ROWS_PAYLOAD_VERSION: u8 = 1;
 /// Maximum number of rows in a frame.
 pub const MAX_STATE_ROWS_PER_FRAME: usize = u16::MAX as usize;
-/// Key prefix of all transaction rows. The tenant's big-endian id follows it.
-pub const TRANSACTION_KEY_PREFIX: [u8; 1] = [5];
-/// The group name that is used to locate a tenant's transaction coordinator.
-pub const TRANSACTION_COORDINATOR_GROUP_NAME: &str = "transactions";
 pub const MAX_STATE_KEY_BYTES: usize = 1024;
 /// Key of the row that [`StateRow::purge_marker`] creates. No other key starts with this byte.
 const PURGE_MARKER_KEY: &[u8] = &[u8::MAX];

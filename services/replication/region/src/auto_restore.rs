@@ -1,6 +1,6 @@
 //! Restores a region automatically after it has lost a majority of its placement voters, or of a shard's replicas. A
 //! node counts as lost once an operator has replaced it. From feature level 14, the second case restores only the
-//! affected shards, if their contents allow it.
+//! affected shards.
 //!
 //! An operator has already declared each disk lost by adding its replacement, so the automatic restore only does what
 //! `meridian region restore` would do. The automatic restore is more cautious than that command: it waits for every
@@ -27,7 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::decision::{plan_restore_for_lost_replicas, plan_restore_for_lost_voters};
 use crate::region::Region;
-use crate::shard_restore::{ShardRestoreError, ShardRestoreMode, may_need_shard_restore, restore_shards};
+use crate::shard_restore::{ShardRestoreMode, may_need_shard_restore, restore_shards};
 
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the placement group must be leaderless before a restore (a few election timeouts). A group with a leader
@@ -95,15 +95,7 @@ pub async fn run_auto_restore(
             let lost_nodes = down_since.iter().filter(|(_, since)| since.elapsed() >= LEADERLESS_TIMEOUT);
             let lost_nodes = lost_nodes.map(|(node, _)| *node).collect();
             if restores_shards {
-                Box::pin(restore_shards_if_replicas_lost(
-                    is_manual,
-                    &region_handle,
-                    lost_nodes,
-                    &catalog,
-                    &*peers,
-                    &*clock,
-                ))
-                .await
+                Box::pin(restore_shards_if_replicas_lost(&region_handle, lost_nodes, &catalog)).await
             } else {
                 restore_region_if_replicas_lost(&region, &lost_nodes, &placement, &catalog, &*peers, &*clock)
                     .await
@@ -120,12 +112,9 @@ pub async fn run_auto_restore(
 }
 
 async fn restore_shards_if_replicas_lost(
-    is_manual: bool,
     region: &Region,
     lost_nodes: BTreeSet<NodeId>,
     catalog: &CatalogHandle,
-    peers: &dyn PeerChannels,
-    clock: &dyn Clock,
 ) -> Result<(), String> {
     if lost_nodes.is_empty()
         || region.0.placement.status().role != RaftRole::Leader
@@ -138,22 +127,7 @@ async fn restore_shards_if_replicas_lost(
     {
         return Err(format!("node {node} was replaced but is still running; stop it"));
     }
-    let result = restore_shards(region, lost_nodes.clone(), ShardRestoreMode::OnLostNodes).await;
-    let name = &region.0.identity.region;
-    let restores_region = !is_manual
-        && matches!(result, Err(ShardRestoreError::NeedsRegionRestore { .. }))
-        && plan_restore_for_lost_replicas(&catalog.state(), name, &region.placement(), &lost_nodes).is_some();
-    if restores_region {
-        return restore_region_if_replicas_lost(
-            name,
-            &lost_nodes,
-            &region.0.placement,
-            catalog,
-            peers,
-            clock,
-        )
-        .await;
-    }
+    let result = restore_shards(region, lost_nodes, ShardRestoreMode::OnLostNodes).await;
     result.map(drop).map_err(|error| error.to_string())
 }
 

@@ -50,7 +50,6 @@ mod split_brain;
 mod stop_states;
 #[cfg(test)]
 mod tests_support;
-mod transactional_shards;
 
 pub use agent::RegionAgent;
 pub use auto_restore::{find_live_suspect_and_witness, run_auto_restore, survey_surviving_data};

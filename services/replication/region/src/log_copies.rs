@@ -1,6 +1,6 @@
 //! Describes and reads the copies of a shard's log on the nodes of any region, for a refill.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use tonic::transport::Channel;
 use crate::inputs::ClusterAccess;
 use crate::peer_connection::MAX_MESSAGE_BYTES;
 use crate::region::Region;
-use crate::transactional_shards::find_transactional_shards;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BYTES_PER_READ: usize = 2 << 20;
@@ -29,8 +28,6 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Survey {
     pub copies: BTreeMap<ShardId, BTreeMap<NodeId, LogCopy>>,
     pub unreachable_nodes: Vec<NodeId>,
-    /// Covers only the shards that were surveyed without a fence.
-    pub transactional_shards: BTreeSet<ShardId>,
 }
 
 pub(crate) fn client(cluster: &ClusterAccess, node: NodeId) -> Option<RegionServiceClient<Channel>> {
@@ -72,7 +69,6 @@ pub(crate) async fn survey_logs(
             survey.unreachable_nodes.push(node);
             continue;
         };
-        survey.transactional_shards.extend(response.transactional_shards.iter().flat_map(ShardId::try_from));
         for log in response.logs {
             let Some(Ok(shard)) = log.shard.as_ref().map(ShardId::try_from) else { continue };
             let copy = LogCopy {
@@ -128,15 +124,6 @@ pub(crate) async fn describe_local_logs(
     wait_for_catalog_revision(region, catalog_revision).await?;
     // The links now reject the frames of every node that was removed up to that revision.
     let shards_with_queued_frames = links.shards_with_queued_frames().await;
-    let (catalog, reader) = (region.0.cluster.get().ok_or_else(not_running)?.catalog.state(), host.reader());
-    let unfenced: Vec<ShardId> =
-        shards.iter().filter(|(_, epoch)| epoch.0 == 0).map(|(shard, _)| *shard).collect();
-    let transactional =
-        tokio::task::spawn_blocking(move || find_transactional_shards(&catalog, &reader, &unfenced))
-            .await
-            .map_err(|_| not_running())?
-            .map_err(|error| Status::unavailable(error.to_string()))?;
-    let transactional_shards = transactional.into_iter().map(Into::into).collect();
     let mut logs = Vec::new();
     for (shard, _) in shards {
         let may_store = region.0.shard_catalog.may_store(&region.0.identity.region, shard);
@@ -152,7 +139,7 @@ pub(crate) async fn describe_local_logs(
             has_queued_frames: copy.has_queued_frames || shards_with_queued_frames.contains(&shard),
         });
     }
-    Ok(v1::DescribeLogsResponse { node: region.0.identity.node.0, logs, transactional_shards })
+    Ok(v1::DescribeLogsResponse { node: region.0.identity.node.0, logs })
 }
 
 pub(crate) async fn read_local_log(

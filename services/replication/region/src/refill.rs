@@ -69,6 +69,12 @@ impl Refill<'_> {
         Ok(())
     }
 
+    /// Takes a step, and waits until the frames that it has committed are applied.
+    pub async fn apply(&self, step: RefillStep) -> Result<(), RefillFailure> {
+        self.replica.refill(self.epoch, step).await?;
+        Ok(self.wait_until_applied(self.local_log().await?.committed_seq).await?)
+    }
+
     async fn local_log(&self) -> Result<LogCopy, RefillError> {
         self.replica.describe_log().await.ok_or(RefillError::Interrupted)
     }

@@ -3,21 +3,23 @@
 //! [`restore_shards`] only records the decision. Each shard's restorer then does the work in the background, and repeats
 //! it after any failure.
 
+mod new_era;
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{CatalogChange, Command, FeatureLevel, obstacle_to_new_era};
+use meridian_metadata::catalog::{CatalogChange, Command, FeatureLevel, ShardWriteKind, shard_accepts_write};
 use meridian_metadata::placement::PlacementChange;
 use meridian_metadata::{ProposeError, RaftRole};
-use meridian_shard::{RefillError, RefillStep};
+use meridian_shard::{ReadError, RefillError, RefillStep};
 use meridian_types::{LeaderEpoch, NodeId, Origin, SetVersion, ShardId, listed};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 
-use self::plan::{choose_members, has_lost_majority, needs_restore};
+use self::new_era::{describe_risks, plan_new_era};
+use self::plan::{choose_members, exclude_stale_tails, has_lost_majority, needs_restore};
 use crate::inputs::ClusterAccess;
 use crate::log_copies::{Survey, survey_logs};
 use crate::operator_changes::PlacementChangeError;
@@ -37,10 +39,12 @@ pub enum ShardRestoreError {
     #[error("it needs feature level 14; use `meridian region restore` instead")]
     FeatureLevelTooLow,
     #[error(
-        "shard {shard} cannot be restored alone, because it stores {obstacle}; use `meridian region restore`, and \
-         list the nodes with lost or damaged replicas in --lost"
+        "the catalog has no reachable majority, which every restore needs. Start its voters, of which a region has at \
+         most three. If most of them are lost, restore a backup into a new cluster"
     )]
-    NeedsRegionRestore { shard: String, obstacle: String },
+    NoCatalogMajority,
+    #[error("cannot read this node's index: {0}")]
+    Index(#[from] ReadError),
     #[error("this node is starting; try again")]
     Starting,
     #[error("the whole region is being restored; wait for that restore")]
@@ -81,7 +85,12 @@ async fn sync_metadata(region: &Region) -> Result<(&ClusterAccess, Origin), Shar
         .map_err(|_| ShardRestoreError::NoPlacementMajority)?;
     let (cluster, origin) =
         region.0.cluster.get().zip(region.0.local_origin()).ok_or(ShardRestoreError::Starting)?;
-    cluster.catalog.read_barrier(CATALOG_TIMEOUT).await?;
+    cluster.catalog.read_barrier(CATALOG_TIMEOUT).await.map_err(|error| match error {
+        ProposeError::NoLeader { .. } | ProposeError::OutcomeUnknown { .. } => {
+            ShardRestoreError::NoCatalogMajority
+        }
+        other => ShardRestoreError::Catalog(other),
+    })?;
     let catalog = cluster.catalog.state();
     if !catalog.has_feature_level(FeatureLevel::V0_4) {
         return Err(ShardRestoreError::FeatureLevelTooLow);
@@ -183,21 +192,9 @@ pub async fn restore_shards(
     let (mut changes, mut restored) = (Vec::new(), Vec::new());
     for (shard, _) in candidates {
         let Some(row) = placement.shard(shard) else { continue };
-        let copies = survey.copies.remove(&shard).unwrap_or_default();
+        let mut copies = survey.copies.remove(&shard).unwrap_or_default();
+        exclude_stale_tails(row, &mut copies);
         let (restorer, version) = if needs_restore(row, shard.origin != origin, &lost, &copies) {
-            if shard.origin == origin
-                && let Some(obstacle) = obstacle_to_new_era(&catalog, shard).or_else(|| {
-                    survey
-                        .transactional_shards
-                        .contains(&shard)
-                        .then(|| "a tenant that uses transactions".to_owned())
-                })
-            {
-                return Err(ShardRestoreError::NeedsRegionRestore {
-                    shard: catalog.shard_name(shard),
-                    obstacle,
-                });
-            }
             let members = choose_members(row, &copies, &mut replica_counts, placement.replication_factor());
             let restorer = *members.first().ok_or(ShardRestoreError::NoActiveNode)?;
             changes.push(PlacementChange::RestoreShard {
@@ -221,6 +218,7 @@ pub async fn restore_shards(
             version: version.0,
             recovered_seq: longest.map_or(0, |(_, copy)| copy.end.seq.0),
             source_node: longest.filter(|(_, copy)| copy.end.seq.0 > 0).map(|(node, _)| node.0),
+            risks: if shard.origin == origin { describe_risks(&catalog, shard) } else { Vec::new() },
         });
     }
     if mode != ShardRestoreMode::DryRun && !restored.is_empty() {
@@ -276,8 +274,8 @@ async fn refill_and_lead(
         return Ok(());
     };
     let (epoch, version) = (row.latest_epoch, row.replica_set_version);
-    let replica = region.0.shard_host.get().and_then(|host| host.get_or_open(shard).ok());
-    let replica = replica.ok_or(RefillFailure::Replica(RefillError::Interrupted))?;
+    let host = region.0.shard_host.get().ok_or(ShardRestoreError::Starting)?;
+    let replica = host.get_or_open(shard).map_err(|_| RefillFailure::Replica(RefillError::Interrupted))?;
     let min_epoch = replica.progress().promised_epoch.max(origin.epochs_after().next());
     if Some(min_epoch) == origin.seal_epoch() {
         return Err(ShardRestoreError::RegionRestorePending);
@@ -288,19 +286,34 @@ async fn refill_and_lead(
     }
     let is_era_raised = raised_eras.lock().get(&shard) == Some(&version);
     if shard.origin == origin && !is_era_raised {
+        // Fence first, so that the log has no batch of a transaction that began after the era was raised.
+        survey_all_copies(region, cluster, &[(shard, epoch)], &BTreeSet::new()).await?;
+        for risk in describe_risks(&cluster.catalog.state(), shard) {
+            tracing::warn!(%shard, risk, "restoring the shard");
+        }
         change_catalog(cluster, CatalogChange::RaiseShardEra(shard)).await?;
         raised_eras.lock().insert(shard, version);
         cluster.catalog.read_barrier(CATALOG_TIMEOUT).await?;
     }
     // Each node responds only once it has applied the bans and the era, so every later leader knows the era too.
     let mut survey = survey_all_copies(region, cluster, &[(shard, epoch)], &BTreeSet::new()).await?;
-    let copies = survey.copies.remove(&shard).unwrap_or_default();
+    let mut copies = survey.copies.remove(&shard).unwrap_or_default();
+    let is_kept = !exclude_stale_tails(row, &mut copies).contains(&node);
     if let Some((node, _)) = copies.iter().find(|(_, copy)| copy.has_queued_frames && shard.origin == origin)
     {
         return Err(ShardRestoreError::MirrorBusy(*node));
     }
     let refill = Refill { region, cluster, replica: &replica, epoch };
     Box::pin(refill.run(copies, false)).await?;
+    if shard.origin == origin {
+        refill.apply(RefillStep::SettleTail { is_kept }).await?;
+        let (catalog, reader, now) = (cluster.catalog.state(), host.reader(), cluster.clock.now());
+        if shard_accepts_write(&catalog, shard, ShardWriteKind::Internal) {
+            let plan = tokio::task::spawn_blocking(move || plan_new_era(&catalog, &reader, shard, now));
+            let step = plan.await.map_err(|_| RefillFailure::Replica(RefillError::Interrupted))??;
+            refill.apply(step).await?;
+        }
+    }
     replica.refill(epoch, RefillStep::Finish).await.map_err(RefillFailure::Replica)?;
     let last_frame = replica.progress().appended_seq;
     let elect = PlacementChange::Elect { shard, epoch, node, boot_number: region.0.identity.boot_number };

@@ -17,7 +17,7 @@ use meridian_reads::routed_read::read_lane_in_region;
 use meridian_shard::{BatchPosition, PublishRejection};
 use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
 use meridian_types::limits::{LARGE_EVENT_BYTES, PLACED_BATCHES};
-use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId};
+use meridian_types::{Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::batch::{
@@ -29,14 +29,6 @@ use crate::gateway::quota_table::limit::PUBLISH_RATE_LIMIT_KINDS;
 use crate::quotas::throttle::MAX_THROTTLE_WAIT;
 
 const READ_BACK_BYTES: usize = 1 << 20;
-/// Takes up an offset. Its producer id is never allocated in practice, so it ends no transaction.
-const FILLER: TransactionMarker = TransactionMarker {
-    producer: ProducerId(i64::MAX),
-    epoch: ProducerEpoch(0),
-    is_committed: false,
-    transaction_number: 0,
-    fences_previous_epoch: false,
-};
 
 /// Stores `batches` in `lane`, which must end at `previous_end`, and returns the end of the last one.
 ///
@@ -172,10 +164,16 @@ impl<'a> Placement<'a> {
             return Err(self.invalid("`ends_gap` needs an `hlc` and an empty `batch`"));
         }
         if placed.batch.is_empty() {
-            let producer = if placed.ends_gap { GAP_MARKER_PRODUCER } else { FILLER.producer };
-            let mut marker = gateway.build_transaction_marker_batch(stream, partition, FILLER, ack_policy)?;
+            let producer =
+                if placed.ends_gap { GAP_MARKER_PRODUCER } else { TransactionMarker::FILLER.producer };
+            let mut marker = gateway.build_transaction_marker_batch(
+                stream,
+                partition,
+                TransactionMarker::FILLER,
+                ack_policy,
+            )?;
             // The current time would mislead lookups by timestamp, and differ in a retry.
-            marker.publish_request.batch = TransactionMarker { producer, ..FILLER }
+            marker.publish_request.batch = TransactionMarker { producer, ..TransactionMarker::FILLER }
                 .to_batch(Hlc(placed.hlc).time())
                 .map_err(batch_error_to_api)?;
             return Ok(marker);

@@ -464,7 +464,7 @@ impl Replica {
     }
 
     /// Returns the header fields that are common to every frame that this leader writes.
-    fn frame_header_template(&self, now: Timestamp) -> FrameHeader {
+    pub(super) fn frame_header_template(&self, now: Timestamp) -> FrameHeader {
         let hlc = self.log.tip().hlc;
         FrameHeader {
             kind: FrameKind::Tick,

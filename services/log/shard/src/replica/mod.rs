@@ -37,7 +37,7 @@ use doubt::{InDoubtState, UnsureState};
 use follower::Follower;
 use leader::Leader;
 use log::{LogMetadata, TimestampedLogPoint};
-pub use refill::{LogCopy, RefillError, RefillStep};
+pub use refill::{LaneMarker, LogCopy, RefillError, RefillStep};
 pub use seal::LogOutline;
 
 /// Whether this region is the shard's origin or mirrors it.

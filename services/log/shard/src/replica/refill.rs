@@ -3,11 +3,28 @@
 //! The caller must ensure that no other replica can be elected. Refilled frames count as committed, and replace the
 //! uncommitted frames that contradict them. A replica that is in doubt stays so until the refill is finished.
 
-use meridian_storage::{Frame, FrameKind};
-use meridian_types::{LeaderEpoch, LogEnd, Seq};
+use bytes::Bytes;
+use meridian_batch::{TransactionMarker, epoch_for_home_revision, with_offset_and_epoch};
+use meridian_storage::{Frame, FrameHeader, FrameKind, HeaderExtension, StateRow};
+use meridian_types::{Lane, LeaderEpoch, LogEnd, Offset, Seq, TenantId, Timestamp};
 
 use super::{Replica, ReplicaRole, ShardKind};
 use crate::ReplicaEffect;
+use crate::message::LogPoint;
+
+const MAX_FENCES_PER_FRAME: usize = 4096;
+
+/// A marker that a restore appends to a lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LaneMarker {
+    pub tenant: TenantId,
+    pub lane: Lane,
+    /// The marker follows a hole if the lane ends before this offset.
+    pub min_offset: Offset,
+    pub marker: TransactionMarker,
+    /// Set if the stream's home has ever moved.
+    pub home_revision: Option<u64>,
+}
 
 #[derive(Debug)]
 pub enum RefillStep {
@@ -15,6 +32,10 @@ pub enum RefillStep {
     Begin { commits_log: bool },
     /// Either consecutive frames or one checkpoint, from the frame after the last committed one.
     Frames(Vec<Frame>),
+    /// Commits or drops the frames that are still uncommitted.
+    SettleTail { is_kept: bool },
+    /// Appends and commits the first frames of the refill's epoch, so that they precede every leader's.
+    OpenEra { fences: Vec<StateRow>, markers: Vec<LaneMarker>, now: Timestamp },
     /// Accepts the log as complete, which ends the replica's doubt.
     Finish,
 }
@@ -78,6 +99,16 @@ impl Replica {
             RefillStep::Frames(frames) => {
                 result = frames.into_iter().try_fold(None, |_, frame| self.refill_frame(frame, out));
             }
+            RefillStep::SettleTail { is_kept: true } => {
+                self.log_positions.committed_seq = self.log_positions.appended_seq;
+            }
+            RefillStep::SettleTail { is_kept: false } => {
+                let committed = self.log.point_at(self.log_positions.committed_seq);
+                self.drop_frames_after(committed.ok_or(RefillError::Interrupted)?, out);
+            }
+            RefillStep::OpenEra { fences, markers, now } => {
+                result = self.open_era(epoch, &fences, markers, now, out).map(|()| None);
+            }
             RefillStep::Finish => self.discard_frames_in_doubt(out),
         }
         self.commit_and_apply(out);
@@ -91,6 +122,53 @@ impl Replica {
             && self.last_led_epoch < epoch
             && matches!(self.role, ReplicaRole::Idle)
             && !self.is_faulted
+    }
+
+    fn drop_frames_after(&mut self, committed: LogPoint, out: &mut Vec<ReplicaEffect>) {
+        if committed.seq < self.log_positions.appended_seq {
+            self.log.truncate(committed.seq);
+            self.log_positions.appended_seq = committed.seq;
+            self.log_positions.flushed_seq = self.log_positions.flushed_seq.min(committed.seq);
+            out.push(ReplicaEffect::Truncate { last_kept_point: committed });
+        }
+    }
+
+    fn open_era(
+        &mut self,
+        epoch: LeaderEpoch,
+        fences: &[StateRow],
+        markers: Vec<LaneMarker>,
+        now: Timestamp,
+        out: &mut Vec<ReplicaEffect>,
+    ) -> Result<(), RefillError> {
+        let log_epoch = epoch.in_origin();
+        let mut append = |replica: &mut Self, header: FrameHeader, payload: Bytes| {
+            let frame =
+                Frame::build(FrameHeader { log_epoch, ..header }, replica.log_end().chain_hash, payload);
+            replica.refill_frame(frame, out).map(drop)
+        };
+        for rows in fences.chunks(MAX_FENCES_PER_FRAME) {
+            let header = FrameHeader { kind: FrameKind::CursorCommit, ..self.frame_header_template(now) };
+            append(self, header, StateRow::encode_all(rows))?;
+        }
+        for LaneMarker { tenant, lane, min_offset, marker, home_revision } in markers {
+            let lane_end = self.log.next_offset((lane.stream, lane.partition));
+            let base_offset = lane_end.max(min_offset);
+            let header = FrameHeader {
+                kind: FrameKind::Events,
+                tenant,
+                stream: lane.stream,
+                partition: lane.partition,
+                base_offset,
+                event_count: 1,
+                extension: HeaderExtension { hole_len: base_offset.0 - lane_end.0, ..Default::default() },
+                ..self.frame_header_template(now)
+            };
+            let batch = marker.to_batch(now).map_err(|_| RefillError::Interrupted)?;
+            let stamp = home_revision.map_or(log_epoch, epoch_for_home_revision);
+            append(self, header, with_offset_and_epoch(batch, base_offset, stamp))?;
+        }
+        Ok(())
     }
 
     fn refill_frame(
@@ -110,12 +188,7 @@ impl Replica {
             if !is_chained || header.log_epoch < committed.epoch {
                 return Err(RefillError::Diverged);
             }
-            if committed.seq < self.log_positions.appended_seq {
-                self.log.truncate(committed.seq);
-                self.log_positions.appended_seq = committed.seq;
-                self.log_positions.flushed_seq = self.log_positions.flushed_seq.min(committed.seq);
-                out.push(ReplicaEffect::Truncate { last_kept_point: committed });
-            }
+            self.drop_frames_after(committed, out);
             if is_checkpoint {
                 return Ok(Some(frame));
             }
@@ -130,7 +203,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use meridian_storage::DroppedFrameRun;
-    use meridian_types::{Boot, NodeId, Timestamp};
+    use meridian_types::{Boot, LogEpoch, NodeId};
 
     use super::*;
     use crate::tests_support::{TEST_SHARD, log_with_epochs as log};
@@ -180,5 +253,31 @@ mod tests {
         let mut empty = refilling_replica(&[], false);
         assert!(send(&mut empty, &checkpoint).unwrap().is_some());
         assert_eq!(empty.may_install_checkpoint(EPOCH), Some(true));
+    }
+
+    #[test]
+    fn opens_the_era_after_the_settled_tail() {
+        let (lane, min_offset) = (Lane::default(), Offset::ZERO.advanced_to_era(1));
+        let marker = LaneMarker {
+            tenant: TenantId(1),
+            lane,
+            min_offset,
+            marker: TransactionMarker::LOSS,
+            home_revision: None,
+        };
+        for (is_kept, last_seq) in [(true, 5), (false, 3)] {
+            let mut replica = refilling_replica(&[1, 1, 1], false);
+            send(&mut replica, &log(&[1])).unwrap();
+            let open =
+                RefillStep::OpenEra { fences: Vec::new(), markers: vec![marker; 2], now: Timestamp(9) };
+            for step in [RefillStep::SettleTail { is_kept }, open] {
+                replica.refill(EPOCH, step, &mut Vec::new()).unwrap();
+            }
+            assert_eq!(
+                (replica.log_positions().committed_seq, replica.log_end().epoch),
+                (Seq(last_seq), LogEpoch(9))
+            );
+            assert_eq!(replica.next_offset(lane.stream, lane.partition), min_offset.plus(2));
+        }
     }
 }

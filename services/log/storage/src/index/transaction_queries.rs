@@ -313,4 +313,32 @@ mod tests {
         };
         assert_eq!(row.encode(), [vec![1], le_bytes(7), le_bytes(8), vec![1]].concat());
     }
+
+    #[test]
+    fn later_marker_does_not_commit_what_was_open_at_a_loss() {
+        let index = new_index();
+        let steps = [
+            events_step(1),
+            events_step(2),
+            TransactionBatchRole::Loss,
+            events_step(1),
+            end_step(1, 5, true),
+        ];
+        apply_transaction_steps(&index, 0, &steps);
+        assert_eq!([status(&index, 1, 0), status(&index, 2, 1)], [TransactionStatus::Unknown; 2]);
+        assert_eq!(status(&index, 1, 3), TransactionStatus::Committed);
+    }
+
+    #[test]
+    fn outdated_coordinator_does_not_commit_a_later_transaction() {
+        use TransactionStatus::{Committed, Unknown};
+        for (last_number, other_markers, expected) in [(4, 63, Committed), (5, 0, Unknown), (5, 64, Unknown)]
+        {
+            let (index, mut steps) = (new_index(), vec![end_step(1, last_number, true), events_step(1)]);
+            steps.extend((1..=other_markers).map(|number| end_step(2, number, true)));
+            steps.push(TransactionBatchRole::CommitAfterLoss(ProducerId(1), 5));
+            apply_transaction_steps(&index, 0, &steps);
+            assert_eq!(status(&index, 1, 1), expected);
+        }
+    }
 }

@@ -50,6 +50,10 @@ pub enum TransactionBatchRole {
         /// `false` if the transaction is aborted.
         is_committed: bool,
     },
+    /// Frames before this marker may be lost, so the outcomes of the open transactions are unknown.
+    Loss,
+    /// Commits the transaction with this number, for a coordinator that may have lost the producer's later ones.
+    CommitAfterLoss(ProducerId, i32),
 }
 
 /// The status of the transaction that a batch belongs to.
@@ -138,6 +142,24 @@ impl TransactionUpdates {
             row.open_transactions.iter().position(|open| open.producer == producer)
         };
         match step {
+            TransactionBatchRole::Loss => {
+                while !row.open_transactions.is_empty() {
+                    row.abort(0, (lane, offset), true, batch);
+                }
+            }
+            TransactionBatchRole::CommitAfterLoss(producer, number) => {
+                // The open transaction is a later one if the lane has had this marker, which it may have forgotten.
+                let recent = &row.recently_ended_transactions;
+                let is_first_marker = match recent.iter().rfind(|(id, _)| *id == producer) {
+                    Some((_, last_number)) => *last_number < number,
+                    None => number > 0 && recent.len() < MAX_RECENTLY_ENDED_TRANSACTIONS,
+                };
+                match find_open_transaction(row, producer) {
+                    Some(position) if is_first_marker => drop(row.open_transactions.remove(position)),
+                    Some(position) => row.abort(position, (lane, offset), true, batch),
+                    None => {}
+                }
+            }
             TransactionBatchRole::Events(producer, epoch) => {
                 if find_open_transaction(row, producer).is_none() {
                     row.open_transactions.push(OpenTransaction {

@@ -1,50 +1,58 @@
 //! Starts a new era of offsets in a shard that may have lost events.
 
-use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Lane, Offset, Origin, Partition, ShardId, StreamId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use meridian_types::{Lane, Offset, Origin, Partition, Seq, ShardId, StreamId, TenantId};
 
 use super::error::{CatalogError, malformed_error};
+use super::restore_rows::ShardEra;
 use super::rows::StreamRow;
 use super::state::Catalog;
 
-/// Whether one of the stream's partitions has a lane in `shard`.
-pub fn has_lane_in_shard(catalog: &Catalog, stream: &StreamRow, shard: ShardId) -> bool {
-    catalog.shard_range(shard.origin, stream.shard_set_shards).is_some_and(|range| {
-        (0..stream.settings.partitions).any(|no| range.shard_of(stream.id, Partition(no)) == shard.no)
-    })
+/// Returns the stream's lanes in `shard`, without its order lane.
+pub fn lanes_in_shard(catalog: &Catalog, stream: &StreamRow, shard: ShardId) -> Vec<Lane> {
+    let range = catalog.shard_range(shard.origin, stream.shard_set_shards);
+    let Some(range) = range.filter(|range| range.contains(shard.no)) else { return Vec::new() };
+    (0..stream.settings.partitions)
+        .map(Partition)
+        .filter(|partition| range.shard_of(stream.id, *partition) == shard.no)
+        .map(|partition| Lane { stream: stream.id, partition, origin: shard.origin })
+        .collect()
 }
 
-/// Describes data that prevents the shard from continuing in a new era. Segments, cuts and barriers can refer to lost
-/// offsets, and readers stop waiting for those only when their origin ends.
-pub fn obstacle_to_new_era(catalog: &Catalog, shard: ShardId) -> Option<String> {
-    let homes = catalog.homes();
-    if homes.domains().any(|domain| catalog.shards_of_domain(domain.tenant, shard.origin).contains(&shard)) {
-        return Some("a tenant with `--survive region`".to_owned());
-    }
-    catalog.streams().find_map(|stream| {
-        let has_events = has_lane_in_shard(catalog, stream, shard);
-        let order_lane = Lane { stream: stream.id, partition: ORDER_PARTITION, origin: shard.origin };
-        let reason = if homes.home_of_cuts(stream.id).is_some()
-            && (has_events || catalog.shard_of(order_lane) == Some(shard))
-        {
-            "is ordered"
-        } else if has_events
-            && homes.get(stream.id).is_some_and(|home| home.origins().contains(&shard.origin))
-        {
-            "has or had its home in this region"
-        } else if has_events && !stream.past_partition_counts.is_empty() {
-            "has added partitions"
-        } else {
-            return None;
-        };
-        Some(format!("stream {}, which {reason}", stream.name))
-    })
+/// Returns the tenants whose groups and transactions may lose confirmed writes if the shard is restored now. Another
+/// region has those of a failover domain that is in sync or has its home elsewhere.
+pub fn tenants_at_risk(catalog: &Catalog, shard: ShardId) -> BTreeSet<TenantId> {
+    let is_mirrored = |tenant: TenantId| {
+        catalog.homes().domain(tenant).is_some_and(|domain| {
+            domain.has_started() && (domain.guaranteed_copies > 1 || domain.home != shard.origin)
+        })
+    };
+    let uses_shard = |tenant: TenantId| {
+        catalog.group_state_shards(shard.origin.region, tenant).contains(&shard)
+            || catalog.streams_of(tenant, None).any(|row| !lanes_in_shard(catalog, row, shard).is_empty())
+    };
+    catalog.tenants_after(None).map(|row| row.id).filter(|id| !is_mirrored(*id) && uses_shard(*id)).collect()
 }
 
 /// Raises by one the era of the shard's lanes, for all streams that exist now.
 pub(super) fn raise_shard_era(catalog: &mut Catalog, shard: ShardId) -> Result<(), CatalogError> {
     check_next_era_exists(catalog)?;
-    catalog.restores.record_shard_era(shard, StreamId(catalog.next_stream_id));
+    let era = ShardEra {
+        next_stream: StreamId(catalog.next_stream_id),
+        restore_number: catalog.restores.last_shard_restore() + 1,
+        tenants_at_risk: tenants_at_risk(catalog, shard),
+    };
+    // A domain's next move must not wait for lost frames. It asks the home for the log's new end.
+    for tenant in &era.tenants_at_risk {
+        if let Some(domain) = catalog.homes.domains.get_mut(tenant)
+            && let Some(end) = Arc::make_mut(domain).log_ends.get_mut(&shard)
+        {
+            *end = Seq::ZERO;
+        }
+    }
+    catalog.restores.record_shard_era(shard, era);
     Ok(())
 }
 
@@ -53,8 +61,12 @@ pub(super) fn continue_eras(catalog: &mut Catalog, ended: Origin, next: Origin) 
     check_next_era_exists(catalog)?;
     let shards: Vec<ShardId> = catalog.shards_of(ended).collect();
     for shard in shards {
-        let mut eras = catalog.restores.shard_eras.get(&shard).cloned().unwrap_or_default();
-        eras.push(StreamId(catalog.next_stream_id));
+        let earlier =
+            catalog.restores.shard_eras.get(&shard).into_iter().flatten().map(|era| era.next_stream);
+        let eras: Vec<ShardEra> = earlier
+            .chain([StreamId(catalog.next_stream_id)])
+            .map(|next_stream| ShardEra { next_stream, restore_number: 0, tenants_at_risk: BTreeSet::new() })
+            .collect();
         catalog.restores.shard_eras.insert_mut(ShardId { origin: next, ..shard }, eras);
     }
     Ok(())

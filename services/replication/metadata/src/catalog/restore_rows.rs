@@ -1,8 +1,9 @@
 //! The catalog's record of restored streams and shards, which determines eras and translates cursors.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use meridian_types::{Cursor, Offset, Origin, ShardId, ShardNo, StreamId};
+use meridian_types::{Cursor, Offset, Origin, ShardId, ShardNo, StreamId, TenantId};
 use meridian_wire::{parse_origin, v1};
 use rpds::RedBlackTreeMapSync;
 
@@ -12,8 +13,16 @@ use super::fields::field_to_u16;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Restores {
     pub(super) streams: RedBlackTreeMapSync<StreamId, Arc<v1::CatalogStreamRestore>>,
-    /// For each time that a shard's era was raised, the first stream id that was not assigned yet.
-    pub(super) shard_eras: RedBlackTreeMapSync<ShardId, Vec<StreamId>>,
+    pub(super) shard_eras: RedBlackTreeMapSync<ShardId, Vec<ShardEra>>,
+    last_shard_restore: u32,
+}
+
+/// One increase of a shard's era. See `CatalogShardEra`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ShardEra {
+    pub next_stream: StreamId,
+    pub restore_number: u32,
+    pub tenants_at_risk: BTreeSet<TenantId>,
 }
 
 /// The messages contain no floats.
@@ -39,7 +48,28 @@ impl Restores {
 
     /// Returns how often the shard's era has been raised since the stream was created.
     pub(super) fn era_increase(&self, shard: ShardId, stream: StreamId) -> u32 {
-        self.shard_eras.get(&shard).into_iter().flatten().filter(|next| stream < **next).count() as u32
+        self.shard_eras.get(&shard).into_iter().flatten().filter(|era| stream < era.next_stream).count()
+            as u32
+    }
+
+    /// Returns the number of the cluster's last shard restore, or 0.
+    pub fn last_shard_restore(&self) -> u32 {
+        self.last_shard_restore
+    }
+
+    /// Returns the number of the last restore of a matching shard that put the tenant's transactions at risk, or 0.
+    pub fn last_loss(&self, tenant: TenantId, is_match: impl Fn(ShardId) -> bool) -> u32 {
+        let eras = self.shard_eras.iter().filter(|(shard, _)| is_match(**shard)).flat_map(|(_, eras)| eras);
+        eras.filter(|era| era.tenants_at_risk.contains(&tenant))
+            .map(|era| era.restore_number)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Whether the shard's last restore put the tenant's transactions at risk.
+    pub fn is_at_risk(&self, tenant: TenantId, shard: ShardId) -> bool {
+        let last = self.shard_eras.get(&shard).and_then(|eras| eras.last());
+        last.is_some_and(|era| era.tenants_at_risk.contains(&tenant))
     }
 
     /// Returns the restores that lead from the stream `from` to `stream`, oldest first. `None` if the two are unrelated.
@@ -67,9 +97,10 @@ impl Restores {
         Some(translated)
     }
 
-    pub(super) fn record_shard_era(&mut self, shard: ShardId, next_stream: StreamId) {
+    pub(super) fn record_shard_era(&mut self, shard: ShardId, era: ShardEra) {
+        self.last_shard_restore = self.last_shard_restore.max(era.restore_number);
         let mut eras = self.shard_eras.get(&shard).cloned().unwrap_or_default();
-        eras.push(next_stream);
+        eras.push(era);
         self.shard_eras.insert_mut(shard, eras);
     }
 
@@ -82,10 +113,12 @@ impl Restores {
     pub(super) fn write_to_snapshot(&self, state: &mut v1::CatalogState) {
         state.stream_restores = self.streams.values().map(|row| row.as_ref().clone()).collect();
         for (shard, eras) in &self.shard_eras {
-            state.shard_eras.extend(eras.iter().map(|next_stream| v1::CatalogShardEra {
+            state.shard_eras.extend(eras.iter().map(|era| v1::CatalogShardEra {
                 origin: Some(shard.origin.into()),
                 shard_number: shard.no.0.into(),
-                next_stream_id: next_stream.0,
+                next_stream_id: era.next_stream.0,
+                restore_number: era.restore_number,
+                tenants_at_risk: era.tenants_at_risk.iter().map(|tenant| tenant.0).collect(),
             }));
         }
     }
@@ -99,7 +132,12 @@ impl Restores {
             let origin =
                 parse_origin(era.origin.as_ref()).map_err(|error| malformed_error(error.to_string()))?;
             let no = ShardNo(field_to_u16("shard", era.shard_number)?);
-            restores.record_shard_era(ShardId { origin, no }, StreamId(era.next_stream_id));
+            let era = ShardEra {
+                next_stream: StreamId(era.next_stream_id),
+                restore_number: era.restore_number,
+                tenants_at_risk: era.tenants_at_risk.iter().copied().map(TenantId).collect(),
+            };
+            restores.record_shard_era(ShardId { origin, no }, era);
         }
         Ok(restores)
     }

@@ -54,31 +54,15 @@ fn eras_of_stream_and_shard_restores_add_up() {
 }
 
 #[test]
-fn homes_orders_and_added_partitions_prevent_a_new_era() {
-    let blocked_origins = |catalog: &Catalog| {
-        [1, 2].map(|region| {
-            catalog.shards_of(origin(region)).any(|shard| obstacle_to_new_era(catalog, shard).is_some())
-        })
-    };
-    let mut catalog = bootstrapped_catalog();
-    catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
-    assert_eq!(blocked_origins(&catalog), [false, false]);
-    let update = UpdateStream { id: STREAM, settings: settings(3), expected_version: None };
-    catalog.apply(command_at(2, CatalogChange::UpdateStream(update))).unwrap();
-    assert_eq!(blocked_origins(&catalog), [true, true]);
-
-    for global_order in [false, true] {
-        let home =
-            Some(v1::HomeSettings { region: "us".to_owned(), automatic_failover: false, global_order });
-        let create = HomeChange::CreateStream(v1::CatalogCreateHomeStream {
-            tenant_id: TenantId::DEFAULT.0,
-            name: "orders".to_owned(),
-            settings: Some(v1::StreamSettings { partitions: 2, home, ..Default::default() }),
-        });
-        let mut catalog = homes_tests::catalog_with(3);
-        catalog.apply(command_at(9, CatalogChange::from_home_change(create))).unwrap();
-        assert_eq!(blocked_origins(&catalog), [true, global_order]);
+fn shard_restores_are_numbered_and_name_the_tenants_at_risk() {
+    let (mut catalog, tenant) = (bootstrapped_catalog(), TenantId::DEFAULT);
+    let shards = [1, 2].map(|region| catalog.shards_of(origin(region)).next().unwrap());
+    for shard in [shards[0], shards[1], shards[0]] {
+        raise_shard_era(&mut catalog, shard).unwrap();
     }
+    let restores = catalog.restores();
+    assert_eq!(shards.map(|restored| restores.last_loss(tenant, |shard| shard == restored)), [3, 2]);
+    assert_eq!((restores.last_shard_restore(), restores.last_loss(TenantId(77), |_| true)), (3, 0));
 }
 
 #[test]

@@ -82,8 +82,6 @@ pub fn plan_restore_for_lost_replicas(
         .replaced_nodes(region)
         .into_iter()
         .filter(|id| unreachable_nodes.contains(id) && replaced_ids.contains(id))
-        // The restore of other shards may already have removed some of the lost nodes.
-        .chain(unreachable_nodes.iter().copied().filter(|id| catalog.is_node_removed(*id)))
         .collect();
     let has_lost_majority =
         |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() <= set.len();

@@ -38,6 +38,19 @@ pub(super) fn needs_restore(
         && std::iter::once(&row.members).chain(&row.previous_members).any(cannot_elect)
 }
 
+/// Shortens the copies whose uncommitted frames a later leader may have replaced, and returns their nodes. Readers may
+/// have passed the offsets of those frames.
+pub(super) fn exclude_stale_tails(row: &ShardRow, copies: &mut BTreeMap<NodeId, LogCopy>) -> Vec<NodeId> {
+    let mut stale_nodes = Vec::new();
+    for (node, copy) in copies {
+        if row.last_elected_leader.is_some_and(|last| last.node != *node && copy.end.epoch.0 < last.epoch.0) {
+            copy.end.seq = copy.committed_seq;
+            stale_nodes.push(*node);
+        }
+    }
+    stale_nodes
+}
+
 /// Returns the new replica set, best log first. `replica_counts` lists the nodes that are available, and is updated.
 pub(super) fn choose_members(
     row: &ShardRow,
@@ -59,7 +72,8 @@ pub(super) fn choose_members(
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::{LeaderEpoch, LogEnd, LogEpoch, Seq, SetVersion};
+    use meridian_metadata::placement::ElectedLeader;
+    use meridian_types::{Boot, LeaderEpoch, LogEnd, LogEpoch, Seq, SetVersion};
 
     use super::*;
 
@@ -111,5 +125,17 @@ mod tests {
         let mut counts = BTreeMap::from([(NodeId(3), 9), (NodeId(4), 7), (NodeId(5), 2), (NodeId(6), 0)]);
         let members = choose_members(&row(3), &BTreeMap::from([(NodeId(3), survivor)]), &mut counts, 3);
         assert_eq!(members, [3, 6, 5].map(NodeId));
+    }
+
+    #[test]
+    fn keeps_only_tails_that_the_last_leader_had() {
+        let last = ElectedLeader { epoch: LeaderEpoch(2), node: NodeId(1), boot_number: Boot(1) };
+        let mut copies = BTreeMap::from([(1, 1), (2, 1), (3, 2)].map(|(node, epoch)| {
+            let end = LogEnd { epoch: LogEpoch(epoch), seq: Seq(9) };
+            (NodeId(node), LogCopy { committed_seq: Seq(4), end, ..LogCopy::default() })
+        }));
+        let row = ShardRow { last_elected_leader: Some(last), ..row(3) };
+        assert_eq!(exclude_stale_tails(&row, &mut copies), [NodeId(2)]);
+        assert_eq!(copies.values().map(|copy| copy.end.seq.0).collect::<Vec<_>>(), [9, 4, 9]);
     }
 }

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use meridian_batch::{BatchView, rewrite_batch_producer};
-use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, obstacle_to_new_era};
+use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, lanes_in_shard};
 use meridian_mirror::split_frames;
 use meridian_shard::{LogCopy, RequestId, ShardPublishRequest};
 use meridian_storage::Frame;
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LeaderEpoch, NodeId, Origin, Seq, ShardId, listed};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, timeout};
@@ -392,4 +393,30 @@ fn find_obstacle(
         Some(format!("stream {}, which {reason}", stream.name))
     });
     obstacle.or_else(|| obstacle_to_new_era(catalog, shard))
+}
+
+/// Describes data whose segments, cuts or barriers can refer to the offsets of either history.
+fn obstacle_to_new_era(catalog: &Catalog, shard: ShardId) -> Option<String> {
+    let homes = catalog.homes();
+    if homes.domains().any(|domain| catalog.shards_of_domain(domain.tenant, shard.origin).contains(&shard)) {
+        return Some("a tenant with `--survive region`".to_owned());
+    }
+    catalog.streams().find_map(|stream| {
+        let has_events = !lanes_in_shard(catalog, stream, shard).is_empty();
+        let order_lane = Lane { stream: stream.id, partition: ORDER_PARTITION, origin: shard.origin };
+        let reason = if homes.home_of_cuts(stream.id).is_some()
+            && (has_events || catalog.shard_of(order_lane) == Some(shard))
+        {
+            "is ordered"
+        } else if has_events
+            && homes.get(stream.id).is_some_and(|home| home.origins().contains(&shard.origin))
+        {
+            "has or had its home in this region"
+        } else if has_events && !stream.past_partition_counts.is_empty() {
+            "has added partitions"
+        } else {
+            return None;
+        };
+        Some(format!("stream {}, which {reason}", stream.name))
+    })
 }

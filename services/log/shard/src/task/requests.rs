@@ -16,6 +16,7 @@ use crate::past_producers::ProducerLoad;
 use crate::pending_requests::{PublishReply, ReplyChannel};
 use crate::producer_lookups::{LaneProducerState, LaneQuery, LookupContext};
 use crate::producers::ProducerKey;
+use crate::retry_rows::is_probe_outdated;
 use crate::{
     AppendContext, PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, ShardPublishRequest,
     StoreStateRowsRequest,
@@ -246,6 +247,10 @@ impl ShardTaskState {
                 Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
             }
             if let Some(home) = home.as_deref().filter(|_| domain_term.is_none() && !is_transactional) {
+                if publish.partitioning.is_some_and(|choice| is_probe_outdated(home, choice.probed_home_term))
+                {
+                    return reply.complete(Err(PublishRejection::NotLeader));
+                }
                 possible_retry = self.possible_retry(&publish, home, era);
             }
         }

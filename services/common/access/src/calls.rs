@@ -116,7 +116,7 @@ mod tests {
     /// count as reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
-        const UNAUDITED_VERBS: [&str; 20] = [
+        const UNAUDITED_VERBS: [&str; 19] = [
             "Get",
             "Preview",
             "List",
@@ -134,16 +134,23 @@ mod tests {
             "Publish",
             "InitProducer",
             "Heartbeat",
-            "Place",
             "Commit",
             "Receive",
+        ];
+        const UNAUDITED_METHODS: [&str; 4] = [
+            // Changes only the leases of a work queue.
+            "Settle",
+            // Reads stream ends and group positions.
+            "TakeBackupCut",
+            // The data path of a stream restore, whose beginning and end are audited.
+            "PlaceBatches",
+            "RestoreCuts",
         ];
         for call in CALLS {
             let name = call.display_name();
             let method = name.split_once('.').expect("the name has the form Service.Method").1;
-            // The work queue RPC `Settle` is not audited, because it changes only leases.
-            let is_unaudited =
-                method == "Settle" || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
+            let is_unaudited = UNAUDITED_METHODS.contains(&method)
+                || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
             assert_eq!(
                 call.is_audited_change, !is_unaudited,
                 "{name}: add `option (audit)` in proto/, or use a read-only verb"

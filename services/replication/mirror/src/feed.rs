@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use meridian_storage::{ChainHash, FRAME_HEADER_BYTES, Frame, MAX_FRAME_PAYLOAD_BYTES};
 use meridian_types::{Hlc, Priority, Seq, ShardId, ShardNo};
 
+use crate::durable::DurableMark;
 use crate::frames::are_frames_contiguous;
 use crate::history::HistoryLimit;
 use crate::protocol::{FetchRejectReason, SourcePosition};
@@ -165,6 +166,8 @@ pub struct Feed {
     max_message_bytes: u64,
     max_frame_bytes: u64,
     fetches: BTreeMap<ShardId, ActiveFetch>,
+    /// Each shard's latest durability report, until the mirror's log is known to match the source's.
+    held_reports: BTreeMap<ShardId, DurableMark>,
     /// Remaining flow-control credit, which goes negative after a frame larger than the credit is sent. The mirror
     /// later returns credit for the whole frame, so clamping at zero would permanently increase the bytes in flight.
     credit_bytes: i64,
@@ -202,6 +205,7 @@ impl Feed {
             max_message_bytes: u64::MAX,
             max_frame_bytes,
             fetches: BTreeMap::new(),
+            held_reports: BTreeMap::new(),
             credit_bytes: 0,
             last_fetch_id: 0,
             in_flight_bytes_by_fetch_id: BTreeMap::new(),
@@ -244,6 +248,22 @@ impl Feed {
     /// verified, or if the shard is not being fetched.
     pub fn prev_chain_hash(&self, shard: ShardId) -> Option<ChainHash> {
         self.fetches.get(&shard)?.prev_chain_hash
+    }
+
+    /// Keeps a durability report for [`Feed::take_verified_report`].
+    pub(crate) fn hold_report(&mut self, shard: ShardId, mark: DurableMark) {
+        self.held_reports.insert(shard, mark);
+    }
+
+    /// Returns the held report once the mirror's chain hash is verified. A diverged or longer mirror has other frames
+    /// at the reported seqs, so it must not count as a copy.
+    pub(crate) fn take_verified_report(&mut self, shard: ShardId) -> Option<DurableMark> {
+        let is_verified = self.held_reports.get(&shard)?.seq == Seq::ZERO
+            || self
+                .fetches
+                .get(&shard)
+                .is_some_and(|fetch| fetch.prev_chain_hash.is_none() && fetch.last_requested_seq.is_none());
+        if is_verified { self.held_reports.remove(&shard) } else { None }
     }
 
     /// Returns the shards being fetched, so that the caller can check that this node still has a replica of each, and

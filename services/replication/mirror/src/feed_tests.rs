@@ -163,6 +163,28 @@ fn does_not_push_frames_beyond_committed_position() {
 }
 
 #[test]
+fn durability_report_counts_only_for_a_matching_log() {
+    let shard = test_shard_id(0);
+    // The mirror is matching, diverged, or longer than the source.
+    for (history, end, is_counted) in [(1, 3, true), (2, 3, false), (1, 7, false)] {
+        let mut fixture = Fixture::new([(shard, build_log(shard, 1, 5, 10))]);
+        fixture.feed.hold_report(shard, DurableMark { seq: Seq(end), ..DurableMark::default() });
+        assert!(fixture.feed.take_verified_report(shard).is_none(), "nothing is fetched");
+        fixture.defer_effects = true;
+        fixture.step(FeedInput::Fetch {
+            shard,
+            from_seq: Seq(end + 1),
+            through_seq: None,
+            prev_chain_hash: chain_hash_at(&build_log(shard, history, 7, 10), end),
+            source_position: Some(source_position(5)),
+        });
+        assert!(fixture.feed.take_verified_report(shard).is_none(), "the hashes are not compared yet");
+        fixture.run_deferred_effects();
+        assert_eq!(fixture.feed.take_verified_report(shard).is_some(), is_counted);
+    }
+}
+
+#[test]
 fn rejects_fetch_with_diverged_chain() {
     let shard_a = test_shard_id(0);
     let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 5, 10))]);

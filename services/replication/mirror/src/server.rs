@@ -379,9 +379,8 @@ impl FeedSession {
                     return Ok(());
                 }
                 let mark = DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch };
-                if self.durable_marks.record_report(shard, &self.peer_region, mark) {
-                    self.region_peers.share_durable_mark(shard, &self.peer_region, mark);
-                }
+                self.feed.hold_report(shard, mark);
+                self.record_verified_report(shard);
             }
             In::Options(options) => {
                 self.is_compression_requested = options.compression;
@@ -398,6 +397,14 @@ impl FeedSession {
             In::Ping(ping) => self.respond(Out::Pong(ping)),
         }
         Ok(())
+    }
+
+    fn record_verified_report(&mut self, shard: ShardId) {
+        if let Some(mark) = self.feed.take_verified_report(shard)
+            && self.durable_marks.record_report(shard, &self.peer_region, mark)
+        {
+            self.region_peers.share_durable_mark(shard, &self.peer_region, mark);
+        }
     }
 
     /// Serves a fetch of a fixed seq range, as used for repairs. Applied frames stay valid even if the replica moves to
@@ -490,6 +497,10 @@ impl FeedSession {
         let mut effects = Vec::new();
         self.feed.step(input, &|shard| self.region_peers.may_send(&self.peer_region, shard), &mut effects);
         for effect in effects {
+            // The feed sends a position as soon as it has verified a fetch.
+            if let FeedEffect::SendPosition(shard, _) = &effect {
+                self.record_verified_report(*shard);
+            }
             self.execute(effect);
         }
     }

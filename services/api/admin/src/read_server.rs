@@ -187,7 +187,10 @@ fn is_cutting_commits_of(admin: &Admin, node: NodeId, stream_ids: &[u64]) -> boo
 fn check_may_mirror(admin: &Admin, node: NodeId, shards: &[ShardId]) -> Result<(), ApiError> {
     let (catalog, local) = (admin.catalog().state(), admin.reads().shard_host().local_origin().region);
     let is_allowed = catalog.node(node).is_some_and(|row| {
-        row.region != local && shards.iter().all(|shard| catalog.may_store_shard(row.region, shard.no))
+        // `may_store_shard` is true of an unrestricted shard even for a witness.
+        row.region != local
+            && catalog.event_storing_regions().any(|region| region.id == row.region)
+            && shards.iter().all(|shard| catalog.may_store_shard(row.region, shard.no))
     });
     if is_allowed { Ok(()) } else { Err(region_may_not_store_error(node)) }
 }
@@ -502,6 +505,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         if self.authenticate(request.call.as_ref(), &extensions).is_err() {
+            check_may_read_stream(&admin, node, lane.stream)?;
             check_may_mirror(&admin, node, admin.reads().shard_of(lane).as_slice())?;
         }
         Ok(Response::new(query_local_lane_index(admin.reads(), lane, &request).await?))

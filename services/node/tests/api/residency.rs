@@ -127,11 +127,29 @@ async fn source_sends_nothing_to_a_node_of_an_excluded_region() {
         let origin = Some(origin.into());
         let ends = v1::ReadOriginEndsRequest { call: call(), stream_id, origin, ..Default::default() };
         let ends = peer.read_origin_ends(ends).await;
-        [events.is_ok(), !extents.unwrap().into_inner().lanes.is_empty(), ends.is_ok()]
+        let stored_ends = v1::ReadStoredEndsRequest {
+            call: call(),
+            stream_ids: vec![stream_id],
+            shards: vec![shard.into()],
+        };
+        let index = v1::ReadLaneIndexRequest { call: call(), lane, ..Default::default() };
+        let rows =
+            v1::ReadKeptRequest { call: call(), shards: vec![shard.into()], limit: 1, ..Default::default() };
+        let has_stored_ends = peer.read_stored_ends(stored_ends).await.is_ok();
+        let has_index = peer.read_lane_index(index).await.is_ok();
+        let has_rows = peer.read_kept(rows).await.is_ok();
+        [
+            events.is_ok(),
+            !extents.unwrap().into_inner().lanes.is_empty(),
+            ends.is_ok(),
+            has_stored_ends,
+            has_index,
+            has_rows,
+        ]
     };
-    assert_eq!(served_calls().await, [false; 3]);
+    assert_eq!(served_calls().await, [false; 6]);
     client(eu).admin().update_stream("orders", stored_in(&["us", "eu"]), 0).await.unwrap();
-    wait_until("the same calls are served", async || served_calls().await == [true; 3]).await;
+    wait_until("the same calls are served", async || served_calls().await == [true; 6]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -135,7 +135,6 @@ impl MirrorRepairer<'_> {
         let catalog = self.cluster.catalog.state();
         let nodes: Vec<NodeId> = catalog
             .nodes()
-            .filter(|node| catalog.event_storing_regions().any(|region| region.id == node.region))
             .filter(|node| shards.iter().any(|shard| catalog.may_store_shard(node.region, shard.no)))
             .map(|node| node.id)
             .collect();

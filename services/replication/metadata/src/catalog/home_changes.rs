@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::home::{Move, StreamHome};
+use meridian_types::home::{Move, SegmentKind, StreamHome};
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{RegionId, ShardNo, StreamId, TenantId, Timestamp, listed};
+use meridian_types::{Lane, Partition, RegionId, ShardNo, StreamId, TenantId, Timestamp, listed};
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 
@@ -432,6 +432,7 @@ pub(super) fn end_home_move(
                 catalog.homes.quarantined_terms.insert_mut(stream.id, terms);
             } else if catalog.has_feature_level(FeatureLevel::V0_4) {
                 home.add_hole_after_cut(stream.settings.partitions);
+                extend_hole_over_eras(catalog, stream.id, &mut home);
             }
             // Later homes commit the term's open transactions, so the old home's journal does not have them.
             if is_in_domain && let Some(history) = catalog.homes.transaction_cuts.get_mut(&stream.id) {
@@ -444,6 +445,24 @@ pub(super) fn end_home_move(
     record_ended_move(catalog, stream.id, &home);
     catalog.homes.insert(stream.id, home);
     Ok(true)
+}
+
+/// Lengthens the hole of a forced move that has just finished, where the cut precedes the old lane's jump to its era. The
+/// old home may have served offsets after that jump.
+fn extend_hole_over_eras(catalog: &Catalog, stream: StreamId, home: &mut StreamHome) {
+    let Some(index) = home.segments.iter().position(|segment| segment.term + 1 == home.term) else { return };
+    if let [cut, hole, ..] = &mut home.segments[index..]
+        && cut.kind == SegmentKind::Forced
+        && cut.origin != home.origin
+        && hole.is_hole()
+    {
+        for (number, length) in hole.ends.iter_mut().enumerate() {
+            let era =
+                catalog.era_of(Lane { stream, partition: Partition(number as u32), origin: cut.origin });
+            let end = cut.ends.get(number).copied().unwrap_or_default();
+            *length = length.plus(end.advanced_to_era(era).0 - end.0);
+        }
+    }
 }
 
 /// Updates the failover path of a stream whose move has ended. Must be called before `new_home` is stored.

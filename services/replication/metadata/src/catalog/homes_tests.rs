@@ -1,6 +1,6 @@
 //! Tests of home streams: their creation, the steps of a move, and the regions that a home needs.
 
-use meridian_types::home::{Move, SegmentKind, StreamHome};
+use meridian_types::home::{HOLE_LENGTH, Move, SegmentKind, StreamHome};
 use meridian_types::{Cursor, Offset, Origin, Partition};
 use meridian_wire::v1;
 
@@ -114,6 +114,22 @@ fn automatic_failover_needs_three_locations() {
     assert_eq!(change(&mut catalog, HomeChange::SetKafkaDefaults(row)), Ok(true));
     assert_eq!(change(&mut catalog, HomeChange::SetKafkaDefaults(row)), Ok(false));
     assert_eq!(catalog.homes().kafka_defaults(TenantId::DEFAULT), Some(defaults));
+}
+
+#[test]
+fn hole_covers_an_era_that_the_new_home_has_not_mirrored() {
+    for cut in [5, Offset::ERA_LENGTH + 5] {
+        let (mut catalog, partition) = (catalog_with(3), Partition(1));
+        let stream = create(&mut catalog, "us", false, &[]).unwrap();
+        let shard =
+            catalog.shard_of(meridian_types::Lane { stream, partition, origin: Origin::first(US) }).unwrap();
+        apply(&mut catalog, CatalogChange::RaiseShardEra(shard)).unwrap();
+        assert_eq!(begin(&mut catalog, stream, EU, true), Ok(true));
+        let revision = home(&catalog, stream).revision;
+        assert!(end(&mut catalog, stream, revision, Some(cut)));
+        let first_new = home(&catalog, stream).stream_offset(partition, Origin::first(EU), Offset::ZERO);
+        assert_eq!(first_new, Some(Offset(Offset::ERA_LENGTH + 5 + HOLE_LENGTH)));
+    }
 }
 
 #[test]

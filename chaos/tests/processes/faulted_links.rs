@@ -215,6 +215,11 @@ fn repair_and_check_both_histories(cluster: &mut TestCluster, stream: &str) {
     assert_eq!(cluster.verify(stream).0, Some(1));
 
     let _ = cluster.run_cli(&["shard", "repair", "us"]).assert_success();
+    wait_until("eu has removed its saved events", WAIT_TIMEOUT, || {
+        let files = std::fs::read_dir(cluster.node_dir("eu").join("volume")).expect("eu has a volume");
+        let mut names = files.flatten().map(|file| file.file_name().to_string_lossy().into_owned());
+        names.find(|name| name.starts_with("discarded-")).map_or(Ok(()), Err)
+    });
     let repeated = cluster.run_cli(&["shard", "repair", "us"]).assert_success();
     assert!(repeated.stderr.contains("nothing was changed"), "{}", repeated.stderr);
     cluster.kill_with_sigkill("ap");

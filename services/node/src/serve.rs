@@ -13,6 +13,7 @@ mod kafka;
 mod listeners;
 mod memory;
 mod mirror;
+mod mirror_rewind;
 mod node_info;
 mod peers;
 mod raft_groups;
@@ -289,11 +290,16 @@ async fn open_storage_and_serve(
     let storage = Storage::open(node, data_dir)?;
     let rollback =
         Box::pin(volume_mark::wait_for_disk_rollback(node, &*data_dir.volume_disk, &storage.mark_file));
+    let rewind = Box::pin(mirror_rewind::wait_for_mirror_rewind(
+        node,
+        &*data_dir.volume_disk,
+        storage.shard_host.reader(),
+    ));
     let fatal_error = Box::pin(async {
         tokio::select! {
             cause = fatal_error => cause,
             cause = rollback => cause,
-            cause = storage::wait_for_mirror_rewind(node, data_dir) => cause,
+            cause = rewind => cause,
         }
     });
     let serve_result =

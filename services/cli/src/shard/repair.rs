@@ -58,7 +58,8 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
     }
     let (refused, repaired): (Vec<_>, Vec<_>) = shards.into_iter().partition(is_refused);
     for shard in &repaired {
-        let nodes: Vec<u32> = shard.copies.iter().map(|copy| copy.node).collect();
+        // The entry without a node is the last frame that the repair has published.
+        let nodes: Vec<u32> = shard.copies.iter().map(|copy| copy.node).filter(|node| *node != 0).collect();
         output::print_line(format!("{}: diverged on {}", shard.name, names.format_node_list(&nodes)))?;
         for row in &shard.lanes {
             output::print_line(format!(
@@ -83,7 +84,7 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
     }
     if changes_mirrors {
         eprintln!(
-            "published these events again, so consumers can receive them twice; waiting for the nodes to restart"
+            "published these events again, so consumers can receive them twice; waiting for the nodes to restart and mirror them"
         );
         let admin = args.connection.named_region_client(region, endpoints, RESTART_TIMEOUT)?.admin();
         let remaining = find_diverged_shards(&admin, region).await?;
@@ -91,10 +92,12 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
             remaining.iter().find(|shard| refused.iter().all(|other| other.number != shard.number))
         {
             return Err(rejection(format!(
-                "a mirror of shard {} still differs; run the command again",
+                "a mirror of shard {} still differs; check its nodes' logs for errors, and run the command again",
                 shard.name
             )));
         }
+        // A dry run of a finished repair succeeds once the origin and the mirrors have the published events.
+        run_steps(&admin, region, repaired.clone(), true).await?;
         eprintln!(
             "repaired the mirrors of {}",
             human::format_count_with_noun(repaired.len() as u64, "shard")

@@ -21,9 +21,7 @@ use meridian_shard::{
     keep_sealed_frames,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
-use meridian_storage::volume::{
-    VolumeMarkFile, find_missing_file, prepare_rewinds, request_rewinds, volume_file_name,
-};
+use meridian_storage::volume::{VolumeMarkFile, find_missing_file, prepare_rewinds, volume_file_name};
 use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeDamage, VolumeReader, VolumeWriter,
     WriterConfig, WriterHandle,
@@ -289,20 +287,6 @@ impl Storage {
         if let Err(error) = store_mark(&self.mark_file).await {
             tracing::warn!(%error, "cannot write volume.mark");
         }
-    }
-}
-
-/// Waits until a repair asks this node to rewind mirrors, and returns the error that restarts the node.
-pub(super) async fn wait_for_mirror_rewind(node: &Node, data_dir: &DataDir) -> ServeError {
-    let last_kept_seqs = meridian_region::wait_for_rewind_request(&node.region).await;
-    for (shard, last_kept_seq) in &last_kept_seqs {
-        tracing::warn!(%shard, %last_kept_seq, "restarting to discard the diverged frames of a mirror");
-    }
-    // A replica that restarts sooner must not copy the frames back while this node drains.
-    node.region.close();
-    match request_rewinds(&*data_dir.volume_disk, &last_kept_seqs) {
-        Ok(()) => ServeError::MirrorDiverged,
-        Err(error) => error.into(),
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use meridian_driver::{FenceResponse, Heartbeat};
 use meridian_metadata::{CatalogHandle, PeerChannels};
 use meridian_mirror::HistoryLimit;
+use meridian_storage::ChainHash;
 use meridian_types::{Boot, Clock, NodeId, RegionName, Seq, ShardId};
 
 /// The handles that a region needs to refill its replicas from the whole cluster.
@@ -14,6 +15,15 @@ pub struct ClusterAccess {
     pub catalog: CatalogHandle,
     pub peers: Arc<dyn PeerChannels>,
     pub clock: Arc<dyn Clock>,
+}
+
+/// A repair's request to discard the end of a diverged mirror's log.
+#[derive(Clone, Copy, Debug)]
+pub struct RewindRequest {
+    pub last_kept_seq: Seq,
+    pub end_seq: Seq,
+    /// The seq and chain hash of the last frame that the repair has published. `None` if it found no events.
+    pub published_end: Option<(Seq, ChainHash)>,
 }
 
 /// An event sent to the region's agent.

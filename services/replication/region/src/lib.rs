@@ -4,6 +4,7 @@
 //! This crate only moves messages, proposals and election results. The shard core decides what is appended, committed
 //! and acknowledged, and the placement state machine and its driver decide who leads.
 
+mod adopted_deletions;
 mod agent;
 mod auto_restore;
 mod boot_record;
@@ -66,7 +67,7 @@ pub use gap_recorder::{GapRecorder, GapStatus};
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_region_restored;
-pub use inputs::{ClusterAccess, ShardCatalog};
+pub use inputs::{ClusterAccess, RewindRequest, ShardCatalog};
 pub use link_policy::CatalogLinkPolicy;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;

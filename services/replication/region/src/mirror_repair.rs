@@ -12,7 +12,7 @@ use futures::future::{join_all, try_join_all};
 use meridian_batch::{BatchView, rewrite_batch_producer};
 use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, lanes_in_shard};
 use meridian_mirror::split_frames;
-use meridian_shard::{LogCopy, RequestId, ShardPublishRequest};
+use meridian_shard::{LogCopy, PublishAck, RequestId, ShardPublishRequest};
 use meridian_storage::Frame;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LeaderEpoch, NodeId, Origin, Seq, ShardId, listed};
@@ -25,6 +25,7 @@ use self::selection::select_batches;
 use crate::divergence::compare_logs;
 use crate::inputs::ClusterAccess;
 use crate::log_copies::{client, survey_logs};
+use crate::mirror_rewind::is_published_end;
 use crate::region::Region;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -97,7 +98,12 @@ pub async fn repair_mirrors(
             }
         }
     } else {
-        if !repairer.is_dry_run {
+        for repair in &shards {
+            Box::pin(repairer.check_origin(repair)).await?;
+        }
+        if repairer.is_dry_run {
+            Box::pin(repairer.check_mirrored(&shards)).await?;
+        } else {
             Box::pin(repairer.rewind(&shards)).await?;
         }
         is_done = true;
@@ -149,8 +155,8 @@ impl MirrorRepairer<'_> {
         Err(unavailable(&format!("these nodes did not respond: {nodes}; start or remove them")))
     }
 
-    /// Returns at least the frame that covers `from`, and whether the node's link reports a divergence.
-    async fn read(
+    /// Returns the frames that the node has from `from` on, and whether its link reports a divergence.
+    async fn inspect(
         &self,
         node: NodeId,
         shard: ShardId,
@@ -162,9 +168,22 @@ impl MirrorRepairer<'_> {
             v1::InspectLogRequest { hello, shard: Some(shard.into()), from_seq: from.0, is_single_frame };
         let mut client = client(self.cluster, node).ok_or_else(|| node_error(node, "no address"))?;
         let response = peer_response(node, Box::pin(client.inspect_log(request))).await?;
-        let frames = split_frames(response.frames, response.count).unwrap_or_default();
+        let frames = split_frames(response.frames, response.count)
+            .map_err(|_| node_error(node, "damaged response"))?;
+        Ok((frames, response.is_faulted))
+    }
+
+    /// Like [`Self::inspect`], but returns at least the frame that covers `from`.
+    async fn read(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        from: Seq,
+        is_single_frame: bool,
+    ) -> Result<(Vec<Frame>, bool), ApiError> {
+        let (frames, is_faulted) = self.inspect(node, shard, from, is_single_frame).await?;
         if frames.first().is_some_and(|first| (first.header.seq..=first.header.last_seq()).contains(&from)) {
-            return Ok((frames, response.is_faulted));
+            return Ok((frames, is_faulted));
         }
         Err(unavailable(&format!(
             "node {node} no longer has frame {from} of shard {shard}; start the repair again"
@@ -288,21 +307,63 @@ impl MirrorRepairer<'_> {
             if needs_new_era || repair.lanes.len() > previous_lane_count {
                 self.survey(&[shard]).await?;
             }
-            timeout(RESPONSE_TIMEOUT, self.publish(shard, leader, frames, &used_eras)).await.map_err(
-                |_| unavailable(&format!("shard {shard} does not commit; see `meridian check`")),
-            )??;
+            let last_ack =
+                timeout(RESPONSE_TIMEOUT, self.publish(shard, leader, frames, &used_eras)).await.map_err(
+                    |_| unavailable(&format!("shard {shard} does not commit; see `meridian check`")),
+                )??;
+            if let Some(ack) = last_ack {
+                let header = self.read(leader, shard, ack.seq, true).await?.0[0].header;
+                if header.hlc != ack.hlc {
+                    return Err(origin_loss_error(repair));
+                }
+                // The new end stands for the earlier steps only if the log still has them.
+                self.check_origin(repair).await?;
+                repair.copies.retain(|copy| !is_published_end(copy));
+                let (end_seq, end_chain) = (ack.seq.0, header.chain_hash.0.to_vec().into());
+                repair.copies.push(v1::DivergedCopy { node: 0, common_seq: end_seq, end_seq, end_chain });
+            }
         }
         repair.copied_seq = last_seq;
         Ok(())
     }
 
+    /// Fails if the origin has lost any frame that the repair has published.
+    async fn check_origin(&self, repair: &v1::MirrorRepair) -> Result<(), ApiError> {
+        let Some(end) = published_end(repair) else { return Ok(()) };
+        let shard = self.shard_of(repair)?;
+        let (frames, _) = self.inspect(self.leader_of(shard)?, shard, Seq(end.end_seq), true).await?;
+        if frames.first().is_some_and(|frame| frame.header.chain_hash.0[..] == end.end_chain[..]) {
+            Ok(())
+        } else {
+            Err(origin_loss_error(repair))
+        }
+    }
+
+    /// Fails with NOT_READY until the rewound replicas have the frames that the repairs have published.
+    async fn check_mirrored(&self, repairs: &[v1::MirrorRepair]) -> Result<(), ApiError> {
+        for repair in repairs.iter().filter(|repair| repair.phase() == Phase::Published) {
+            let Some(end) = published_end(repair) else { continue };
+            let shard = self.shard_of(repair)?;
+            for (node, log) in self.survey(&[shard]).await?.remove(&shard).unwrap_or_default() {
+                if log.committed_seq.0 < end.end_seq && repair.copies.iter().any(|copy| copy.node == node.0) {
+                    return Err(unavailable(&format!(
+                        "node {node} is still mirroring shard {}; see `meridian lag`",
+                        repair.name
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the acknowledgement with the highest seq.
     async fn publish(
         &self,
         shard: ShardId,
         leader: NodeId,
         frames: Vec<Frame>,
         used_eras: &BTreeMap<Lane, u32>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<PublishAck>, ApiError> {
         let failure =
             |problem: String| unavailable(&format!("publishing to shard {shard} failed: {problem}"));
         let host = self.region.0.shard_host.get().filter(|_| leader == self.region.0.identity.node);
@@ -327,14 +388,16 @@ impl MirrorRepairer<'_> {
             };
             responses.push(response.map_err(|error| failure(error.to_string()))?);
         }
+        let mut acks = Vec::new();
         for response in responses {
             let result = response.await.map_err(|_| failure("its leader has changed".to_owned()))?;
             let ack = result.map_err(|rejection| failure(rejection.to_string()))?;
             if used_eras.get(&ack.lane).is_some_and(|era| ack.base_offset.era() <= *era) {
                 return Err(failure("its leader has not started the new era".to_owned()));
             }
+            acks.push(ack);
         }
-        Ok(())
+        Ok(acks.into_iter().max_by_key(|ack| ack.seq))
     }
 
     /// Calls all nodes at once, because a rewound replica would copy the frames back from one that still runs.
@@ -342,9 +405,11 @@ impl MirrorRepairer<'_> {
         let mut by_node: BTreeMap<NodeId, Vec<v1::MirrorRewind>> = BTreeMap::new();
         for repair in repairs.iter().filter(|repair| repair.phase() == Phase::Published) {
             let shard = self.shard_of(repair)?;
-            for copy in &repair.copies {
-                let rewind = v1::MirrorRewind { shard: Some(shard.into()), copy: Some(copy.clone()) };
-                by_node.entry(NodeId(copy.node)).or_default().push(rewind);
+            for copy in repair.copies.iter().filter(|copy| !is_published_end(copy)) {
+                let entries = published_end(repair).into_iter().chain([copy]);
+                let rewinds = entries
+                    .map(|entry| v1::MirrorRewind { shard: Some(shard.into()), copy: Some(entry.clone()) });
+                by_node.entry(NodeId(copy.node)).or_default().extend(rewinds);
             }
         }
         let calls: Vec<_> =
@@ -358,6 +423,20 @@ impl MirrorRepairer<'_> {
         peer_response(node, Box::pin(client.rewind_mirrors(request))).await?;
         Ok(())
     }
+}
+
+fn published_end(repair: &v1::MirrorRepair) -> Option<&v1::DivergedCopy> {
+    repair.copies.iter().find(|copy| is_published_end(copy))
+}
+
+fn origin_loss_error(repair: &v1::MirrorRepair) -> ApiError {
+    let message = format!(
+        "shard {} no longer has the events that the repair published; run the repair again, and then publish any \
+         files volume/discarded-*.jsonl that remain on the mirrors' nodes \
+         (docs/operate/disks.md#recover-discarded-events)",
+        repair.name
+    );
+    ApiError::new(Reason::PlacementRefused, message)
 }
 
 fn last_common_seq(copies: &[v1::DivergedCopy]) -> u64 {

@@ -4,17 +4,23 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use meridian_mirror::{FaultReason, join_frames};
-use meridian_storage::{DroppedFrameRun, Frame};
+use meridian_storage::{ChainHash, DroppedFrameRun, Frame};
 use meridian_types::{RegionName, Seq, ShardId};
 use meridian_wire::v1;
 use tonic::Status;
 
+use crate::inputs::RewindRequest;
 use crate::region::Region;
 
 const MAX_BYTES_PER_READ: usize = 2 << 20;
 
-/// Waits until a repair asks this node to rewind mirrors, and returns the last seq to keep of each.
-pub async fn wait_for_rewind_request(region: &Region) -> BTreeMap<ShardId, Seq> {
+/// Whether this entry of a repair's copies names no replica, but the last frame that the repair has published.
+pub(crate) fn is_published_end(copy: &v1::DivergedCopy) -> bool {
+    copy.node == 0
+}
+
+/// Waits until a repair asks this node to rewind mirrors.
+pub async fn wait_for_rewind_request(region: &Region) -> BTreeMap<ShardId, RewindRequest> {
     let mut requests = region.0.requested_rewinds.subscribe();
     // The region owns the sender, so the channel stays open.
     let requested = requests.wait_for(|shards| !shards.is_empty()).await;
@@ -84,16 +90,23 @@ pub(crate) async fn inspect_local_log(
 }
 
 /// Skips a log that has changed since the repair read it: it is rewound already, or has frames that were not copied.
+/// A shard's published end must precede its rewind.
 pub(crate) async fn rewind_local_mirrors(
     region: &Region,
     hello: &v1::Hello,
     rewinds: Vec<v1::MirrorRewind>,
 ) -> Result<v1::RewindMirrorsResponse, Status> {
     let host = region.0.shard_host.get().ok_or_else(not_running)?;
-    let mut requested = BTreeMap::new();
+    let (mut requested, mut published_ends) = (BTreeMap::new(), BTreeMap::new());
     for rewind in rewinds {
         let (shard, copy) =
             (shard_of_peer(region, hello, rewind.shard.as_ref())?, rewind.copy.unwrap_or_default());
+        if is_published_end(&copy) {
+            let hash = <[u8; 16]>::try_from(&copy.end_chain[..])
+                .map_err(|_| Status::invalid_argument("a chain hash must have 16 bytes"))?;
+            published_ends.insert(shard, (Seq(copy.end_seq), ChainHash(hash)));
+            continue;
+        }
         let Some(mirror) = host.get(shard).filter(|_| shard.origin != host.local_origin()) else { continue };
         let end_seq = mirror.describe_log().await.ok_or_else(not_running)?.end.seq;
         if end_seq.0 != copy.end_seq || (copy.common_seq >= copy.end_seq && !is_link_faulted(region, shard)) {
@@ -101,7 +114,9 @@ pub(crate) async fn rewind_local_mirrors(
         }
         let last_frame = read_frames(region, shard, end_seq, 1).await?.pop();
         if last_frame.is_some_and(|frame| frame.header.chain_hash.0[..] == copy.end_chain[..]) {
-            requested.insert(shard, end_seq.min(Seq(copy.common_seq)));
+            let (last_kept_seq, published_end) =
+                (end_seq.min(Seq(copy.common_seq)), published_ends.get(&shard).copied());
+            requested.insert(shard, RewindRequest { last_kept_seq, end_seq, published_end });
         }
     }
     region.0.requested_rewinds.send_modify(|shards| shards.extend(requested));

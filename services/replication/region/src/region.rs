@@ -30,7 +30,7 @@ use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
 use crate::initial_members::MembersAtStartup;
-use crate::inputs::{AgentEvent, ClusterAccess, ShardCatalog};
+use crate::inputs::{AgentEvent, ClusterAccess, RewindRequest, ShardCatalog};
 use crate::past_shards::ReplicatedPastShards;
 use crate::peer_connection::{PeerConnection, PeerConnector, PeerEvent};
 use crate::schemas::MirroredSchemas;
@@ -87,8 +87,8 @@ pub(crate) struct RegionInner {
     /// group.
     pub shards_fetching_epoch: Mutex<BTreeSet<ShardId>>,
     pub cluster: OnceLock<ClusterAccess>,
-    /// The last seq to keep of each mirror that this node must rewind.
-    pub requested_rewinds: watch::Sender<BTreeMap<ShardId, Seq>>,
+    /// The mirrors that this node must rewind.
+    pub requested_rewinds: watch::Sender<BTreeMap<ShardId, RewindRequest>>,
     pub restart_refills: Mutex<BTreeMap<(ShardId, LeaderEpoch), RefillCompletion>>,
     /// Cancelled once placement has confirmed that this node's disk was not rolled back.
     pub rollback_check_passed: CancellationToken,

@@ -15,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use v1::word::Word;
 
+use crate::adopted_deletions::adopt_deletions;
 use crate::convert::{self, DecodeError, forward_result_from_wire, forward_result_to_wire};
 use crate::elections;
 use crate::gaps;
@@ -203,11 +204,15 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
         Word::Deletions(records) => {
             // Store the deletions before the next message, which has the deleted frames. After a failure, the leader
             // reconnects and sends both again.
-            let reader = host.reader();
-            tokio::task::spawn_blocking(move || reader.adopt_deletions(&LaneDeletion::decode_all(&records)))
-                .await
-                .map_err(|error| DecodeError(error.to_string()))?
-                .map_err(|error| DecodeError(error.to_string()))?;
+            let (host, catalog) = (host.clone(), inner.cluster.get().map(|cluster| cluster.catalog.state()));
+            tokio::task::spawn_blocking(move || {
+                adopt_deletions(&host, LaneDeletion::decode_all(&records), |lane| {
+                    catalog.as_ref()?.shard_of(lane)
+                })
+            })
+            .await
+            .map_err(|error| DecodeError(error.to_string()))?
+            .map_err(|error| DecodeError(error.to_string()))?;
         }
         Word::Heartbeat(heartbeat) => {
             let catalog_revision = heartbeat.catalog;

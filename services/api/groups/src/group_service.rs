@@ -22,7 +22,7 @@ use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
 use super::errors::{invalid_argument, parse_group_name};
-use super::lag::{count_replayed_and_skipped, subtract_settled_events};
+use super::lag::subtract_settled_events;
 use super::lookup::{GroupRecord, record_to_adopt};
 use crate::domain::is_covered;
 use crate::fallback::{check_fallback, known_fallback_source};
@@ -508,8 +508,8 @@ impl GroupApi {
                 Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
                 other => return Err(unexpected_response_error(&other)),
             };
-        let extents = self.0.readable_offset_ranges(&stream_row, &[&old_cursor, &new_cursor]).await?;
-        let (again, skipped) = count_replayed_and_skipped(&extents, &old_cursor, &new_cursor);
+        let (again, skipped) =
+            Box::pin(self.0.count_reset_events(&stream_row, old_cursor.clone(), new_cursor.clone())).await?;
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
         Ok(v1::ResetGroupResponse {
             before: old_cursor,

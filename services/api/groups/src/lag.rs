@@ -135,6 +135,28 @@ impl GroupManager {
         offset
     }
 
+    /// Returns how many events a reset from `before` to `after` replays and skips.
+    pub(super) async fn count_reset_events(
+        &self,
+        row: &StreamRow,
+        mut before: Cursor,
+        mut after: Cursor,
+    ) -> Result<(u64, u64), ApiError> {
+        let extents = self.readable_offset_ranges(row, &[&before, &after]).await?;
+        for extent in &extents {
+            let Lane { origin, partition, .. } = extent.lane;
+            // The distance from an offset that a restore has lost is not a number of events.
+            if before.next(origin, partition).era() != after.next(origin, partition).era() {
+                for cursor in [&mut before, &mut after] {
+                    let next = cursor.next(origin, partition).max(extent.start_offset);
+                    let visible = self.next_visible_offset(extent, next).await;
+                    cursor.set(origin, partition, visible);
+                }
+            }
+        }
+        Ok(count_replayed_and_skipped(&extents, &before, &after))
+    }
+
     /// Like [`Self::next_visible_offset`], but if a read fails, returns the offset reached so far as an error.
     pub(crate) async fn try_next_visible_offset(
         &self,
@@ -252,11 +274,7 @@ pub(crate) fn age_ms(now: Timestamp, stored_at: Timestamp) -> u64 {
 }
 
 /// Returns how many events are replayed and how many are skipped when a consumer moves from `before` to `after`.
-pub(crate) fn count_replayed_and_skipped(
-    extents: &[StoredLaneExtent],
-    before: &Cursor,
-    after: &Cursor,
-) -> (u64, u64) {
+fn count_replayed_and_skipped(extents: &[StoredLaneExtent], before: &Cursor, after: &Cursor) -> (u64, u64) {
     extents.iter().fold((0, 0), |(replayed, skipped), extent| {
         let clamp_cursor_offset = |cursor: &Cursor| {
             cursor

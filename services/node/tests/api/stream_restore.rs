@@ -125,4 +125,17 @@ async fn kafka_fetch_crosses_holes_but_not_gaps() {
     let late = vec![placed(new, 0), placed(new + 1, 0)];
     assert_refused(admin.place_batches("orders", lane, Offset(13), late).await, Reason::OutOfSequence);
     assert_eq!(admin.place_batches("orders", lane, Offset::ZERO, Vec::new()).await, Ok(Offset(new + 1)));
+
+    // Offset 14 was lost, and is exactly one era before the lane's end.
+    let lost = cursor_at(stream, origin, 14);
+    admin.create_group("orders", "billing", StartFrom::Cursor(lost.clone()), None).await.unwrap();
+    let end = StartFrom::Cursor(cursor_at(stream, origin, new + 1));
+    assert_eq!(admin.reset_group("orders", "billing", end, true).await.unwrap().skipped, 1);
+
+    // A trim at a lost offset stops at the restored end.
+    let what_if = v1::get_retention_request::WhatIf::TrimmedBefore(lost.to_bytes().into());
+    assert_eq!(admin.retention("orders", Some(what_if)).await.unwrap().lanes[0].kept_from, 13);
+    admin.trim_stream("orders", &lost).await.unwrap();
+    assert_eq!(kafka.fetch("orders", 12).await, Err(OffsetOutOfRange));
+    assert_eq!(kafka.fetch("orders", 13).await, Ok(vec![new]));
 }

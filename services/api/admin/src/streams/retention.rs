@@ -36,6 +36,7 @@ const CLOCK_SKEW_TOLERANCE_MS: u64 = 1000;
 /// The offset range of a stored batch and the time at which it was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BatchOffsetsAndTime {
+    previous_end: Offset,
     base_offset: Offset,
     next_offset: Offset,
     received_at: Timestamp,
@@ -44,6 +45,7 @@ struct BatchOffsetsAndTime {
 impl BatchOffsetsAndTime {
     fn from_batch(batch: &LaneBatch) -> Self {
         Self {
+            previous_end: batch.previous_end(),
             base_offset: batch.base_offset,
             next_offset: batch.next_offset(),
             received_at: Hlc(batch.hlc).time(),
@@ -128,7 +130,7 @@ impl Admin {
         }
         let batch_position = self.batch_at(extent.lane, drop_before).await?;
         Ok(batch_position
-            .map_or(drop_before, |batch_position| batch_position.base_offset.min(drop_before))
+            .map_or(drop_before, |batch_position| batch_position.previous_end.min(drop_before))
             .max(extent.start_offset))
     }
 
@@ -139,7 +141,8 @@ impl Admin {
     ) -> Result<v1::TrimStreamResponse, ApiError> {
         let row = self.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let drop_before = parse_stream_cursor(&self.catalog().state(), &row, &request.before)?;
-        self.check_cursor_in_range(&row, &drop_before).await?;
+        let ends = self.check_cursor_in_range(&row, &drop_before).await?;
+        let drop_before = Box::pin(self.rewind_lost_offsets(drop_before, &ends)).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
         Box::pin(record_newest_trimmed_hlcs(self.gateway(), &row, &drop_before)).await?;
         let trim_offsets: Vec<(Lane, Offset)> = drop_before.lanes().collect();
@@ -158,15 +161,30 @@ impl Admin {
         Ok(v1::TrimStreamResponse {})
     }
 
-    /// Rejects a cursor beyond the end of the stream. Waits briefly first, because a cursor from another region may be
-    /// ahead of this one.
-    async fn check_cursor_in_range(&self, row: &StreamRow, cursor: &Cursor) -> Result<(), ApiError> {
+    /// Moves each position that a restore has lost back to the restored end of its lane. A stream's order places the
+    /// lost offsets with the lane's next event, so trimming them would put a gap among the retained events.
+    async fn rewind_lost_offsets(&self, mut cursor: Cursor, ends: &Cursor) -> Result<Cursor, ApiError> {
+        let positions: Vec<(Lane, Offset)> = cursor.lanes().collect();
+        for (lane, next) in positions {
+            if next.era() < ends.next(lane.origin, lane.partition).era()
+                && let Some(batch) = self.batch_at(lane, next).await?
+                && next.era() < batch.base_offset.era()
+            {
+                cursor.set(lane.origin, lane.partition, next.min(batch.previous_end));
+            }
+        }
+        Ok(cursor)
+    }
+
+    /// Returns the end of the stream, or rejects a cursor beyond it. Waits briefly first, because a cursor from another
+    /// region may be ahead of this one.
+    async fn check_cursor_in_range(&self, row: &StreamRow, cursor: &Cursor) -> Result<Cursor, ApiError> {
         let deadline = Instant::now() + REGION_CATCH_UP_TIMEOUT;
         loop {
             let ends = latest_cursor(self.gateway(), row).await?;
             let end_offset_of = |lane: Lane| ends.next(lane.origin, lane.partition);
             let Some((lane, next)) = cursor.lanes().find(|(lane, next)| *next > end_offset_of(*lane)) else {
-                return Ok(());
+                return Ok(ends);
             };
             if Instant::now() >= deadline {
                 let message = format!(
@@ -443,6 +461,7 @@ mod tests {
             let batch_base_offset = next_batch_offset;
             next_batch_offset += events;
             BatchOffsetsAndTime {
+                previous_end: Offset(batch_base_offset),
                 base_offset: Offset(batch_base_offset),
                 next_offset: Offset(next_batch_offset),
                 received_at: Timestamp(*received),

@@ -144,7 +144,8 @@ fn print_missing_data_warnings(
         let previous_backup_number = backup_number - 1;
         eprintln!(
             "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {previous_backup_number} \
-             still contains those streams",
+             still contains those streams. A stream that was restored or recreated under the same name is \
+             backed up as a new stream",
             format_stream_event_counts(deleted_streams)
         );
     }

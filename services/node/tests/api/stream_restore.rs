@@ -139,3 +139,30 @@ async fn kafka_fetch_crosses_holes_but_not_gaps() {
     assert_eq!(kafka.fetch("orders", 12).await, Err(OffsetOutOfRange));
     assert_eq!(kafka.fetch("orders", 13).await, Ok(vec![new]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn surviving_tenant_restores_lanes_outside_its_home() {
+    let nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
+    let url = format!("http://{}", nodes[0].config.listen.client);
+    crate::survival::survive(&url, "eu").await;
+    let admin = Client::connect(vec![url], ClientOptions::default()).unwrap().admin();
+    let stream = StreamId(nodes[0].create_stream("orders", 1).await.id);
+    // One lane is in the connected region, and the other's batches are forwarded.
+    let origins = [1, 3].map(|region| Origin::first(RegionId(region)));
+    let mapping =
+        |origin: Origin| v1::OriginMapping { source: Some(origin.into()), target: Some(origin.into()) };
+    let source = v1::StreamSource {
+        cluster_uuid: "00000000-0000-0000-0000-000000000007".to_owned(),
+        stream_id: stream.0,
+        origins: origins.map(mapping).to_vec(),
+        era: 1,
+        ..Default::default()
+    };
+    admin.begin_stream_restore("orders", source).await.unwrap();
+    for origin in origins {
+        let lane = Lane { stream, partition: Partition(0), origin };
+        let batch =
+            v1::PlacedBatch { offset: 0, hlc: 1, batch: batch_of(&["placed"], None), ends_gap: false };
+        assert_eq!(admin.place_batches("orders", lane, Offset::ZERO, vec![batch]).await, Ok(Offset(1)));
+    }
+}

@@ -127,11 +127,12 @@ async fn forward_batches(
     }
 }
 
-/// Whether the failover domain that covers a stream has left the region `home`, or is being forced away from it.
+/// Whether the failover domain that covers a stream has left the region `home`, or is being forced away from it. A
+/// restore forwards batches to the region of each lane, wherever the home is.
 fn has_domain_left(catalog: &Catalog, stream: StreamId, home: RegionId) -> bool {
     catalog.domain_of(stream).is_some_and(|domain| {
         domain.home.region != home || domain.pending_move.is_some_and(|requested| requested.is_forced)
-    })
+    }) && !catalog.is_restoring(stream)
 }
 
 /// Resolves when a batch that was forwarded to `home` should be retried without waiting for that region's response.
@@ -247,7 +248,10 @@ impl PublishAtHomeCall {
             return true;
         }
         self.pending_by_request_id.values_mut().any(|(stream, pending)| {
-            let moved = catalog.homes().get(*stream).filter(|current| current.origin.region != home);
+            let moved = catalog
+                .homes()
+                .get(*stream)
+                .filter(|current| current.origin.region != home && !catalog.is_restoring(*stream));
             if moved.is_some() {
                 pending.deadline = pending.deadline.min(now);
             }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::batch::{BatchMemoryPermits, EnqueueError, QueuedBatch, ValidatedBatch, deadline_from_timeout};
+use super::placed::regions_if_restored;
 use super::route::{HomeRoute, home_route};
 use super::sent_batch::has_transactional_events;
 use crate::gateway::Gateway;
@@ -114,8 +115,12 @@ async fn enqueue_forwarded_batch(
         // Never forward the batch a second time. If the home has just moved again, the shard rejects the batch.
         routes_to_current_home: false,
     };
+    let confirmed_regions = regions_if_restored(gateway, &batch);
     match gateway.try_enqueue_batch(batch).await {
-        Ok(queued) => Ok(Some(queued)),
+        Ok(mut queued) => {
+            queued.confirmed_regions = confirmed_regions;
+            Ok(Some(queued))
+        }
         Err(EnqueueError::NoLeader(_)) => Ok(None),
         Err(EnqueueError::Rejected(error)) => Err(error),
     }

@@ -85,6 +85,13 @@ pub async fn place_batches(
     Ok(end)
 }
 
+/// For a restored batch, returns the regions to report without waiting for a failover domain's confirmation. Only the
+/// home's lanes can be confirmed, and the end of the restore waits for a majority of the regions instead.
+pub(super) fn regions_if_restored(gateway: &Gateway, batch: &ValidatedBatch) -> Option<Vec<String>> {
+    // Shards accept an original time only during a restore.
+    batch.publish_request.position?.original_hlc.map(|_| vec![gateway.local_node().region.to_string()])
+}
+
 /// The rules for the batches of one call.
 struct Placement<'a> {
     gateway: &'a Gateway,
@@ -204,7 +211,10 @@ impl<'a> Placement<'a> {
         if !self.is_restoring {
             self.gateway.check_home_lease(self.stream.id)?;
         }
-        self.gateway.enqueue_batch(batch).await
+        let confirmed_regions = regions_if_restored(self.gateway, &batch);
+        let mut queued = self.gateway.enqueue_batch(batch).await?;
+        queued.confirmed_regions = confirmed_regions;
+        Ok(queued)
     }
 
     async fn finish(

@@ -108,10 +108,13 @@ async fn confirmed_ends(
     deadline: Instant,
 ) -> Option<Vec<LaneEnd>> {
     let (home, mut ends) = (catalog.homes().get(row.id)?, Vec::new());
+    // Restored batches are not confirmed one by one, and readers wait for the end of the restore.
+    let is_placing = |catalog: &Catalog| catalog.restores().phase(row.id) == v1::RestorePhase::Placing;
+    let was_placing = is_placing(catalog);
     let confirm_home_lanes = async {
         for extent in Box::pin(extents_in_home(reads, row.id, home.origin)).await? {
             let (lane, offset) = (extent.lane, extent.end_offset);
-            if offset > home.ordered_end(lane.partition, lane.origin) {
+            if !was_placing && offset > home.ordered_end(lane.partition, lane.origin) {
                 confirm_batch(reads, lane, Offset(offset.0 - 1), extent.visibility?.last_seq, deadline)
                     .await
                     .ok()?;
@@ -123,7 +126,11 @@ async fn confirmed_ends(
     // A replaced home still answers, so only a read barrier shows that no later term has acknowledged events.
     let (confirmed, barrier) =
         tokio::join!(confirm_home_lanes, Box::pin(reads.catalog().read_barrier(LOOKUP_TIMEOUT)));
+    // The restore must have lasted until after the ends were read.
+    let barrier =
+        if was_placing { Box::pin(reads.catalog().read_barrier(LOOKUP_TIMEOUT)).await } else { barrier };
     if confirmed.is_none()
+        || (was_placing && !is_placing(&reads.catalog().state()))
         || barrier.is_err()
         || domain_term(&reads.catalog().state(), row.id) != domain_term(catalog, row.id)
     {

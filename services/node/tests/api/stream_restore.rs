@@ -145,10 +145,11 @@ async fn surviving_tenant_restores_lanes_outside_its_home() {
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
     let url = format!("http://{}", nodes[0].config.listen.client);
     crate::survival::survive(&url, "eu").await;
-    let admin = Client::connect(vec![url], ClientOptions::default()).unwrap().admin();
+    let client = Client::connect(vec![url], ClientOptions::default()).unwrap();
+    let admin = client.admin();
     let stream = StreamId(nodes[0].create_stream("orders", 1).await.id);
-    // One lane is in the connected region, and the other's batches are forwarded.
-    let origins = [1, 3].map(|region| Origin::first(RegionId(region)));
+    // One lane is in the connected region, and the others' batches are forwarded.
+    let origins = [1, 2, 3].map(|region| Origin::first(RegionId(region)));
     let mapping =
         |origin: Origin| v1::OriginMapping { source: Some(origin.into()), target: Some(origin.into()) };
     let source = v1::StreamSource {
@@ -165,4 +166,6 @@ async fn surviving_tenant_restores_lanes_outside_its_home() {
             v1::PlacedBatch { offset: 0, hlc: 1, batch: batch_of(&["placed"], None), ends_gap: false };
         assert_eq!(admin.place_batches("orders", lane, Offset::ZERO, vec![batch]).await, Ok(Offset(1)));
     }
+    // A backup and a resumed restore both look up the end.
+    client.latest("orders").await.unwrap();
 }

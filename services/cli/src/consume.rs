@@ -226,7 +226,11 @@ async fn explain_consume_error(admin: &Admin, args: &Args, error: ConsumeError) 
 fn cursor_mismatch_advice(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
     let stream_name_of = |stream: &Stream| stream.name.as_ref().map(|name| name.stream.clone());
     let requested_stream = streams.iter().find(|stream| stream_name_of(stream).as_deref() == Some(name))?;
-    if requested_stream.id == cursor.stream.0 {
+    let mut sources = requested_stream
+        .restored_from
+        .iter()
+        .flat_map(|source| std::iter::once(source).chain(&source.earlier));
+    if requested_stream.id == cursor.stream.0 || sources.any(|source| source.stream_id == cursor.stream.0) {
         return None;
     }
     let cursor_stream_name =

@@ -195,12 +195,25 @@ pub fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor, may_be_stal
 }
 
 /// Moves `cursor` back from the offsets that a restore has removed from lanes other than the home's. No move will order
-/// them. Positions past a forced cut stay, because they may be those of late events.
-pub fn without_lost_offsets(home: &StreamHome, cursor: &Cursor, era_of: impl Fn(Lane) -> u32) -> Cursor {
+/// them. Positions past a forced cut stay, because they may be those of late events, unless they are below
+/// `restored_before`, where the events since a backup restore begin.
+pub fn without_lost_offsets(
+    home: &StreamHome,
+    cursor: &Cursor,
+    restored_before: Offset,
+    era_of: impl Fn(Lane) -> u32,
+) -> Cursor {
     let mut remaining = cursor.clone();
     for (lane, next) in cursor.lanes() {
         let last_segment = home.segments.iter().rfind(|segment| segment.origin == lane.origin);
-        if lane.origin != home.origin
+        let first_forced = home
+            .segments
+            .iter()
+            .find(|segment| segment.origin == lane.origin && segment.kind == SegmentKind::Forced);
+        if let Some(forced) = first_forced.filter(|_| next < restored_before) {
+            let cut = forced.ends.get(lane.partition.0 as usize).copied().unwrap_or(Offset::ZERO);
+            remaining.set(lane.origin, lane.partition, next.min(cut));
+        } else if lane.origin != home.origin
             && next.era() < era_of(lane)
             && last_segment.is_none_or(|segment| segment.kind != SegmentKind::Forced)
         {
@@ -342,6 +355,14 @@ mod tests {
         let mut home = moved_home();
         home.begin_move(Move { to: EU.region, is_forced: false });
         assert_eq!(next_readable_lane_range(&home, &us_cursor([10, 10]), lane(EU, 0), []), None);
+    }
+
+    #[test]
+    fn position_that_a_backup_restore_lost_is_not_past_a_forced_cut() {
+        let (home, era) = (moved_home(), Offset::ERA_LENGTH);
+        let cursor = us_cursor([12, era + 12]);
+        assert_eq!(without_lost_offsets(&home, &cursor, Offset(era), |_| 1), us_cursor([10, era + 12]));
+        assert_eq!(without_lost_offsets(&home, &cursor, Offset::ZERO, |_| 1), cursor);
     }
 
     #[test]

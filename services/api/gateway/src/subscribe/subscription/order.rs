@@ -205,7 +205,9 @@ impl Subscription {
         };
         let Some(home) = reader.order.home().filter(|_| reader.delivers_in_order) else { return Ok(()) };
         let (catalog, may_be_stale) = (self.gateway.catalog().state(), *reader_knows_newer_home);
-        let cursor = without_lost_offsets(home, self.plan.cursor(), |lane| catalog.era_of(lane));
+        let restored_before = catalog.restores().restored_before(self.stream);
+        let cursor =
+            without_lost_offsets(home, self.plan.cursor(), restored_before, |lane| catalog.era_of(lane));
         // No reader passes the cut of a failover domain, so such a cursor comes from after a failback.
         let is_after_failback = may_be_stale
             && started_domain(&catalog, self.stream).is_some()

@@ -327,7 +327,68 @@ func (x Shard_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Shard_Role.Descriptor instead.
 func (Shard_Role) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47, 0}
+}
+
+// The current step.
+type MirrorRepair_Phase int32
+
+const (
+	// Never sent.
+	MirrorRepair_PHASE_UNSPECIFIED MirrorRepair_Phase = 0
+	// Publishing the events that only the mirrors have.
+	MirrorRepair_PHASE_MIRRORS MirrorRepair_Phase = 1
+	// Publishing the origin's events that readers of the mirrors can have skipped.
+	MirrorRepair_PHASE_ORIGIN MirrorRepair_Phase = 2
+	// The mirrors can be rewound.
+	MirrorRepair_PHASE_PUBLISHED MirrorRepair_Phase = 3
+	// The mirrors are left as they are, because of `obstacle`.
+	MirrorRepair_PHASE_REFUSED MirrorRepair_Phase = 4
+)
+
+// Enum value maps for MirrorRepair_Phase.
+var (
+	MirrorRepair_Phase_name = map[int32]string{
+		0: "PHASE_UNSPECIFIED",
+		1: "PHASE_MIRRORS",
+		2: "PHASE_ORIGIN",
+		3: "PHASE_PUBLISHED",
+		4: "PHASE_REFUSED",
+	}
+	MirrorRepair_Phase_value = map[string]int32{
+		"PHASE_UNSPECIFIED": 0,
+		"PHASE_MIRRORS":     1,
+		"PHASE_ORIGIN":      2,
+		"PHASE_PUBLISHED":   3,
+		"PHASE_REFUSED":     4,
+	}
+)
+
+func (x MirrorRepair_Phase) Enum() *MirrorRepair_Phase {
+	p := new(MirrorRepair_Phase)
+	*p = x
+	return p
+}
+
+func (x MirrorRepair_Phase) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (MirrorRepair_Phase) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_cluster_proto_enumTypes[5].Descriptor()
+}
+
+func (MirrorRepair_Phase) Type() protoreflect.EnumType {
+	return &file_meridian_v1_cluster_proto_enumTypes[5]
+}
+
+func (x MirrorRepair_Phase) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use MirrorRepair_Phase.Descriptor instead.
+func (MirrorRepair_Phase) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59, 0}
 }
 
 // Request message for `GetTopology`.
@@ -386,6 +447,10 @@ type GetTopologyResponse struct {
 	Deciders []*Deciders `protobuf:"bytes,8,rep,name=deciders,proto3" json:"deciders,omitempty"`
 	// Highest feature level that every node supports. Release 0.2.0 and earlier return 0.
 	SupportedFeatureLevel uint32 `protobuf:"varint,12,opt,name=supported_feature_level,json=supportedFeatureLevel,proto3" json:"supported_feature_level,omitempty"`
+	// The number of shards that `SetShardCount` has set for new streams, if any. Unset before release 0.4.0.
+	GrownShardCount *uint32 `protobuf:"varint,270,opt,name=grown_shard_count,json=grownShardCount,proto3,oneof" json:"grown_shard_count,omitempty"`
+	// The cluster's active feature level. Release 0.3.0 and earlier return 0.
+	ActiveFeatureLevel uint32 `protobuf:"varint,230,opt,name=active_feature_level,json=activeFeatureLevel,proto3" json:"active_feature_level,omitempty"`
 	// Regions that were removed from the cluster. They have no nodes and are not in `regions`, but their lanes remain.
 	RemovedRegions []*Region `protobuf:"bytes,35,rep,name=removed_regions,json=removedRegions,proto3" json:"removed_regions,omitempty"`
 	// Nodes that only vote in the catalog's Raft group. They serve no clients, and are not in `regions` or `nodes`.
@@ -483,6 +548,20 @@ func (x *GetTopologyResponse) GetDeciders() []*Deciders {
 func (x *GetTopologyResponse) GetSupportedFeatureLevel() uint32 {
 	if x != nil {
 		return x.SupportedFeatureLevel
+	}
+	return 0
+}
+
+func (x *GetTopologyResponse) GetGrownShardCount() uint32 {
+	if x != nil && x.GrownShardCount != nil {
+		return *x.GrownShardCount
+	}
+	return 0
+}
+
+func (x *GetTopologyResponse) GetActiveFeatureLevel() uint32 {
+	if x != nil {
+		return x.ActiveFeatureLevel
 	}
 	return 0
 }
@@ -2254,8 +2333,12 @@ type NodeCondition struct {
 	MaxFeatureLevel uint32 `protobuf:"varint,9,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"`
 	// Number of damaged frames that have not been repaired yet.
 	QuarantinedFrames uint64 `protobuf:"varint,10,opt,name=quarantined_frames,json=quarantinedFrames,proto3" json:"quarantined_frames,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Unset if scrubbing is off, and before release 0.4.0.
+	Scrub *ScrubStatus `protobuf:"bytes,240,opt,name=scrub,proto3" json:"scrub,omitempty"`
+	// Number of damaged or missing volume files that have not been replaced yet.
+	DamagedFiles  uint64 `protobuf:"varint,241,opt,name=damaged_files,json=damagedFiles,proto3" json:"damaged_files,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeCondition) Reset() {
@@ -2358,6 +2441,84 @@ func (x *NodeCondition) GetQuarantinedFrames() uint64 {
 	return 0
 }
 
+func (x *NodeCondition) GetScrub() *ScrubStatus {
+	if x != nil {
+		return x.Scrub
+	}
+	return nil
+}
+
+func (x *NodeCondition) GetDamagedFiles() uint64 {
+	if x != nil {
+		return x.DamagedFiles
+	}
+	return 0
+}
+
+// How recently a node has checked all its stored data for damage.
+type ScrubStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the node has completed a pass.
+	Completed bool `protobuf:"varint,1,opt,name=completed,proto3" json:"completed,omitempty"`
+	// Time since the end of the last full pass, or else since the start of the first, in milliseconds.
+	AgeMs uint64 `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	// Configured time between passes, in milliseconds.
+	IntervalMs    uint64 `protobuf:"varint,3,opt,name=interval_ms,json=intervalMs,proto3" json:"interval_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrubStatus) Reset() {
+	*x = ScrubStatus{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrubStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrubStatus) ProtoMessage() {}
+
+func (x *ScrubStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrubStatus.ProtoReflect.Descriptor instead.
+func (*ScrubStatus) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ScrubStatus) GetCompleted() bool {
+	if x != nil {
+		return x.Completed
+	}
+	return false
+}
+
+func (x *ScrubStatus) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *ScrubStatus) GetIntervalMs() uint64 {
+	if x != nil {
+		return x.IntervalMs
+	}
+	return 0
+}
+
 // Disk sync latency over the last few minutes.
 type DiskSyncs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2375,7 +2536,7 @@ type DiskSyncs struct {
 
 func (x *DiskSyncs) Reset() {
 	*x = DiskSyncs{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2387,7 +2548,7 @@ func (x *DiskSyncs) String() string {
 func (*DiskSyncs) ProtoMessage() {}
 
 func (x *DiskSyncs) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2400,7 +2561,7 @@ func (x *DiskSyncs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSyncs.ProtoReflect.Descriptor instead.
 func (*DiskSyncs) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DiskSyncs) GetCount() uint64 {
@@ -2448,7 +2609,7 @@ type CertificateEnd struct {
 
 func (x *CertificateEnd) Reset() {
 	*x = CertificateEnd{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2460,7 +2621,7 @@ func (x *CertificateEnd) String() string {
 func (*CertificateEnd) ProtoMessage() {}
 
 func (x *CertificateEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2473,7 +2634,7 @@ func (x *CertificateEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateEnd.ProtoReflect.Descriptor instead.
 func (*CertificateEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CertificateEnd) GetListener() string {
@@ -2520,7 +2681,7 @@ type LogLine struct {
 
 func (x *LogLine) Reset() {
 	*x = LogLine{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +2693,7 @@ func (x *LogLine) String() string {
 func (*LogLine) ProtoMessage() {}
 
 func (x *LogLine) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +2706,7 @@ func (x *LogLine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogLine.ProtoReflect.Descriptor instead.
 func (*LogLine) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LogLine) GetAtMs() uint64 {
@@ -2589,7 +2750,7 @@ type ListLanesRequest struct {
 
 func (x *ListLanesRequest) Reset() {
 	*x = ListLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2601,7 +2762,7 @@ func (x *ListLanesRequest) String() string {
 func (*ListLanesRequest) ProtoMessage() {}
 
 func (x *ListLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2614,7 +2775,7 @@ func (x *ListLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLanesRequest.ProtoReflect.Descriptor instead.
 func (*ListLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListLanesRequest) GetStream() *StreamRef {
@@ -2644,7 +2805,7 @@ type ListLanesResponse struct {
 
 func (x *ListLanesResponse) Reset() {
 	*x = ListLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2656,7 +2817,7 @@ func (x *ListLanesResponse) String() string {
 func (*ListLanesResponse) ProtoMessage() {}
 
 func (x *ListLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2669,7 +2830,7 @@ func (x *ListLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLanesResponse.ProtoReflect.Descriptor instead.
 func (*ListLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListLanesResponse) GetStreamId() uint64 {
@@ -2710,7 +2871,7 @@ type LaneEnds struct {
 
 func (x *LaneEnds) Reset() {
 	*x = LaneEnds{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2722,7 +2883,7 @@ func (x *LaneEnds) String() string {
 func (*LaneEnds) ProtoMessage() {}
 
 func (x *LaneEnds) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2735,7 +2896,7 @@ func (x *LaneEnds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneEnds.ProtoReflect.Descriptor instead.
 func (*LaneEnds) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LaneEnds) GetLane() *Lane {
@@ -2791,7 +2952,7 @@ type GetRetentionRequest struct {
 
 func (x *GetRetentionRequest) Reset() {
 	*x = GetRetentionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2964,7 @@ func (x *GetRetentionRequest) String() string {
 func (*GetRetentionRequest) ProtoMessage() {}
 
 func (x *GetRetentionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +2977,7 @@ func (x *GetRetentionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRetentionRequest.ProtoReflect.Descriptor instead.
 func (*GetRetentionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetRetentionRequest) GetStream() *StreamRef {
@@ -2901,14 +3062,16 @@ type GetRetentionResponse struct {
 	// Estimated time at which a disk in this region fills up, in milliseconds since the Unix epoch, if events keep
 	// arriving at the current rate and none of the stream's events are deleted before then. Uses `settings` if the
 	// request previews them. Unset if no disk is expected to fill up.
-	DiskFullAtMs  *uint64 `protobuf:"varint,7,opt,name=disk_full_at_ms,json=diskFullAtMs,proto3,oneof" json:"disk_full_at_ms,omitempty"`
+	DiskFullAtMs *uint64 `protobuf:"varint,7,opt,name=disk_full_at_ms,json=diskFullAtMs,proto3,oneof" json:"disk_full_at_ms,omitempty"`
+	// Cursor before which the stream was explicitly trimmed. Empty if the node is older than release 0.4.0.
+	TrimmedBefore []byte `protobuf:"bytes,270,opt,name=trimmed_before,json=trimmedBefore,proto3" json:"trimmed_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetRetentionResponse) Reset() {
 	*x = GetRetentionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +3083,7 @@ func (x *GetRetentionResponse) String() string {
 func (*GetRetentionResponse) ProtoMessage() {}
 
 func (x *GetRetentionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +3096,7 @@ func (x *GetRetentionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRetentionResponse.ProtoReflect.Descriptor instead.
 func (*GetRetentionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetRetentionResponse) GetStreamId() uint64 {
@@ -2985,6 +3148,13 @@ func (x *GetRetentionResponse) GetDiskFullAtMs() uint64 {
 	return 0
 }
 
+func (x *GetRetentionResponse) GetTrimmedBefore() []byte {
+	if x != nil {
+		return x.TrimmedBefore
+	}
+	return nil
+}
+
 // The retention status of one lane.
 type KeptLane struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3013,7 +3183,7 @@ type KeptLane struct {
 
 func (x *KeptLane) Reset() {
 	*x = KeptLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3025,7 +3195,7 @@ func (x *KeptLane) String() string {
 func (*KeptLane) ProtoMessage() {}
 
 func (x *KeptLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3038,7 +3208,7 @@ func (x *KeptLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptLane.ProtoReflect.Descriptor instead.
 func (*KeptLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *KeptLane) GetLane() *Lane {
@@ -3120,7 +3290,7 @@ type SkipTransactionsRequest struct {
 
 func (x *SkipTransactionsRequest) Reset() {
 	*x = SkipTransactionsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3132,7 +3302,7 @@ func (x *SkipTransactionsRequest) String() string {
 func (*SkipTransactionsRequest) ProtoMessage() {}
 
 func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3145,7 +3315,7 @@ func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsRequest.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SkipTransactionsRequest) GetStream() *StreamRef {
@@ -3189,7 +3359,7 @@ type SkipTransactionsResponse struct {
 
 func (x *SkipTransactionsResponse) Reset() {
 	*x = SkipTransactionsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +3371,7 @@ func (x *SkipTransactionsResponse) String() string {
 func (*SkipTransactionsResponse) ProtoMessage() {}
 
 func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +3384,7 @@ func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsResponse.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SkipTransactionsResponse) GetRegion() string {
@@ -3245,7 +3415,7 @@ type ListGapsRequest struct {
 
 func (x *ListGapsRequest) Reset() {
 	*x = ListGapsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3257,7 +3427,7 @@ func (x *ListGapsRequest) String() string {
 func (*ListGapsRequest) ProtoMessage() {}
 
 func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3270,7 +3440,7 @@ func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsRequest.ProtoReflect.Descriptor instead.
 func (*ListGapsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListGapsRequest) GetTenant() string {
@@ -3301,7 +3471,7 @@ type ListGapsResponse struct {
 
 func (x *ListGapsResponse) Reset() {
 	*x = ListGapsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3313,7 +3483,7 @@ func (x *ListGapsResponse) String() string {
 func (*ListGapsResponse) ProtoMessage() {}
 
 func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3326,7 +3496,7 @@ func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsResponse.ProtoReflect.Descriptor instead.
 func (*ListGapsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListGapsResponse) GetRegion() string {
@@ -3384,7 +3554,7 @@ type RegionGap struct {
 
 func (x *RegionGap) Reset() {
 	*x = RegionGap{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +3566,7 @@ func (x *RegionGap) String() string {
 func (*RegionGap) ProtoMessage() {}
 
 func (x *RegionGap) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +3579,7 @@ func (x *RegionGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionGap.ProtoReflect.Descriptor instead.
 func (*RegionGap) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RegionGap) GetLane() *Lane {
@@ -3511,7 +3681,7 @@ type DigestLaneRequest struct {
 
 func (x *DigestLaneRequest) Reset() {
 	*x = DigestLaneRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3523,7 +3693,7 @@ func (x *DigestLaneRequest) String() string {
 func (*DigestLaneRequest) ProtoMessage() {}
 
 func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3536,7 +3706,7 @@ func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneRequest.ProtoReflect.Descriptor instead.
 func (*DigestLaneRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DigestLaneRequest) GetStream() *StreamRef {
@@ -3572,6 +3742,7 @@ type DigestLaneResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// BLAKE3 digest of the range.
 	Blake3 []byte `protobuf:"bytes,1,opt,name=blake3,proto3" json:"blake3,omitempty"`
+	// Number of events. Includes the unused offsets of a restored or imported lane, unless `of_batches` is true.
 	Events uint64 `protobuf:"varint,2,opt,name=events,proto3" json:"events,omitempty"`
 	Frames uint64 `protobuf:"varint,3,opt,name=frames,proto3" json:"frames,omitempty"`
 	Bytes  uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
@@ -3588,7 +3759,7 @@ type DigestLaneResponse struct {
 
 func (x *DigestLaneResponse) Reset() {
 	*x = DigestLaneResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3600,7 +3771,7 @@ func (x *DigestLaneResponse) String() string {
 func (*DigestLaneResponse) ProtoMessage() {}
 
 func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3613,7 +3784,7 @@ func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneResponse.ProtoReflect.Descriptor instead.
 func (*DigestLaneResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DigestLaneResponse) GetBlake3() []byte {
@@ -3683,7 +3854,7 @@ type LaneRange struct {
 
 func (x *LaneRange) Reset() {
 	*x = LaneRange{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3695,7 +3866,7 @@ func (x *LaneRange) String() string {
 func (*LaneRange) ProtoMessage() {}
 
 func (x *LaneRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3708,7 +3879,7 @@ func (x *LaneRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneRange.ProtoReflect.Descriptor instead.
 func (*LaneRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LaneRange) GetLane() *Lane {
@@ -3750,7 +3921,7 @@ type DigestLanesRequest struct {
 
 func (x *DigestLanesRequest) Reset() {
 	*x = DigestLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3762,7 +3933,7 @@ func (x *DigestLanesRequest) String() string {
 func (*DigestLanesRequest) ProtoMessage() {}
 
 func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3775,7 +3946,7 @@ func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesRequest.ProtoReflect.Descriptor instead.
 func (*DigestLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DigestLanesRequest) GetStream() *StreamRef {
@@ -3807,7 +3978,7 @@ type DigestLanesResponse struct {
 
 func (x *DigestLanesResponse) Reset() {
 	*x = DigestLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3819,7 +3990,7 @@ func (x *DigestLanesResponse) String() string {
 func (*DigestLanesResponse) ProtoMessage() {}
 
 func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3832,7 +4003,7 @@ func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesResponse.ProtoReflect.Descriptor instead.
 func (*DigestLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DigestLanesResponse) GetEvents() uint64 {
@@ -3873,7 +4044,7 @@ type RangeDigest struct {
 
 func (x *RangeDigest) Reset() {
 	*x = RangeDigest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3885,7 +4056,7 @@ func (x *RangeDigest) String() string {
 func (*RangeDigest) ProtoMessage() {}
 
 func (x *RangeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3898,7 +4069,7 @@ func (x *RangeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDigest.ProtoReflect.Descriptor instead.
 func (*RangeDigest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RangeDigest) GetRange() uint32 {
@@ -3979,7 +4150,7 @@ type ListShardsRequest struct {
 
 func (x *ListShardsRequest) Reset() {
 	*x = ListShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3991,7 +4162,7 @@ func (x *ListShardsRequest) String() string {
 func (*ListShardsRequest) ProtoMessage() {}
 
 func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4004,7 +4175,7 @@ func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsRequest.ProtoReflect.Descriptor instead.
 func (*ListShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListShardsRequest) GetDurable() bool {
@@ -4028,7 +4199,7 @@ type ListShardsResponse struct {
 
 func (x *ListShardsResponse) Reset() {
 	*x = ListShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4211,7 @@ func (x *ListShardsResponse) String() string {
 func (*ListShardsResponse) ProtoMessage() {}
 
 func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4224,7 @@ func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsResponse.ProtoReflect.Descriptor instead.
 func (*ListShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListShardsResponse) GetNode() uint32 {
@@ -4113,7 +4284,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4125,7 +4296,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4138,7 +4309,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Shard) GetOrigin() *Origin {
@@ -4267,7 +4438,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4279,7 +4450,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4292,7 +4463,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *AddNodeRequest) GetClusterUuid() string {
@@ -4362,7 +4533,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4374,7 +4545,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4387,7 +4558,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *AddNodeResponse) GetAdded() bool {
@@ -4409,7 +4580,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4421,7 +4592,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4434,7 +4605,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DrainNodeRequest) GetNode() uint32 {
@@ -4460,7 +4631,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4472,7 +4643,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4485,7 +4656,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 // Request message for `RemoveNode`.
@@ -4498,7 +4669,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4510,7 +4681,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4523,7 +4694,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RemoveNodeRequest) GetNode() uint32 {
@@ -4542,7 +4713,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4554,7 +4725,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4567,7 +4738,634 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
+}
+
+// Request message for `RestoreShards`.
+type RestoreShardsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the responding node's region.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// IDs of the nodes whose disks are lost. If any shard is restored, they can never rejoin.
+	Lost []uint32 `protobuf:"varint,2,rep,packed,name=lost,proto3" json:"lost,omitempty"`
+	// If true, nothing is changed.
+	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreShardsRequest) Reset() {
+	*x = RestoreShardsRequest{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreShardsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreShardsRequest) ProtoMessage() {}
+
+func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreShardsRequest.ProtoReflect.Descriptor instead.
+func (*RestoreShardsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *RestoreShardsRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *RestoreShardsRequest) GetLost() []uint32 {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
+}
+
+func (x *RestoreShardsRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// Response message for `RestoreShards`.
+type RestoreShardsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Includes the shards whose restore had already started.
+	Shards        []*RestoredShard `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreShardsResponse) Reset() {
+	*x = RestoreShardsResponse{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreShardsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreShardsResponse) ProtoMessage() {}
+
+func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreShardsResponse.ProtoReflect.Descriptor instead.
+func (*RestoreShardsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *RestoreShardsResponse) GetShards() []*RestoredShard {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+// A shard that is being restored.
+type RestoredShard struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Origin *Origin                `protobuf:"bytes,1,opt,name=origin,proto3" json:"origin,omitempty"`
+	Number uint32                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	// Display name, such as `us/3`.
+	Name string `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	// ID of the node that collects the surviving frames.
+	Restorer uint32 `protobuf:"varint,4,opt,name=restorer,proto3" json:"restorer,omitempty"`
+	// The restore is complete once the shard's replica set has at least this version and is not changing.
+	Version uint32 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	// Last frame of the newest surviving log.
+	RecoveredSeq uint64 `protobuf:"varint,6,opt,name=recovered_seq,json=recoveredSeq,proto3" json:"recovered_seq,omitempty"`
+	// ID of the node with that log. Unset if no frame survives.
+	SourceNode *uint32 `protobuf:"varint,7,opt,name=source_node,json=sourceNode,proto3,oneof" json:"source_node,omitempty"`
+	// What may be lost or left partial, as lines for an operator. Each names up to 20 streams or tenants.
+	Risks         []string `protobuf:"bytes,8,rep,name=risks,proto3" json:"risks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoredShard) Reset() {
+	*x = RestoredShard{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoredShard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoredShard) ProtoMessage() {}
+
+func (x *RestoredShard) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoredShard.ProtoReflect.Descriptor instead.
+func (*RestoredShard) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *RestoredShard) GetOrigin() *Origin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *RestoredShard) GetNumber() uint32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RestoredShard) GetRestorer() uint32 {
+	if x != nil {
+		return x.Restorer
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetVersion() uint32 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetRecoveredSeq() uint64 {
+	if x != nil {
+		return x.RecoveredSeq
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetSourceNode() uint32 {
+	if x != nil && x.SourceNode != nil {
+		return *x.SourceNode
+	}
+	return 0
+}
+
+func (x *RestoredShard) GetRisks() []string {
+	if x != nil {
+		return x.Risks
+	}
+	return nil
+}
+
+// Request message for `RepairMirrors`.
+type RepairMirrorsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the responding node's region.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// If true, events are only counted.
+	DryRun bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// The previous response's shards, unchanged. If empty, the call only finds the diverged shards.
+	Shards        []*MirrorRepair `protobuf:"bytes,3,rep,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RepairMirrorsRequest) Reset() {
+	*x = RepairMirrorsRequest{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RepairMirrorsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RepairMirrorsRequest) ProtoMessage() {}
+
+func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RepairMirrorsRequest.ProtoReflect.Descriptor instead.
+func (*RepairMirrorsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *RepairMirrorsRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *RepairMirrorsRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+func (x *RepairMirrorsRequest) GetShards() []*MirrorRepair {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+// Response message for `RepairMirrors`.
+type RepairMirrorsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The shards that have diverged mirrors.
+	Shards []*MirrorRepair `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
+	// Whether no step remains.
+	IsDone        bool `protobuf:"varint,2,opt,name=is_done,json=isDone,proto3" json:"is_done,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RepairMirrorsResponse) Reset() {
+	*x = RepairMirrorsResponse{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RepairMirrorsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RepairMirrorsResponse) ProtoMessage() {}
+
+func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RepairMirrorsResponse.ProtoReflect.Descriptor instead.
+func (*RepairMirrorsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *RepairMirrorsResponse) GetShards() []*MirrorRepair {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *RepairMirrorsResponse) GetIsDone() bool {
+	if x != nil {
+		return x.IsDone
+	}
+	return false
+}
+
+// The progress of repairing one shard's mirrors.
+type MirrorRepair struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Origin of the shard.
+	Origin *Origin `protobuf:"bytes,1,opt,name=origin,proto3" json:"origin,omitempty"`
+	// Number of the shard.
+	Number uint32 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	// Display name, such as `us/3`.
+	Name string `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	// The replicas to rewind.
+	Copies []*DivergedCopy `protobuf:"bytes,4,rep,name=copies,proto3" json:"copies,omitempty"`
+	// The current step.
+	Phase MirrorRepair_Phase `protobuf:"varint,5,opt,name=phase,proto3,enum=meridian.v1.MirrorRepair_Phase" json:"phase,omitempty"`
+	// Last frame that this phase has handled.
+	CopiedSeq uint64 `protobuf:"varint,6,opt,name=copied_seq,json=copiedSeq,proto3" json:"copied_seq,omitempty"`
+	// Last frame that PHASE_ORIGIN must handle.
+	OriginEndSeq uint64 `protobuf:"varint,7,opt,name=origin_end_seq,json=originEndSeq,proto3" json:"origin_end_seq,omitempty"`
+	// The lanes found so far in which the mirrors have diverged events.
+	Lanes []*RepairedLane `protobuf:"bytes,8,rep,name=lanes,proto3" json:"lanes,omitempty"`
+	// Describes the data that prevents the repair.
+	Obstacle string `protobuf:"bytes,9,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
+	// Whether a dry run has advanced this repair, so that only dry runs may continue it.
+	IsSimulated   bool `protobuf:"varint,10,opt,name=is_simulated,json=isSimulated,proto3" json:"is_simulated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MirrorRepair) Reset() {
+	*x = MirrorRepair{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MirrorRepair) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MirrorRepair) ProtoMessage() {}
+
+func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MirrorRepair.ProtoReflect.Descriptor instead.
+func (*MirrorRepair) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *MirrorRepair) GetOrigin() *Origin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *MirrorRepair) GetNumber() uint32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *MirrorRepair) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *MirrorRepair) GetCopies() []*DivergedCopy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+func (x *MirrorRepair) GetPhase() MirrorRepair_Phase {
+	if x != nil {
+		return x.Phase
+	}
+	return MirrorRepair_PHASE_UNSPECIFIED
+}
+
+func (x *MirrorRepair) GetCopiedSeq() uint64 {
+	if x != nil {
+		return x.CopiedSeq
+	}
+	return 0
+}
+
+func (x *MirrorRepair) GetOriginEndSeq() uint64 {
+	if x != nil {
+		return x.OriginEndSeq
+	}
+	return 0
+}
+
+func (x *MirrorRepair) GetLanes() []*RepairedLane {
+	if x != nil {
+		return x.Lanes
+	}
+	return nil
+}
+
+func (x *MirrorRepair) GetObstacle() string {
+	if x != nil {
+		return x.Obstacle
+	}
+	return ""
+}
+
+func (x *MirrorRepair) GetIsSimulated() bool {
+	if x != nil {
+		return x.IsSimulated
+	}
+	return false
+}
+
+// A replica of a mirror that has diverged from its origin.
+type DivergedCopy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ID of the replica's node.
+	Node uint32 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Last frame that is known to equal the origin's.
+	CommonSeq uint64 `protobuf:"varint,2,opt,name=common_seq,json=commonSeq,proto3" json:"common_seq,omitempty"`
+	// The replica's last frame.
+	EndSeq uint64 `protobuf:"varint,3,opt,name=end_seq,json=endSeq,proto3" json:"end_seq,omitempty"`
+	// Chain hash of that frame.
+	EndChain      []byte `protobuf:"bytes,4,opt,name=end_chain,json=endChain,proto3" json:"end_chain,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DivergedCopy) Reset() {
+	*x = DivergedCopy{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DivergedCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DivergedCopy) ProtoMessage() {}
+
+func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
+func (*DivergedCopy) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *DivergedCopy) GetNode() uint32 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
+func (x *DivergedCopy) GetCommonSeq() uint64 {
+	if x != nil {
+		return x.CommonSeq
+	}
+	return 0
+}
+
+func (x *DivergedCopy) GetEndSeq() uint64 {
+	if x != nil {
+		return x.EndSeq
+	}
+	return 0
+}
+
+func (x *DivergedCopy) GetEndChain() []byte {
+	if x != nil {
+		return x.EndChain
+	}
+	return nil
+}
+
+// The events of one lane that a repair publishes again.
+type RepairedLane struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lane, which also receives the events.
+	Lane *Lane `protobuf:"bytes,1,opt,name=lane,proto3" json:"lane,omitempty"`
+	// Name of the lane's stream.
+	Stream string `protobuf:"bytes,2,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Highest era of the mirrors' offsets.
+	Era uint32 `protobuf:"varint,3,opt,name=era,proto3" json:"era,omitempty"`
+	// Number of events from the mirrors.
+	MirrorEvents uint64 `protobuf:"varint,4,opt,name=mirror_events,json=mirrorEvents,proto3" json:"mirror_events,omitempty"`
+	// Number of events from the origin.
+	OriginEvents uint64 `protobuf:"varint,5,opt,name=origin_events,json=originEvents,proto3" json:"origin_events,omitempty"`
+	// Whether a copy has already deleted events from after the divergence.
+	HasDeletedEvents bool `protobuf:"varint,6,opt,name=has_deleted_events,json=hasDeletedEvents,proto3" json:"has_deleted_events,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *RepairedLane) Reset() {
+	*x = RepairedLane{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RepairedLane) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RepairedLane) ProtoMessage() {}
+
+func (x *RepairedLane) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RepairedLane.ProtoReflect.Descriptor instead.
+func (*RepairedLane) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *RepairedLane) GetLane() *Lane {
+	if x != nil {
+		return x.Lane
+	}
+	return nil
+}
+
+func (x *RepairedLane) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *RepairedLane) GetEra() uint32 {
+	if x != nil {
+		return x.Era
+	}
+	return 0
+}
+
+func (x *RepairedLane) GetMirrorEvents() uint64 {
+	if x != nil {
+		return x.MirrorEvents
+	}
+	return 0
+}
+
+func (x *RepairedLane) GetOriginEvents() uint64 {
+	if x != nil {
+		return x.OriginEvents
+	}
+	return 0
+}
+
+func (x *RepairedLane) GetHasDeletedEvents() bool {
+	if x != nil {
+		return x.HasDeletedEvents
+	}
+	return false
 }
 
 // Request message for `MoveShard`.
@@ -4587,7 +5385,7 @@ type MoveShardRequest struct {
 
 func (x *MoveShardRequest) Reset() {
 	*x = MoveShardRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4599,7 +5397,7 @@ func (x *MoveShardRequest) String() string {
 func (*MoveShardRequest) ProtoMessage() {}
 
 func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4612,7 +5410,7 @@ func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardRequest.ProtoReflect.Descriptor instead.
 func (*MoveShardRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *MoveShardRequest) GetOrigin() *Origin {
@@ -4652,7 +5450,7 @@ type MoveShardResponse struct {
 
 func (x *MoveShardResponse) Reset() {
 	*x = MoveShardResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4664,7 +5462,7 @@ func (x *MoveShardResponse) String() string {
 func (*MoveShardResponse) ProtoMessage() {}
 
 func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4677,7 +5475,7 @@ func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardResponse.ProtoReflect.Descriptor instead.
 func (*MoveShardResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 // Request message for `SetReplication`.
@@ -4691,7 +5489,7 @@ type SetReplicationRequest struct {
 
 func (x *SetReplicationRequest) Reset() {
 	*x = SetReplicationRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4703,7 +5501,7 @@ func (x *SetReplicationRequest) String() string {
 func (*SetReplicationRequest) ProtoMessage() {}
 
 func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4716,7 +5514,7 @@ func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicationRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SetReplicationRequest) GetReplicas() uint32 {
@@ -4735,7 +5533,7 @@ type SetReplicationResponse struct {
 
 func (x *SetReplicationResponse) Reset() {
 	*x = SetReplicationResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4747,7 +5545,7 @@ func (x *SetReplicationResponse) String() string {
 func (*SetReplicationResponse) ProtoMessage() {}
 
 func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4760,7 +5558,7 @@ func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationResponse.ProtoReflect.Descriptor instead.
 func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 // Request message for `FinalizeUpgrade`.
@@ -4774,7 +5572,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4786,7 +5584,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4799,7 +5597,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -4824,7 +5622,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4836,7 +5634,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4849,7 +5647,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
@@ -4892,14 +5690,17 @@ type RestoreRegionRequest struct {
 	Past []*PastShards `protobuf:"bytes,6,rep,name=past,proto3" json:"past,omitempty"`
 	// The client's timeout, in milliseconds. If the operation is blocked, the node reports the cause before the timeout
 	// expires. 0 means unspecified.
-	TimeoutMs     uint64 `protobuf:"varint,7,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TimeoutMs uint64 `protobuf:"varint,7,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// Whether the new incarnation's offsets start above those of the ending one, instead of at 0. Requires feature
+	// level 14.
+	ContinueOffsets bool `protobuf:"varint,275,opt,name=continue_offsets,json=continueOffsets,proto3" json:"continue_offsets,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4911,7 +5712,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4924,7 +5725,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -4976,6 +5777,13 @@ func (x *RestoreRegionRequest) GetTimeoutMs() uint64 {
 	return 0
 }
 
+func (x *RestoreRegionRequest) GetContinueOffsets() bool {
+	if x != nil {
+		return x.ContinueOffsets
+	}
+	return false
+}
+
 // Response message for `RestoreRegion`.
 type RestoreRegionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4987,7 +5795,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4999,7 +5807,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5012,7 +5820,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -5027,7 +5835,7 @@ var File_meridian_v1_cluster_proto protoreflect.FileDescriptor
 const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x19meridian/v1/cluster.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/streams.proto\"\x14\n" +
-	"\x12GetTopologyRequest\"\xf7\x03\n" +
+	"\x12GetTopologyRequest\"\xf2\x04\n" +
 	"\x13GetTopologyResponse\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12-\n" +
 	"\aregions\x18\x02 \x03(\v2\x13.meridian.v1.RegionR\aregions\x12'\n" +
@@ -5037,10 +5845,13 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0ecatalog_leader\x18\x06 \x01(\rH\x00R\rcatalogLeader\x88\x01\x01\x12 \n" +
 	"\vreplication\x18\a \x01(\rR\vreplication\x121\n" +
 	"\bdeciders\x18\b \x03(\v2\x15.meridian.v1.DecidersR\bdeciders\x126\n" +
-	"\x17supported_feature_level\x18\f \x01(\rR\x15supportedFeatureLevel\x12<\n" +
+	"\x17supported_feature_level\x18\f \x01(\rR\x15supportedFeatureLevel\x120\n" +
+	"\x11grown_shard_count\x18\x8e\x02 \x01(\rH\x01R\x0fgrownShardCount\x88\x01\x01\x121\n" +
+	"\x14active_feature_level\x18\xe6\x01 \x01(\rR\x12activeFeatureLevel\x12<\n" +
 	"\x0fremoved_regions\x18# \x03(\v2\x13.meridian.v1.RegionR\x0eremovedRegions\x12/\n" +
 	"\twitnesses\x187 \x03(\v2\x11.meridian.v1.NodeR\twitnessesB\x11\n" +
-	"\x0f_catalog_leader\" \n" +
+	"\x0f_catalog_leaderB\x14\n" +
+	"\x12_grown_shard_count\" \n" +
 	"\bDeciders\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\rR\x05nodes\"\xfa\x01\n" +
 	"\x06Region\x12\x0e\n" +
@@ -5216,7 +6027,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\rconfiguration\x18\x03 \x01(\tR\rconfiguration\x12\x18\n" +
 	"\ametrics\x18\x04 \x01(\tR\ametrics\x128\n" +
 	"\tcondition\x18\x05 \x01(\v2\x1a.meridian.v1.NodeConditionR\tcondition\x12&\n" +
-	"\x03log\x18\x06 \x03(\v2\x14.meridian.v1.LogLineR\x03log\"\x9f\x04\n" +
+	"\x03log\x18\x06 \x03(\v2\x14.meridian.v1.LogLineR\x03log\"\xf6\x04\n" +
 	"\rNodeCondition\x12\x1e\n" +
 	"\vasked_at_ms\x18\x01 \x01(\x04R\taskedAtMs\x12$\n" +
 	"\x0eanswered_at_ms\x18\x02 \x01(\x04R\fansweredAtMs\x125\n" +
@@ -5230,11 +6041,18 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\fcertificates\x18\b \x03(\v2\x1b.meridian.v1.CertificateEndR\fcertificates\x12*\n" +
 	"\x11max_feature_level\x18\t \x01(\rR\x0fmaxFeatureLevel\x12-\n" +
 	"\x12quarantined_frames\x18\n" +
-	" \x01(\x04R\x11quarantinedFramesB\r\n" +
+	" \x01(\x04R\x11quarantinedFrames\x12/\n" +
+	"\x05scrub\x18\xf0\x01 \x01(\v2\x18.meridian.v1.ScrubStatusR\x05scrub\x12$\n" +
+	"\rdamaged_files\x18\xf1\x01 \x01(\x04R\fdamagedFilesB\r\n" +
 	"\v_open_filesB\x12\n" +
 	"\x10_most_open_filesB\x15\n" +
 	"\x13_memory_bound_bytesB\x0f\n" +
-	"\r_memory_bytes\"q\n" +
+	"\r_memory_bytes\"c\n" +
+	"\vScrubStatus\x12\x1c\n" +
+	"\tcompleted\x18\x01 \x01(\bR\tcompleted\x12\x15\n" +
+	"\x06age_ms\x18\x02 \x01(\x04R\x05ageMs\x12\x1f\n" +
+	"\vinterval_ms\x18\x03 \x01(\x04R\n" +
+	"intervalMs\"q\n" +
 	"\tDiskSyncs\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x1b\n" +
 	"\tmedian_us\x18\x02 \x01(\x04R\bmedianUs\x12\x15\n" +
@@ -5270,7 +6088,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\bsettings\x18\x02 \x01(\v2\x1b.meridian.v1.StreamSettingsH\x00R\bsettings\x12'\n" +
 	"\x0etrimmed_before\x18\x03 \x01(\fH\x00R\rtrimmedBefore\x12.\n" +
 	"\x12received_before_ms\x18\x04 \x01(\x04H\x00R\x10receivedBeforeMsB\t\n" +
-	"\awhat_if\"\xca\x02\n" +
+	"\awhat_if\"\xf2\x02\n" +
 	"\x14GetRetentionResponse\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12&\n" +
@@ -5278,7 +6096,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0fretention_bytes\x18\x04 \x01(\x04H\x01R\x0eretentionBytes\x88\x01\x01\x12+\n" +
 	"\x05lanes\x18\x05 \x03(\v2\x15.meridian.v1.KeptLaneR\x05lanes\x12\x15\n" +
 	"\x06now_ms\x18\x06 \x01(\x04R\x05nowMs\x12*\n" +
-	"\x0fdisk_full_at_ms\x18\a \x01(\x04H\x02R\fdiskFullAtMs\x88\x01\x01B\x0f\n" +
+	"\x0fdisk_full_at_ms\x18\a \x01(\x04H\x02R\fdiskFullAtMs\x88\x01\x01\x12&\n" +
+	"\x0etrimmed_before\x18\x8e\x02 \x01(\fR\rtrimmedBeforeB\x0f\n" +
 	"\r_retention_msB\x12\n" +
 	"\x10_retention_bytesB\x12\n" +
 	"\x10_disk_full_at_ms\"\x99\x02\n" +
@@ -5413,7 +6232,63 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x11DrainNodeResponse\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\rR\x04node\"\x14\n" +
-	"\x12RemoveNodeResponse\"{\n" +
+	"\x12RemoveNodeResponse\"[\n" +
+	"\x14RestoreShardsRequest\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
+	"\x04lost\x18\x02 \x03(\rR\x04lost\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"K\n" +
+	"\x15RestoreShardsResponse\x122\n" +
+	"\x06shards\x18\x01 \x03(\v2\x1a.meridian.v1.RestoredShardR\x06shards\"\x8f\x02\n" +
+	"\rRestoredShard\x12+\n" +
+	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x12\x1a\n" +
+	"\brestorer\x18\x04 \x01(\rR\brestorer\x12\x18\n" +
+	"\aversion\x18\x05 \x01(\rR\aversion\x12#\n" +
+	"\rrecovered_seq\x18\x06 \x01(\x04R\frecoveredSeq\x12$\n" +
+	"\vsource_node\x18\a \x01(\rH\x00R\n" +
+	"sourceNode\x88\x01\x01\x12\x14\n" +
+	"\x05risks\x18\b \x03(\tR\x05risksB\x0e\n" +
+	"\f_source_node\"z\n" +
+	"\x14RepairMirrorsRequest\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x121\n" +
+	"\x06shards\x18\x03 \x03(\v2\x19.meridian.v1.MirrorRepairR\x06shards\"c\n" +
+	"\x15RepairMirrorsResponse\x121\n" +
+	"\x06shards\x18\x01 \x03(\v2\x19.meridian.v1.MirrorRepairR\x06shards\x12\x17\n" +
+	"\ais_done\x18\x02 \x01(\bR\x06isDone\"\xf3\x03\n" +
+	"\fMirrorRepair\x12+\n" +
+	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x121\n" +
+	"\x06copies\x18\x04 \x03(\v2\x19.meridian.v1.DivergedCopyR\x06copies\x125\n" +
+	"\x05phase\x18\x05 \x01(\x0e2\x1f.meridian.v1.MirrorRepair.PhaseR\x05phase\x12\x1d\n" +
+	"\n" +
+	"copied_seq\x18\x06 \x01(\x04R\tcopiedSeq\x12$\n" +
+	"\x0eorigin_end_seq\x18\a \x01(\x04R\foriginEndSeq\x12/\n" +
+	"\x05lanes\x18\b \x03(\v2\x19.meridian.v1.RepairedLaneR\x05lanes\x12\x1a\n" +
+	"\bobstacle\x18\t \x01(\tR\bobstacle\x12!\n" +
+	"\fis_simulated\x18\n" +
+	" \x01(\bR\visSimulated\"k\n" +
+	"\x05Phase\x12\x15\n" +
+	"\x11PHASE_UNSPECIFIED\x10\x00\x12\x11\n" +
+	"\rPHASE_MIRRORS\x10\x01\x12\x10\n" +
+	"\fPHASE_ORIGIN\x10\x02\x12\x13\n" +
+	"\x0fPHASE_PUBLISHED\x10\x03\x12\x11\n" +
+	"\rPHASE_REFUSED\x10\x04\"w\n" +
+	"\fDivergedCopy\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\rR\x04node\x12\x1d\n" +
+	"\n" +
+	"common_seq\x18\x02 \x01(\x04R\tcommonSeq\x12\x17\n" +
+	"\aend_seq\x18\x03 \x01(\x04R\x06endSeq\x12\x1b\n" +
+	"\tend_chain\x18\x04 \x01(\fR\bendChain\"\xd7\x01\n" +
+	"\fRepairedLane\x12%\n" +
+	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x16\n" +
+	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x10\n" +
+	"\x03era\x18\x03 \x01(\rR\x03era\x12#\n" +
+	"\rmirror_events\x18\x04 \x01(\x04R\fmirrorEvents\x12#\n" +
+	"\rorigin_events\x18\x05 \x01(\x04R\foriginEvents\x12,\n" +
+	"\x12has_deleted_events\x18\x06 \x01(\bR\x10hasDeletedEvents\"{\n" +
 	"\x10MoveShardRequest\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
@@ -5428,7 +6303,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x17FinalizeUpgradeResponse\x124\n" +
 	"\x16previous_feature_level\x18\x01 \x01(\rR\x14previousFeatureLevel\x120\n" +
 	"\x14target_feature_level\x18\x02 \x01(\rR\x12targetFeatureLevel\x12\x18\n" +
-	"\achanged\x18\x03 \x01(\bR\achanged\"\xe6\x01\n" +
+	"\achanged\x18\x03 \x01(\bR\achanged\"\x92\x02\n" +
 	"\x14RestoreRegionRequest\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12\x16\n" +
@@ -5437,7 +6312,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\trecovered\x18\x05 \x03(\x04R\trecovered\x12+\n" +
 	"\x04past\x18\x06 \x03(\v2\x17.meridian.v1.PastShardsR\x04past\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\a \x01(\x04R\ttimeoutMs\"9\n" +
+	"timeout_ms\x18\a \x01(\x04R\ttimeoutMs\x12*\n" +
+	"\x10continue_offsets\x18\x93\x02 \x01(\bR\x0fcontinueOffsets\"9\n" +
 	"\x15RestoreRegionResponse\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\rR\vincarnation*\xad\x01\n" +
 	"\vRegionState\x12\x1c\n" +
@@ -5446,7 +6322,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x14REGION_STATE_JOINING\x10\x02\x12\x19\n" +
 	"\x15REGION_STATE_DRAINING\x10\x03\x12\x18\n" +
 	"\x14REGION_STATE_REMOVED\x10\x04\x12\x18\n" +
-	"\x14REGION_STATE_WITNESS\x10\x052\xd0\x10\n" +
+	"\x14REGION_STATE_WITNESS\x10\x052\xf4\x12\n" +
 	"\x0eClusterService\x12X\n" +
 	"\vGetTopology\x12\x1f.meridian.v1.GetTopologyRequest\x1a .meridian.v1.GetTopologyResponse\"\x06ڑ$\x02\b\x01\x12V\n" +
 	"\x06GetLag\x12\x1a.meridian.v1.GetLagRequest\x1a\x1b.meridian.v1.GetLagResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12\\\n" +
@@ -5475,7 +6351,11 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0eSetReplication\x12\".meridian.v1.SetReplicationRequest\x1a#.meridian.v1.SetReplicationResponse\",ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x12\n" +
 	"\x06region\x12\breplicas\x12\x96\x01\n" +
 	"\rRestoreRegion\x12!.meridian.v1.RestoreRegionRequest\x1a\".meridian.v1.RestoreRegionResponse\">ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$$\n" +
-	"\x0fregion {region}\x12\vincarnation\x12\x04lost\x12\x93\x01\n" +
+	"\x0fregion {region}\x12\vincarnation\x12\x04lost\x12\x92\x01\n" +
+	"\rRestoreShards\x12!.meridian.v1.RestoreShardsRequest\x1a\".meridian.v1.RestoreShardsResponse\":ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$ \n" +
+	"\x0fregion {region}\x12\x04lost\x12\adry_run\x12\x8c\x01\n" +
+	"\rRepairMirrors\x12!.meridian.v1.RepairMirrorsRequest\x1a\".meridian.v1.RepairMirrorsResponse\"4ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x1a\n" +
+	"\x0fregion {region}\x12\adry_run\x12\x93\x01\n" +
 	"\x0fFinalizeUpgrade\x12#.meridian.v1.FinalizeUpgradeRequest\x1a$.meridian.v1.FinalizeUpgradeResponse\"5ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x1b\n" +
 	"\acluster\x12\adry_run*\achangedBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
@@ -5492,186 +6372,210 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_cluster_proto_rawDescData
 }
 
-var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
 	(Link_Control)(0),                // 2: meridian.v1.Link.Control
 	(WorldLink_State)(0),             // 3: meridian.v1.WorldLink.State
 	(Shard_Role)(0),                  // 4: meridian.v1.Shard.Role
-	(*GetTopologyRequest)(nil),       // 5: meridian.v1.GetTopologyRequest
-	(*GetTopologyResponse)(nil),      // 6: meridian.v1.GetTopologyResponse
-	(*Deciders)(nil),                 // 7: meridian.v1.Deciders
-	(*Region)(nil),                   // 8: meridian.v1.Region
-	(*Node)(nil),                     // 9: meridian.v1.Node
-	(*GetLagRequest)(nil),            // 10: meridian.v1.GetLagRequest
-	(*GetLagResponse)(nil),           // 11: meridian.v1.GetLagResponse
-	(*Link)(nil),                     // 12: meridian.v1.Link
-	(*Backlog)(nil),                  // 13: meridian.v1.Backlog
-	(*AtRisk)(nil),                   // 14: meridian.v1.AtRisk
-	(*ShardFault)(nil),               // 15: meridian.v1.ShardFault
-	(*GetWorldRequest)(nil),          // 16: meridian.v1.GetWorldRequest
-	(*GetWorldResponse)(nil),         // 17: meridian.v1.GetWorldResponse
-	(*Environment)(nil),              // 18: meridian.v1.Environment
-	(*Rate)(nil),                     // 19: meridian.v1.Rate
-	(*WorldRegion)(nil),              // 20: meridian.v1.WorldRegion
-	(*WorldNode)(nil),                // 21: meridian.v1.WorldNode
-	(*NodeUsage)(nil),                // 22: meridian.v1.NodeUsage
-	(*RegionSample)(nil),             // 23: meridian.v1.RegionSample
-	(*WorldLink)(nil),                // 24: meridian.v1.WorldLink
-	(*LinkSample)(nil),               // 25: meridian.v1.LinkSample
-	(*GetNodeRequest)(nil),           // 26: meridian.v1.GetNodeRequest
-	(*GetNodeResponse)(nil),          // 27: meridian.v1.GetNodeResponse
-	(*NodeCondition)(nil),            // 28: meridian.v1.NodeCondition
-	(*DiskSyncs)(nil),                // 29: meridian.v1.DiskSyncs
-	(*CertificateEnd)(nil),           // 30: meridian.v1.CertificateEnd
-	(*LogLine)(nil),                  // 31: meridian.v1.LogLine
-	(*ListLanesRequest)(nil),         // 32: meridian.v1.ListLanesRequest
-	(*ListLanesResponse)(nil),        // 33: meridian.v1.ListLanesResponse
-	(*LaneEnds)(nil),                 // 34: meridian.v1.LaneEnds
-	(*GetRetentionRequest)(nil),      // 35: meridian.v1.GetRetentionRequest
-	(*GetRetentionResponse)(nil),     // 36: meridian.v1.GetRetentionResponse
-	(*KeptLane)(nil),                 // 37: meridian.v1.KeptLane
-	(*SkipTransactionsRequest)(nil),  // 38: meridian.v1.SkipTransactionsRequest
-	(*SkipTransactionsResponse)(nil), // 39: meridian.v1.SkipTransactionsResponse
-	(*ListGapsRequest)(nil),          // 40: meridian.v1.ListGapsRequest
-	(*ListGapsResponse)(nil),         // 41: meridian.v1.ListGapsResponse
-	(*RegionGap)(nil),                // 42: meridian.v1.RegionGap
-	(*DigestLaneRequest)(nil),        // 43: meridian.v1.DigestLaneRequest
-	(*DigestLaneResponse)(nil),       // 44: meridian.v1.DigestLaneResponse
-	(*LaneRange)(nil),                // 45: meridian.v1.LaneRange
-	(*DigestLanesRequest)(nil),       // 46: meridian.v1.DigestLanesRequest
-	(*DigestLanesResponse)(nil),      // 47: meridian.v1.DigestLanesResponse
-	(*RangeDigest)(nil),              // 48: meridian.v1.RangeDigest
-	(*ListShardsRequest)(nil),        // 49: meridian.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 50: meridian.v1.ListShardsResponse
-	(*Shard)(nil),                    // 51: meridian.v1.Shard
-	(*AddNodeRequest)(nil),           // 52: meridian.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),          // 53: meridian.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),         // 54: meridian.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),        // 55: meridian.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),        // 56: meridian.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),       // 57: meridian.v1.RemoveNodeResponse
-	(*MoveShardRequest)(nil),         // 58: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 59: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 60: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 61: meridian.v1.SetReplicationResponse
-	(*FinalizeUpgradeRequest)(nil),   // 62: meridian.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),  // 63: meridian.v1.FinalizeUpgradeResponse
-	(*RestoreRegionRequest)(nil),     // 64: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 65: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 66: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 67: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 68: meridian.v1.Origin
-	(*StreamRef)(nil),                // 69: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 70: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 71: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 72: meridian.v1.PastShards
+	(MirrorRepair_Phase)(0),          // 5: meridian.v1.MirrorRepair.Phase
+	(*GetTopologyRequest)(nil),       // 6: meridian.v1.GetTopologyRequest
+	(*GetTopologyResponse)(nil),      // 7: meridian.v1.GetTopologyResponse
+	(*Deciders)(nil),                 // 8: meridian.v1.Deciders
+	(*Region)(nil),                   // 9: meridian.v1.Region
+	(*Node)(nil),                     // 10: meridian.v1.Node
+	(*GetLagRequest)(nil),            // 11: meridian.v1.GetLagRequest
+	(*GetLagResponse)(nil),           // 12: meridian.v1.GetLagResponse
+	(*Link)(nil),                     // 13: meridian.v1.Link
+	(*Backlog)(nil),                  // 14: meridian.v1.Backlog
+	(*AtRisk)(nil),                   // 15: meridian.v1.AtRisk
+	(*ShardFault)(nil),               // 16: meridian.v1.ShardFault
+	(*GetWorldRequest)(nil),          // 17: meridian.v1.GetWorldRequest
+	(*GetWorldResponse)(nil),         // 18: meridian.v1.GetWorldResponse
+	(*Environment)(nil),              // 19: meridian.v1.Environment
+	(*Rate)(nil),                     // 20: meridian.v1.Rate
+	(*WorldRegion)(nil),              // 21: meridian.v1.WorldRegion
+	(*WorldNode)(nil),                // 22: meridian.v1.WorldNode
+	(*NodeUsage)(nil),                // 23: meridian.v1.NodeUsage
+	(*RegionSample)(nil),             // 24: meridian.v1.RegionSample
+	(*WorldLink)(nil),                // 25: meridian.v1.WorldLink
+	(*LinkSample)(nil),               // 26: meridian.v1.LinkSample
+	(*GetNodeRequest)(nil),           // 27: meridian.v1.GetNodeRequest
+	(*GetNodeResponse)(nil),          // 28: meridian.v1.GetNodeResponse
+	(*NodeCondition)(nil),            // 29: meridian.v1.NodeCondition
+	(*ScrubStatus)(nil),              // 30: meridian.v1.ScrubStatus
+	(*DiskSyncs)(nil),                // 31: meridian.v1.DiskSyncs
+	(*CertificateEnd)(nil),           // 32: meridian.v1.CertificateEnd
+	(*LogLine)(nil),                  // 33: meridian.v1.LogLine
+	(*ListLanesRequest)(nil),         // 34: meridian.v1.ListLanesRequest
+	(*ListLanesResponse)(nil),        // 35: meridian.v1.ListLanesResponse
+	(*LaneEnds)(nil),                 // 36: meridian.v1.LaneEnds
+	(*GetRetentionRequest)(nil),      // 37: meridian.v1.GetRetentionRequest
+	(*GetRetentionResponse)(nil),     // 38: meridian.v1.GetRetentionResponse
+	(*KeptLane)(nil),                 // 39: meridian.v1.KeptLane
+	(*SkipTransactionsRequest)(nil),  // 40: meridian.v1.SkipTransactionsRequest
+	(*SkipTransactionsResponse)(nil), // 41: meridian.v1.SkipTransactionsResponse
+	(*ListGapsRequest)(nil),          // 42: meridian.v1.ListGapsRequest
+	(*ListGapsResponse)(nil),         // 43: meridian.v1.ListGapsResponse
+	(*RegionGap)(nil),                // 44: meridian.v1.RegionGap
+	(*DigestLaneRequest)(nil),        // 45: meridian.v1.DigestLaneRequest
+	(*DigestLaneResponse)(nil),       // 46: meridian.v1.DigestLaneResponse
+	(*LaneRange)(nil),                // 47: meridian.v1.LaneRange
+	(*DigestLanesRequest)(nil),       // 48: meridian.v1.DigestLanesRequest
+	(*DigestLanesResponse)(nil),      // 49: meridian.v1.DigestLanesResponse
+	(*RangeDigest)(nil),              // 50: meridian.v1.RangeDigest
+	(*ListShardsRequest)(nil),        // 51: meridian.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 52: meridian.v1.ListShardsResponse
+	(*Shard)(nil),                    // 53: meridian.v1.Shard
+	(*AddNodeRequest)(nil),           // 54: meridian.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),          // 55: meridian.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),         // 56: meridian.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),        // 57: meridian.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),        // 58: meridian.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),       // 59: meridian.v1.RemoveNodeResponse
+	(*RestoreShardsRequest)(nil),     // 60: meridian.v1.RestoreShardsRequest
+	(*RestoreShardsResponse)(nil),    // 61: meridian.v1.RestoreShardsResponse
+	(*RestoredShard)(nil),            // 62: meridian.v1.RestoredShard
+	(*RepairMirrorsRequest)(nil),     // 63: meridian.v1.RepairMirrorsRequest
+	(*RepairMirrorsResponse)(nil),    // 64: meridian.v1.RepairMirrorsResponse
+	(*MirrorRepair)(nil),             // 65: meridian.v1.MirrorRepair
+	(*DivergedCopy)(nil),             // 66: meridian.v1.DivergedCopy
+	(*RepairedLane)(nil),             // 67: meridian.v1.RepairedLane
+	(*MoveShardRequest)(nil),         // 68: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 69: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 70: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 71: meridian.v1.SetReplicationResponse
+	(*FinalizeUpgradeRequest)(nil),   // 72: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 73: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 74: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 75: meridian.v1.RestoreRegionResponse
+	(*UnreachedAddress)(nil),         // 76: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 77: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 78: meridian.v1.Origin
+	(*StreamRef)(nil),                // 79: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 80: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 81: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 82: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
-	8,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
-	9,  // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
-	7,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
-	8,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
-	9,  // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
+	9,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
+	10, // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
+	8,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
+	9,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
+	10, // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	66, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
-	12, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
-	12, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
-	14, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
+	76, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	13, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
+	13, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
+	15, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
-	13, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
-	15, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	67, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	14, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
+	16, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
+	77, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
-	68, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
-	18, // 16: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
-	20, // 17: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
-	24, // 18: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
-	9,  // 19: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
-	14, // 20: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
-	19, // 21: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
-	21, // 22: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
-	23, // 23: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
-	9,  // 24: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
-	22, // 25: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
-	19, // 26: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
+	78, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	19, // 16: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
+	21, // 17: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
+	25, // 18: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
+	10, // 19: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
+	15, // 20: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
+	20, // 21: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
+	22, // 22: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
+	24, // 23: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
+	10, // 24: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
+	23, // 25: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
+	20, // 26: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
 	3,  // 27: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
-	12, // 28: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
-	19, // 29: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
-	25, // 30: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
-	19, // 31: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
-	9,  // 32: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
-	22, // 33: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
-	28, // 34: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
-	31, // 35: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
-	29, // 36: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
-	30, // 37: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
-	69, // 38: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	34, // 39: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	70, // 40: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	69, // 41: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	71, // 42: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
-	37, // 43: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	70, // 44: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	69, // 45: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	67, // 46: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
-	42, // 47: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	70, // 48: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	69, // 49: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	70, // 50: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	70, // 51: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	69, // 52: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	45, // 53: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
-	48, // 54: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
-	44, // 55: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
-	51, // 56: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	68, // 57: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
-	4,  // 58: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	68, // 59: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	72, // 60: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	5,  // 61: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	10, // 62: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	16, // 63: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	26, // 64: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	32, // 65: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	35, // 66: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	40, // 67: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	38, // 68: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	43, // 69: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	46, // 70: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	49, // 71: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	52, // 72: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	54, // 73: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	56, // 74: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	58, // 75: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	60, // 76: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	64, // 77: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	62, // 78: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	6,  // 79: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	11, // 80: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	17, // 81: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	27, // 82: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	33, // 83: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	36, // 84: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	41, // 85: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	39, // 86: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	44, // 87: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	47, // 88: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	50, // 89: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	53, // 90: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	55, // 91: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	57, // 92: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	59, // 93: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	61, // 94: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	65, // 95: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	63, // 96: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	79, // [79:97] is the sub-list for method output_type
-	61, // [61:79] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	13, // 28: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
+	20, // 29: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
+	26, // 30: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
+	20, // 31: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
+	10, // 32: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
+	23, // 33: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
+	29, // 34: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
+	33, // 35: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
+	31, // 36: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
+	32, // 37: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
+	30, // 38: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
+	79, // 39: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	36, // 40: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
+	80, // 41: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	79, // 42: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	81, // 43: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	39, // 44: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
+	80, // 45: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	79, // 46: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	77, // 47: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	44, // 48: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
+	80, // 49: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	79, // 50: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	80, // 51: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	80, // 52: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	79, // 53: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	47, // 54: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
+	50, // 55: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
+	46, // 56: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
+	53, // 57: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
+	78, // 58: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	4,  // 59: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
+	62, // 60: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
+	78, // 61: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	65, // 62: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
+	65, // 63: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
+	78, // 64: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	66, // 65: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
+	5,  // 66: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
+	67, // 67: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
+	80, // 68: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	78, // 69: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	82, // 70: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	6,  // 71: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	11, // 72: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	17, // 73: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	27, // 74: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	34, // 75: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	37, // 76: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	42, // 77: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	40, // 78: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	45, // 79: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	48, // 80: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	51, // 81: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	54, // 82: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	56, // 83: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	58, // 84: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	68, // 85: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	70, // 86: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	74, // 87: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	60, // 88: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	63, // 89: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	72, // 90: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	7,  // 91: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	12, // 92: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	18, // 93: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	28, // 94: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	35, // 95: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	38, // 96: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	43, // 97: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	41, // 98: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	46, // 99: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	49, // 100: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	52, // 101: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	55, // 102: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	57, // 103: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	59, // 104: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	69, // 105: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	71, // 106: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	75, // 107: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	61, // 108: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	64, // 109: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	73, // 110: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	91, // [91:111] is the sub-list for method output_type
+	71, // [71:91] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -5690,27 +6594,28 @@ func file_meridian_v1_cluster_proto_init() {
 	file_meridian_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[20].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[23].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[30].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[31].OneofWrappers = []any{
 		(*GetRetentionRequest_Settings)(nil),
 		(*GetRetentionRequest_TrimmedBefore)(nil),
 		(*GetRetentionRequest_ReceivedBeforeMs)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[31].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[32].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[39].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[43].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[33].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[40].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[44].OneofWrappers = []any{
 		(*RangeDigest_Digest)(nil),
 		(*RangeDigest_Damaged)(nil),
 		(*RangeDigest_Unreachable)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[46].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[47].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[56].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   61,
+			NumEnums:      6,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -38,6 +38,8 @@ const (
 	ClusterService_MoveShard_FullMethodName        = "/meridian.v1.ClusterService/MoveShard"
 	ClusterService_SetReplication_FullMethodName   = "/meridian.v1.ClusterService/SetReplication"
 	ClusterService_RestoreRegion_FullMethodName    = "/meridian.v1.ClusterService/RestoreRegion"
+	ClusterService_RestoreShards_FullMethodName    = "/meridian.v1.ClusterService/RestoreShards"
+	ClusterService_RepairMirrors_FullMethodName    = "/meridian.v1.ClusterService/RepairMirrors"
 	ClusterService_FinalizeUpgrade_FullMethodName  = "/meridian.v1.ClusterService/FinalizeUpgrade"
 )
 
@@ -100,6 +102,14 @@ type ClusterServiceClient interface {
 	SetReplication(ctx context.Context, in *SetReplicationRequest, opts ...grpc.CallOption) (*SetReplicationResponse, error)
 	// Restores a region that has lost a majority of its nodes, by starting its next incarnation. Can be sent to any node.
 	RestoreRegion(ctx context.Context, in *RestoreRegionRequest, opts ...grpc.CallOption) (*RestoreRegionResponse, error)
+	// Restores this region's shards that have lost a majority of their replicas, or have too few undamaged ones. Returns
+	// when the restores have started. Fails with PLACEMENT_REFUSED if the region has no majority, or if a node that may
+	// store one of the shards is unreachable. Idempotent. Requires feature level 14.
+	RestoreShards(ctx context.Context, in *RestoreShardsRequest, opts ...grpc.CallOption) (*RestoreShardsResponse, error)
+	// Takes one step of repairing the mirrors that have diverged from this region. Call it first without `shards`, and
+	// then with those of each response until it is done. The last step restarts the diverged nodes. Repeating a step can
+	// publish events twice. Requires feature level 14.
+	RepairMirrors(ctx context.Context, in *RepairMirrorsRequest, opts ...grpc.CallOption) (*RepairMirrorsResponse, error)
 	// Raises the cluster to the highest feature level of the responding node's release. Afterwards, nodes of earlier
 	// releases cannot start. Fails with CATALOG_REFUSED if a node or witness runs an earlier release or is unreachable.
 	// Can be sent to any node. Idempotent. Not implemented before release 0.4.0.
@@ -293,6 +303,26 @@ func (c *clusterServiceClient) RestoreRegion(ctx context.Context, in *RestoreReg
 	return out, nil
 }
 
+func (c *clusterServiceClient) RestoreShards(ctx context.Context, in *RestoreShardsRequest, opts ...grpc.CallOption) (*RestoreShardsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RestoreShardsResponse)
+	err := c.cc.Invoke(ctx, ClusterService_RestoreShards_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterServiceClient) RepairMirrors(ctx context.Context, in *RepairMirrorsRequest, opts ...grpc.CallOption) (*RepairMirrorsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RepairMirrorsResponse)
+	err := c.cc.Invoke(ctx, ClusterService_RepairMirrors_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FinalizeUpgradeResponse)
@@ -362,6 +392,14 @@ type ClusterServiceServer interface {
 	SetReplication(context.Context, *SetReplicationRequest) (*SetReplicationResponse, error)
 	// Restores a region that has lost a majority of its nodes, by starting its next incarnation. Can be sent to any node.
 	RestoreRegion(context.Context, *RestoreRegionRequest) (*RestoreRegionResponse, error)
+	// Restores this region's shards that have lost a majority of their replicas, or have too few undamaged ones. Returns
+	// when the restores have started. Fails with PLACEMENT_REFUSED if the region has no majority, or if a node that may
+	// store one of the shards is unreachable. Idempotent. Requires feature level 14.
+	RestoreShards(context.Context, *RestoreShardsRequest) (*RestoreShardsResponse, error)
+	// Takes one step of repairing the mirrors that have diverged from this region. Call it first without `shards`, and
+	// then with those of each response until it is done. The last step restarts the diverged nodes. Repeating a step can
+	// publish events twice. Requires feature level 14.
+	RepairMirrors(context.Context, *RepairMirrorsRequest) (*RepairMirrorsResponse, error)
 	// Raises the cluster to the highest feature level of the responding node's release. Afterwards, nodes of earlier
 	// releases cannot start. Fails with CATALOG_REFUSED if a node or witness runs an earlier release or is unreachable.
 	// Can be sent to any node. Idempotent. Not implemented before release 0.4.0.
@@ -426,6 +464,12 @@ func (UnimplementedClusterServiceServer) SetReplication(context.Context, *SetRep
 }
 func (UnimplementedClusterServiceServer) RestoreRegion(context.Context, *RestoreRegionRequest) (*RestoreRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RestoreRegion not implemented")
+}
+func (UnimplementedClusterServiceServer) RestoreShards(context.Context, *RestoreShardsRequest) (*RestoreShardsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RestoreShards not implemented")
+}
+func (UnimplementedClusterServiceServer) RepairMirrors(context.Context, *RepairMirrorsRequest) (*RepairMirrorsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RepairMirrors not implemented")
 }
 func (UnimplementedClusterServiceServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
@@ -750,6 +794,42 @@ func _ClusterService_RestoreRegion_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_RestoreShards_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RestoreShardsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).RestoreShards(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_RestoreShards_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).RestoreShards(ctx, req.(*RestoreShardsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ClusterService_RepairMirrors_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RepairMirrorsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).RepairMirrors(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_RepairMirrors_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).RepairMirrors(ctx, req.(*RepairMirrorsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(FinalizeUpgradeRequest)
 	if err := dec(in); err != nil {
@@ -838,6 +918,14 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RestoreRegion",
 			Handler:    _ClusterService_RestoreRegion_Handler,
+		},
+		{
+			MethodName: "RestoreShards",
+			Handler:    _ClusterService_RestoreShards_Handler,
+		},
+		{
+			MethodName: "RepairMirrors",
+			Handler:    _ClusterService_RepairMirrors_Handler,
 		},
 		{
 			MethodName: "FinalizeUpgrade",

@@ -1020,8 +1020,11 @@ type SubscribeStart struct {
 	// Delivery stops once the stream has more partitions, because earlier events of a key may then be assigned to another
 	// member. Subscribe again with the next assignment. 0 disables the check.
 	AssignedStreamPartitions uint32 `protobuf:"varint,14,opt,name=assigned_stream_partitions,json=assignedStreamPartitions,proto3" json:"assigned_stream_partitions,omitempty"`
-	unknownFields            protoimpl.UnknownFields
-	sizeCache                protoimpl.SizeCache
+	// Lets `stream_id` be the id of the stream from which this one was restored. The client must then honour
+	// `SubscribeStarted.cursor_translated`. Ignored for group members.
+	AcceptsTranslatedCursor bool `protobuf:"varint,210,opt,name=accepts_translated_cursor,json=acceptsTranslatedCursor,proto3" json:"accepts_translated_cursor,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SubscribeStart) Reset() {
@@ -1165,6 +1168,13 @@ func (x *SubscribeStart) GetAssignedStreamPartitions() uint32 {
 		return x.AssignedStreamPartitions
 	}
 	return 0
+}
+
+func (x *SubscribeStart) GetAcceptsTranslatedCursor() bool {
+	if x != nil {
+		return x.AcceptsTranslatedCursor
+	}
+	return false
 }
 
 type isSubscribeStart_From interface {
@@ -1478,9 +1488,11 @@ type SubscribeStarted struct {
 	// Cursor for the position at which reading starts.
 	Cursor []byte `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// True if the node applies the requested `latest_by_key` filter.
-	LatestByKey   bool `protobuf:"varint,4,opt,name=latest_by_key,json=latestByKey,proto3" json:"latest_by_key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LatestByKey bool `protobuf:"varint,4,opt,name=latest_by_key,json=latestByKey,proto3" json:"latest_by_key,omitempty"`
+	// True if the request's cursor belongs to the stream from which this one was restored. `cursor` replaces it.
+	CursorTranslated bool `protobuf:"varint,210,opt,name=cursor_translated,json=cursorTranslated,proto3" json:"cursor_translated,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *SubscribeStarted) Reset() {
@@ -1537,6 +1549,13 @@ func (x *SubscribeStarted) GetCursor() []byte {
 func (x *SubscribeStarted) GetLatestByKey() bool {
 	if x != nil {
 		return x.LatestByKey
+	}
+	return false
+}
+
+func (x *SubscribeStarted) GetCursorTranslated() bool {
+	if x != nil {
+		return x.CursorTranslated
 	}
 	return false
 }
@@ -2341,7 +2360,7 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\x10SubscribeRequest\x123\n" +
 	"\x05start\x18\x01 \x01(\v2\x1b.meridian.v1.SubscribeStartH\x00R\x05start\x12-\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.meridian.v1.CreditH\x00R\x06creditB\t\n" +
-	"\arequest\"\x9e\x05\n" +
+	"\arequest\"\xdb\x05\n" +
 	"\x0eSubscribeStart\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x123\n" +
 	"\bearliest\x18\x02 \x01(\v2\x15.meridian.v1.EarliestH\x00R\bearliest\x12-\n" +
@@ -2357,7 +2376,8 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\x11max_message_bytes\x18\v \x01(\x04R\x0fmaxMessageBytes\x12\"\n" +
 	"\rlatest_by_key\x18\f \x01(\bR\vlatestByKey\x12'\n" +
 	"\x0fonly_partitions\x18\r \x03(\rR\x0eonlyPartitions\x12<\n" +
-	"\x1aassigned_stream_partitions\x18\x0e \x01(\rR\x18assignedStreamPartitions\"3\n" +
+	"\x1aassigned_stream_partitions\x18\x0e \x01(\rR\x18assignedStreamPartitions\x12;\n" +
+	"\x19accepts_translated_cursor\x18\xd2\x01 \x01(\bR\x17acceptsTranslatedCursor\"3\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rFORMAT_EVENTS\x10\x01B\x06\n" +
@@ -2376,14 +2396,15 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\askipped\x18\x05 \x01(\v2\x14.meridian.v1.SkippedH\x00R\askipped\x12-\n" +
 	"\x06events\x18\x06 \x01(\v2\x13.meridian.v1.EventsH\x00R\x06eventsB\n" +
 	"\n" +
-	"\bresponse\"\x8b\x01\n" +
+	"\bresponse\"\xb9\x01\n" +
 	"\x10SubscribeStarted\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x01(\rR\n" +
 	"partitions\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x12\"\n" +
-	"\rlatest_by_key\x18\x04 \x01(\bR\vlatestByKey\"\xff\x01\n" +
+	"\rlatest_by_key\x18\x04 \x01(\bR\vlatestByKey\x12,\n" +
+	"\x11cursor_translated\x18\xd2\x01 \x01(\bR\x10cursorTranslated\"\xff\x01\n" +
 	"\x05Batch\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x04R\n" +

@@ -186,7 +186,7 @@ func (x HomeSegment_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use HomeSegment_Kind.Descriptor instead.
 func (HomeSegment_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3, 0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5, 0}
 }
 
 // A region that is removed from a stream goes through these states in order.
@@ -246,7 +246,7 @@ func (x StreamRegion_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StreamRegion_State.Descriptor instead.
 func (StreamRegion_State) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5, 0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7, 0}
 }
 
 // A named, partitioned sequence of events. By default, it is available in every region.
@@ -274,7 +274,15 @@ type Stream struct {
 	// The regions that store the stream or once did, by its own or its tenant's setting. Empty if all regions store it.
 	Regions []*StreamRegion `protobuf:"bytes,46,rep,name=regions,proto3" json:"regions,omitempty"`
 	// Set for a home stream or an ordered stream. `settings.home` names its current home.
-	Home          *HomeStatus `protobuf:"bytes,55,opt,name=home,proto3" json:"home,omitempty"`
+	Home *HomeStatus `protobuf:"bytes,55,opt,name=home,proto3" json:"home,omitempty"`
+	// The highest era in which a lane stores new events. An era is a range of 10^13 offsets, and a restore starts a new one.
+	Era uint32 `protobuf:"varint,210,opt,name=era,proto3" json:"era,omitempty"`
+	// The stream's last few partition counts before the current one, in ascending order.
+	PastPartitionCounts []uint32 `protobuf:"varint,211,rep,packed,name=past_partition_counts,json=pastPartitionCounts,proto3" json:"past_partition_counts,omitempty"`
+	// Set if the stream's lanes and offsets come from a backup.
+	RestoredFrom *StreamSource `protobuf:"bytes,212,opt,name=restored_from,json=restoredFrom,proto3" json:"restored_from,omitempty"`
+	// True while a restore is unfinished. The stream then rejects publishes.
+	Restoring     bool `protobuf:"varint,213,opt,name=restoring,proto3" json:"restoring,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -386,6 +394,187 @@ func (x *Stream) GetHome() *HomeStatus {
 	return nil
 }
 
+func (x *Stream) GetEra() uint32 {
+	if x != nil {
+		return x.Era
+	}
+	return 0
+}
+
+func (x *Stream) GetPastPartitionCounts() []uint32 {
+	if x != nil {
+		return x.PastPartitionCounts
+	}
+	return nil
+}
+
+func (x *Stream) GetRestoredFrom() *StreamSource {
+	if x != nil {
+		return x.RestoredFrom
+	}
+	return nil
+}
+
+func (x *Stream) GetRestoring() bool {
+	if x != nil {
+		return x.Restoring
+	}
+	return false
+}
+
+// The backed-up stream from which a stream is restored.
+type StreamSource struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The UUID of the backed-up cluster.
+	ClusterUuid string `protobuf:"bytes,1,opt,name=cluster_uuid,json=clusterUuid,proto3" json:"cluster_uuid,omitempty"`
+	// The stream's id in that cluster. The restored stream accepts cursors with this id.
+	StreamId uint64 `protobuf:"varint,2,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
+	// The origin in this cluster that takes the lanes of each backed-up origin.
+	Origins []*OriginMapping `protobuf:"bytes,3,rep,name=origins,proto3" json:"origins,omitempty"`
+	// The era of the events that are published after the restore. It is above every era of the backed-up stream.
+	Era uint32 `protobuf:"varint,4,opt,name=era,proto3" json:"era,omitempty"`
+	// The stream's earlier partition counts, in ascending order.
+	PastPartitionCounts []uint32 `protobuf:"varint,5,rep,packed,name=past_partition_counts,json=pastPartitionCounts,proto3" json:"past_partition_counts,omitempty"`
+	// The sources of the backed-up stream, if it was itself restored, newest first. Their cursors are accepted too.
+	Earlier []*StreamSource `protobuf:"bytes,6,rep,name=earlier,proto3" json:"earlier,omitempty"`
+	// Identifies the backup whose restore was begun last. Opaque to the server.
+	Backup        string `protobuf:"bytes,230,opt,name=backup,proto3" json:"backup,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamSource) Reset() {
+	*x = StreamSource{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamSource) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamSource) ProtoMessage() {}
+
+func (x *StreamSource) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamSource.ProtoReflect.Descriptor instead.
+func (*StreamSource) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *StreamSource) GetClusterUuid() string {
+	if x != nil {
+		return x.ClusterUuid
+	}
+	return ""
+}
+
+func (x *StreamSource) GetStreamId() uint64 {
+	if x != nil {
+		return x.StreamId
+	}
+	return 0
+}
+
+func (x *StreamSource) GetOrigins() []*OriginMapping {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
+}
+
+func (x *StreamSource) GetEra() uint32 {
+	if x != nil {
+		return x.Era
+	}
+	return 0
+}
+
+func (x *StreamSource) GetPastPartitionCounts() []uint32 {
+	if x != nil {
+		return x.PastPartitionCounts
+	}
+	return nil
+}
+
+func (x *StreamSource) GetEarlier() []*StreamSource {
+	if x != nil {
+		return x.Earlier
+	}
+	return nil
+}
+
+func (x *StreamSource) GetBackup() string {
+	if x != nil {
+		return x.Backup
+	}
+	return ""
+}
+
+// An origin in a backup, and the origin that takes its lanes.
+type OriginMapping struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Source        *Origin                `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	Target        *Origin                `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OriginMapping) Reset() {
+	*x = OriginMapping{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OriginMapping) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OriginMapping) ProtoMessage() {}
+
+func (x *OriginMapping) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OriginMapping.ProtoReflect.Descriptor instead.
+func (*OriginMapping) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *OriginMapping) GetSource() *Origin {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+func (x *OriginMapping) GetTarget() *Origin {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
 // The configuration of a stream that has the same order and the same stream offsets in every region. A home stream is
 // written by one region, to which the others forward their publishers' events. An ordered stream is written by all.
 type HomeSettings struct {
@@ -404,7 +593,7 @@ type HomeSettings struct {
 
 func (x *HomeSettings) Reset() {
 	*x = HomeSettings{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -416,7 +605,7 @@ func (x *HomeSettings) String() string {
 func (*HomeSettings) ProtoMessage() {}
 
 func (x *HomeSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -429,7 +618,7 @@ func (x *HomeSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeSettings.ProtoReflect.Descriptor instead.
 func (*HomeSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *HomeSettings) GetRegion() string {
@@ -474,7 +663,7 @@ type HomeStatus struct {
 
 func (x *HomeStatus) Reset() {
 	*x = HomeStatus{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -486,7 +675,7 @@ func (x *HomeStatus) String() string {
 func (*HomeStatus) ProtoMessage() {}
 
 func (x *HomeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -499,7 +688,7 @@ func (x *HomeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeStatus.ProtoReflect.Descriptor instead.
 func (*HomeStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *HomeStatus) GetTerm() uint32 {
@@ -556,7 +745,7 @@ type HomeSegment struct {
 
 func (x *HomeSegment) Reset() {
 	*x = HomeSegment{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +757,7 @@ func (x *HomeSegment) String() string {
 func (*HomeSegment) ProtoMessage() {}
 
 func (x *HomeSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +770,7 @@ func (x *HomeSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeSegment.ProtoReflect.Descriptor instead.
 func (*HomeSegment) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *HomeSegment) GetRegion() string {
@@ -630,7 +819,7 @@ type ShardRange struct {
 
 func (x *ShardRange) Reset() {
 	*x = ShardRange{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +831,7 @@ func (x *ShardRange) String() string {
 func (*ShardRange) ProtoMessage() {}
 
 func (x *ShardRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +844,7 @@ func (x *ShardRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRange.ProtoReflect.Descriptor instead.
 func (*ShardRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardRange) GetFirst() uint32 {
@@ -686,7 +875,7 @@ type StreamRegion struct {
 
 func (x *StreamRegion) Reset() {
 	*x = StreamRegion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +887,7 @@ func (x *StreamRegion) String() string {
 func (*StreamRegion) ProtoMessage() {}
 
 func (x *StreamRegion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +900,7 @@ func (x *StreamRegion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRegion.ProtoReflect.Descriptor instead.
 func (*StreamRegion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StreamRegion) GetName() string {
@@ -746,7 +935,7 @@ type StreamRegions struct {
 
 func (x *StreamRegions) Reset() {
 	*x = StreamRegions{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -758,7 +947,7 @@ func (x *StreamRegions) String() string {
 func (*StreamRegions) ProtoMessage() {}
 
 func (x *StreamRegions) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -771,7 +960,7 @@ func (x *StreamRegions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRegions.ProtoReflect.Descriptor instead.
 func (*StreamRegions) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StreamRegions) GetNames() []string {
@@ -830,7 +1019,7 @@ type StreamSettings struct {
 
 func (x *StreamSettings) Reset() {
 	*x = StreamSettings{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -842,7 +1031,7 @@ func (x *StreamSettings) String() string {
 func (*StreamSettings) ProtoMessage() {}
 
 func (x *StreamSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -855,7 +1044,7 @@ func (x *StreamSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamSettings.ProtoReflect.Descriptor instead.
 func (*StreamSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamSettings) GetPartitions() uint32 {
@@ -962,7 +1151,7 @@ type RegionRetention struct {
 
 func (x *RegionRetention) Reset() {
 	*x = RegionRetention{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -974,7 +1163,7 @@ func (x *RegionRetention) String() string {
 func (*RegionRetention) ProtoMessage() {}
 
 func (x *RegionRetention) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -987,7 +1176,7 @@ func (x *RegionRetention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionRetention.ProtoReflect.Descriptor instead.
 func (*RegionRetention) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RegionRetention) GetRetentionMs() uint64 {
@@ -1018,7 +1207,7 @@ type CreateStreamRequest struct {
 
 func (x *CreateStreamRequest) Reset() {
 	*x = CreateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1030,7 +1219,7 @@ func (x *CreateStreamRequest) String() string {
 func (*CreateStreamRequest) ProtoMessage() {}
 
 func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1043,7 +1232,7 @@ func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamRequest.ProtoReflect.Descriptor instead.
 func (*CreateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CreateStreamRequest) GetStream() *StreamRef {
@@ -1081,7 +1270,7 @@ type CreateStreamResponse struct {
 
 func (x *CreateStreamResponse) Reset() {
 	*x = CreateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1282,7 @@ func (x *CreateStreamResponse) String() string {
 func (*CreateStreamResponse) ProtoMessage() {}
 
 func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1295,7 @@ func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamResponse.ProtoReflect.Descriptor instead.
 func (*CreateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CreateStreamResponse) GetStream() *Stream {
@@ -1142,7 +1331,7 @@ type UnheardNode struct {
 
 func (x *UnheardNode) Reset() {
 	*x = UnheardNode{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1343,7 @@ func (x *UnheardNode) String() string {
 func (*UnheardNode) ProtoMessage() {}
 
 func (x *UnheardNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1356,7 @@ func (x *UnheardNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnheardNode.ProtoReflect.Descriptor instead.
 func (*UnheardNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UnheardNode) GetId() uint32 {
@@ -1194,7 +1383,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1206,7 +1395,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1219,7 +1408,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetStreamRequest) GetStream() *StreamRef {
@@ -1239,7 +1428,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1251,7 +1440,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1264,7 +1453,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -1291,7 +1480,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1492,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1505,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListStreamsRequest) GetTenant() string {
@@ -1361,7 +1550,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1373,7 +1562,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1386,7 +1575,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -1429,7 +1618,7 @@ type UpdateStreamRequest struct {
 
 func (x *UpdateStreamRequest) Reset() {
 	*x = UpdateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1441,7 +1630,7 @@ func (x *UpdateStreamRequest) String() string {
 func (*UpdateStreamRequest) ProtoMessage() {}
 
 func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1454,7 +1643,7 @@ func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamRequest.ProtoReflect.Descriptor instead.
 func (*UpdateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UpdateStreamRequest) GetStream() *StreamRef {
@@ -1502,7 +1691,7 @@ type UpdateStreamResponse struct {
 
 func (x *UpdateStreamResponse) Reset() {
 	*x = UpdateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1514,7 +1703,7 @@ func (x *UpdateStreamResponse) String() string {
 func (*UpdateStreamResponse) ProtoMessage() {}
 
 func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1527,7 +1716,7 @@ func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamResponse.ProtoReflect.Descriptor instead.
 func (*UpdateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UpdateStreamResponse) GetStream() *Stream {
@@ -1553,7 +1742,7 @@ type DeleteStreamRequest struct {
 
 func (x *DeleteStreamRequest) Reset() {
 	*x = DeleteStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1565,7 +1754,7 @@ func (x *DeleteStreamRequest) String() string {
 func (*DeleteStreamRequest) ProtoMessage() {}
 
 func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1578,7 +1767,7 @@ func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamRequest.ProtoReflect.Descriptor instead.
 func (*DeleteStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DeleteStreamRequest) GetStream() *StreamRef {
@@ -1613,7 +1802,7 @@ type DeleteStreamResponse struct {
 
 func (x *DeleteStreamResponse) Reset() {
 	*x = DeleteStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1814,7 @@ func (x *DeleteStreamResponse) String() string {
 func (*DeleteStreamResponse) ProtoMessage() {}
 
 func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1827,7 @@ func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamResponse.ProtoReflect.Descriptor instead.
 func (*DeleteStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteStreamResponse) GetUnheard() []*UnheardNode {
@@ -1661,7 +1850,7 @@ type TrimStreamRequest struct {
 
 func (x *TrimStreamRequest) Reset() {
 	*x = TrimStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1862,7 @@ func (x *TrimStreamRequest) String() string {
 func (*TrimStreamRequest) ProtoMessage() {}
 
 func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1875,7 @@ func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamRequest.ProtoReflect.Descriptor instead.
 func (*TrimStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *TrimStreamRequest) GetStream() *StreamRef {
@@ -1712,7 +1901,7 @@ type TrimStreamResponse struct {
 
 func (x *TrimStreamResponse) Reset() {
 	*x = TrimStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1913,7 @@ func (x *TrimStreamResponse) String() string {
 func (*TrimStreamResponse) ProtoMessage() {}
 
 func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1926,7 @@ func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamResponse.ProtoReflect.Descriptor instead.
 func (*TrimStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
 }
 
 // Request message for `ListDeletions`.
@@ -1755,7 +1944,7 @@ type ListDeletionsRequest struct {
 
 func (x *ListDeletionsRequest) Reset() {
 	*x = ListDeletionsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1767,7 +1956,7 @@ func (x *ListDeletionsRequest) String() string {
 func (*ListDeletionsRequest) ProtoMessage() {}
 
 func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1780,7 +1969,7 @@ func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListDeletionsRequest) GetTenant() string {
@@ -1816,7 +2005,7 @@ type ListDeletionsResponse struct {
 
 func (x *ListDeletionsResponse) Reset() {
 	*x = ListDeletionsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1828,7 +2017,7 @@ func (x *ListDeletionsResponse) String() string {
 func (*ListDeletionsResponse) ProtoMessage() {}
 
 func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1841,7 +2030,7 @@ func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListDeletionsResponse) GetDeletions() []*Deletion {
@@ -1877,7 +2066,7 @@ type Deletion struct {
 
 func (x *Deletion) Reset() {
 	*x = Deletion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1889,7 +2078,7 @@ func (x *Deletion) String() string {
 func (*Deletion) ProtoMessage() {}
 
 func (x *Deletion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1902,7 +2091,7 @@ func (x *Deletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
 func (*Deletion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Deletion) GetStream() *Stream {
@@ -1956,7 +2145,7 @@ type StrayEvents struct {
 
 func (x *StrayEvents) Reset() {
 	*x = StrayEvents{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[25]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1968,7 +2157,7 @@ func (x *StrayEvents) String() string {
 func (*StrayEvents) ProtoMessage() {}
 
 func (x *StrayEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[25]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1981,7 +2170,7 @@ func (x *StrayEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StrayEvents.ProtoReflect.Descriptor instead.
 func (*StrayEvents) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *StrayEvents) GetLane() *Lane {
@@ -2027,7 +2216,7 @@ type SettleDeletionRequest struct {
 
 func (x *SettleDeletionRequest) Reset() {
 	*x = SettleDeletionRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[26]
+	mi := &file_meridian_v1_streams_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2039,7 +2228,7 @@ func (x *SettleDeletionRequest) String() string {
 func (*SettleDeletionRequest) ProtoMessage() {}
 
 func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[26]
+	mi := &file_meridian_v1_streams_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2052,7 +2241,7 @@ func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionRequest.ProtoReflect.Descriptor instead.
 func (*SettleDeletionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SettleDeletionRequest) GetTenant() string {
@@ -2085,7 +2274,7 @@ type SettleDeletionResponse struct {
 
 func (x *SettleDeletionResponse) Reset() {
 	*x = SettleDeletionResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[27]
+	mi := &file_meridian_v1_streams_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2286,7 @@ func (x *SettleDeletionResponse) String() string {
 func (*SettleDeletionResponse) ProtoMessage() {}
 
 func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[27]
+	mi := &file_meridian_v1_streams_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,14 +2299,14 @@ func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionResponse.ProtoReflect.Descriptor instead.
 func (*SettleDeletionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{29}
 }
 
 var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xab\x04\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xd3\x05\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
@@ -2129,8 +2318,23 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\fhas_contract\x18\b \x01(\bR\vhasContract\x12/\n" +
 	"\x06shards\x18- \x01(\v2\x17.meridian.v1.ShardRangeR\x06shards\x123\n" +
 	"\aregions\x18. \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12+\n" +
-	"\x04home\x187 \x01(\v2\x17.meridian.v1.HomeStatusR\x04homeB\x1e\n" +
-	"\x1c_effective_max_message_bytes\"x\n" +
+	"\x04home\x187 \x01(\v2\x17.meridian.v1.HomeStatusR\x04home\x12\x11\n" +
+	"\x03era\x18\xd2\x01 \x01(\rR\x03era\x123\n" +
+	"\x15past_partition_counts\x18\xd3\x01 \x03(\rR\x13pastPartitionCounts\x12?\n" +
+	"\rrestored_from\x18\xd4\x01 \x01(\v2\x19.meridian.v1.StreamSourceR\frestoredFrom\x12\x1d\n" +
+	"\trestoring\x18\xd5\x01 \x01(\bR\trestoringB\x1e\n" +
+	"\x1c_effective_max_message_bytes\"\x98\x02\n" +
+	"\fStreamSource\x12!\n" +
+	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12\x1b\n" +
+	"\tstream_id\x18\x02 \x01(\x04R\bstreamId\x124\n" +
+	"\aorigins\x18\x03 \x03(\v2\x1a.meridian.v1.OriginMappingR\aorigins\x12\x10\n" +
+	"\x03era\x18\x04 \x01(\rR\x03era\x122\n" +
+	"\x15past_partition_counts\x18\x05 \x03(\rR\x13pastPartitionCounts\x123\n" +
+	"\aearlier\x18\x06 \x03(\v2\x19.meridian.v1.StreamSourceR\aearlier\x12\x17\n" +
+	"\x06backup\x18\xe6\x01 \x01(\tR\x06backup\"i\n" +
+	"\rOriginMapping\x12+\n" +
+	"\x06source\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06source\x12+\n" +
+	"\x06target\x18\x02 \x01(\v2\x13.meridian.v1.OriginR\x06target\"x\n" +
 	"\fHomeSettings\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12-\n" +
 	"\x12automatic_failover\x18\x02 \x01(\bR\x11automaticFailover\x12!\n" +
@@ -2313,102 +2517,110 @@ func file_meridian_v1_streams_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_meridian_v1_streams_proto_goTypes = []any{
 	(StreamPriority)(0),            // 0: meridian.v1.StreamPriority
 	(CleanupPolicy)(0),             // 1: meridian.v1.CleanupPolicy
 	(HomeSegment_Kind)(0),          // 2: meridian.v1.HomeSegment.Kind
 	(StreamRegion_State)(0),        // 3: meridian.v1.StreamRegion.State
 	(*Stream)(nil),                 // 4: meridian.v1.Stream
-	(*HomeSettings)(nil),           // 5: meridian.v1.HomeSettings
-	(*HomeStatus)(nil),             // 6: meridian.v1.HomeStatus
-	(*HomeSegment)(nil),            // 7: meridian.v1.HomeSegment
-	(*ShardRange)(nil),             // 8: meridian.v1.ShardRange
-	(*StreamRegion)(nil),           // 9: meridian.v1.StreamRegion
-	(*StreamRegions)(nil),          // 10: meridian.v1.StreamRegions
-	(*StreamSettings)(nil),         // 11: meridian.v1.StreamSettings
-	(*RegionRetention)(nil),        // 12: meridian.v1.RegionRetention
-	(*CreateStreamRequest)(nil),    // 13: meridian.v1.CreateStreamRequest
-	(*CreateStreamResponse)(nil),   // 14: meridian.v1.CreateStreamResponse
-	(*UnheardNode)(nil),            // 15: meridian.v1.UnheardNode
-	(*GetStreamRequest)(nil),       // 16: meridian.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),      // 17: meridian.v1.GetStreamResponse
-	(*ListStreamsRequest)(nil),     // 18: meridian.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),    // 19: meridian.v1.ListStreamsResponse
-	(*UpdateStreamRequest)(nil),    // 20: meridian.v1.UpdateStreamRequest
-	(*UpdateStreamResponse)(nil),   // 21: meridian.v1.UpdateStreamResponse
-	(*DeleteStreamRequest)(nil),    // 22: meridian.v1.DeleteStreamRequest
-	(*DeleteStreamResponse)(nil),   // 23: meridian.v1.DeleteStreamResponse
-	(*TrimStreamRequest)(nil),      // 24: meridian.v1.TrimStreamRequest
-	(*TrimStreamResponse)(nil),     // 25: meridian.v1.TrimStreamResponse
-	(*ListDeletionsRequest)(nil),   // 26: meridian.v1.ListDeletionsRequest
-	(*ListDeletionsResponse)(nil),  // 27: meridian.v1.ListDeletionsResponse
-	(*Deletion)(nil),               // 28: meridian.v1.Deletion
-	(*StrayEvents)(nil),            // 29: meridian.v1.StrayEvents
-	(*SettleDeletionRequest)(nil),  // 30: meridian.v1.SettleDeletionRequest
-	(*SettleDeletionResponse)(nil), // 31: meridian.v1.SettleDeletionResponse
-	nil,                            // 32: meridian.v1.StreamSettings.LabelsEntry
-	nil,                            // 33: meridian.v1.StreamSettings.RegionRetentionEntry
-	(*StreamRef)(nil),              // 34: meridian.v1.StreamRef
-	(*Lane)(nil),                   // 35: meridian.v1.Lane
+	(*StreamSource)(nil),           // 5: meridian.v1.StreamSource
+	(*OriginMapping)(nil),          // 6: meridian.v1.OriginMapping
+	(*HomeSettings)(nil),           // 7: meridian.v1.HomeSettings
+	(*HomeStatus)(nil),             // 8: meridian.v1.HomeStatus
+	(*HomeSegment)(nil),            // 9: meridian.v1.HomeSegment
+	(*ShardRange)(nil),             // 10: meridian.v1.ShardRange
+	(*StreamRegion)(nil),           // 11: meridian.v1.StreamRegion
+	(*StreamRegions)(nil),          // 12: meridian.v1.StreamRegions
+	(*StreamSettings)(nil),         // 13: meridian.v1.StreamSettings
+	(*RegionRetention)(nil),        // 14: meridian.v1.RegionRetention
+	(*CreateStreamRequest)(nil),    // 15: meridian.v1.CreateStreamRequest
+	(*CreateStreamResponse)(nil),   // 16: meridian.v1.CreateStreamResponse
+	(*UnheardNode)(nil),            // 17: meridian.v1.UnheardNode
+	(*GetStreamRequest)(nil),       // 18: meridian.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),      // 19: meridian.v1.GetStreamResponse
+	(*ListStreamsRequest)(nil),     // 20: meridian.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),    // 21: meridian.v1.ListStreamsResponse
+	(*UpdateStreamRequest)(nil),    // 22: meridian.v1.UpdateStreamRequest
+	(*UpdateStreamResponse)(nil),   // 23: meridian.v1.UpdateStreamResponse
+	(*DeleteStreamRequest)(nil),    // 24: meridian.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 25: meridian.v1.DeleteStreamResponse
+	(*TrimStreamRequest)(nil),      // 26: meridian.v1.TrimStreamRequest
+	(*TrimStreamResponse)(nil),     // 27: meridian.v1.TrimStreamResponse
+	(*ListDeletionsRequest)(nil),   // 28: meridian.v1.ListDeletionsRequest
+	(*ListDeletionsResponse)(nil),  // 29: meridian.v1.ListDeletionsResponse
+	(*Deletion)(nil),               // 30: meridian.v1.Deletion
+	(*StrayEvents)(nil),            // 31: meridian.v1.StrayEvents
+	(*SettleDeletionRequest)(nil),  // 32: meridian.v1.SettleDeletionRequest
+	(*SettleDeletionResponse)(nil), // 33: meridian.v1.SettleDeletionResponse
+	nil,                            // 34: meridian.v1.StreamSettings.LabelsEntry
+	nil,                            // 35: meridian.v1.StreamSettings.RegionRetentionEntry
+	(*StreamRef)(nil),              // 36: meridian.v1.StreamRef
+	(*Origin)(nil),                 // 37: meridian.v1.Origin
+	(*Lane)(nil),                   // 38: meridian.v1.Lane
 }
 var file_meridian_v1_streams_proto_depIdxs = []int32{
-	34, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
-	11, // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
+	36, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
+	13, // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
 	1,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	8,  // 3: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
-	9,  // 4: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
-	6,  // 5: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
-	7,  // 6: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
-	2,  // 7: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
-	3,  // 8: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
-	32, // 9: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
-	33, // 10: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
-	1,  // 11: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	10, // 12: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
-	0,  // 13: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
-	5,  // 14: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
-	34, // 15: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	11, // 16: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	4,  // 17: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
-	15, // 18: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	34, // 19: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	4,  // 20: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
-	4,  // 21: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
-	34, // 22: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	11, // 23: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	4,  // 24: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
-	34, // 25: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	15, // 26: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	34, // 27: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	28, // 28: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
-	4,  // 29: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
-	15, // 30: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
-	29, // 31: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
-	35, // 32: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
-	29, // 33: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
-	12, // 34: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
-	13, // 35: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
-	16, // 36: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
-	18, // 37: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
-	20, // 38: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
-	22, // 39: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
-	24, // 40: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
-	26, // 41: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
-	30, // 42: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
-	14, // 43: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
-	17, // 44: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
-	19, // 45: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
-	21, // 46: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
-	23, // 47: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
-	25, // 48: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
-	27, // 49: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
-	31, // 50: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
-	43, // [43:51] is the sub-list for method output_type
-	35, // [35:43] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	10, // 3: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
+	11, // 4: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
+	8,  // 5: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
+	5,  // 6: meridian.v1.Stream.restored_from:type_name -> meridian.v1.StreamSource
+	6,  // 7: meridian.v1.StreamSource.origins:type_name -> meridian.v1.OriginMapping
+	5,  // 8: meridian.v1.StreamSource.earlier:type_name -> meridian.v1.StreamSource
+	37, // 9: meridian.v1.OriginMapping.source:type_name -> meridian.v1.Origin
+	37, // 10: meridian.v1.OriginMapping.target:type_name -> meridian.v1.Origin
+	9,  // 11: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
+	2,  // 12: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
+	3,  // 13: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
+	34, // 14: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
+	35, // 15: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
+	1,  // 16: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	12, // 17: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
+	0,  // 18: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
+	7,  // 19: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
+	36, // 20: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	13, // 21: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	4,  // 22: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
+	17, // 23: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	36, // 24: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	4,  // 25: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
+	4,  // 26: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
+	36, // 27: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	13, // 28: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	4,  // 29: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
+	36, // 30: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	17, // 31: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	36, // 32: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	30, // 33: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
+	4,  // 34: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
+	17, // 35: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
+	31, // 36: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
+	38, // 37: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
+	31, // 38: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
+	14, // 39: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
+	15, // 40: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
+	18, // 41: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
+	20, // 42: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
+	22, // 43: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
+	24, // 44: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
+	26, // 45: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
+	28, // 46: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
+	32, // 47: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
+	16, // 48: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
+	19, // 49: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
+	21, // 50: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
+	23, // 51: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
+	25, // 52: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
+	27, // 53: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
+	29, // 54: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
+	33, // 55: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
+	48, // [48:56] is the sub-list for method output_type
+	40, // [40:48] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_streams_proto_init() }
@@ -2418,15 +2630,15 @@ func file_meridian_v1_streams_proto_init() {
 	}
 	file_meridian_v1_common_proto_init()
 	file_meridian_v1_streams_proto_msgTypes[0].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[7].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[8].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[9].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_streams_proto_rawDesc), len(file_meridian_v1_streams_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   30,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1439,9 +1439,11 @@ type FailOverRegionResponse struct {
 	Warnings []string `protobuf:"bytes,12,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Up to 1,000 of the tenants that survive the loss of a region, with the failed ones first. The stream names are empty.
 	// A tenant's groups, queues and transactions move with it, and are not listed. Its streams are counted as usual.
-	TenantMoves   []*HomeMove `protobuf:"bytes,13,rep,name=tenant_moves,json=tenantMoves,proto3" json:"tenant_moves,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TenantMoves []*HomeMove `protobuf:"bytes,13,rep,name=tenant_moves,json=tenantMoves,proto3" json:"tenant_moves,omitempty"`
+	// Number of the streams in `failed_count` whose home has moved. See `HomeMove.awaits_transactions`.
+	AwaitingTransactionsCount uint64 `protobuf:"varint,14,opt,name=awaiting_transactions_count,json=awaitingTransactionsCount,proto3" json:"awaiting_transactions_count,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *FailOverRegionResponse) Reset() {
@@ -1563,6 +1565,13 @@ func (x *FailOverRegionResponse) GetTenantMoves() []*HomeMove {
 		return x.TenantMoves
 	}
 	return nil
+}
+
+func (x *FailOverRegionResponse) GetAwaitingTransactionsCount() uint64 {
+	if x != nil {
+		return x.AwaitingTransactionsCount
+	}
+	return 0
 }
 
 // A group, queue or transaction that stays in the old region.
@@ -1811,9 +1820,11 @@ type HomeMove struct {
 	Group string `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
 	// True if the group still has members in `from`. It moves by itself to the region in which its consumers are started,
 	// once those members have left or their sessions have timed out.
-	Pending       bool `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Pending bool `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`
+	// True if the home has moved, but still needs `from` to end a transaction. `error` is then set too.
+	AwaitsTransactions bool `protobuf:"varint,5,opt,name=awaits_transactions,json=awaitsTransactions,proto3" json:"awaits_transactions,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *HomeMove) Reset() {
@@ -1870,6 +1881,13 @@ func (x *HomeMove) GetGroup() string {
 func (x *HomeMove) GetPending() bool {
 	if x != nil {
 		return x.Pending
+	}
+	return false
+}
+
+func (x *HomeMove) GetAwaitsTransactions() bool {
+	if x != nil {
+		return x.AwaitsTransactions
 	}
 	return false
 }
@@ -1974,7 +1992,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xb9\x04\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xf9\x04\n" +
 	"\x16FailOverRegionResponse\x12\x16\n" +
 	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x1f\n" +
 	"\vmoved_count\x18\x02 \x01(\x04R\n" +
@@ -1992,7 +2010,8 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\vleft_behind\x18\v \x03(\v2\x17.meridian.v1.LeftBehindR\n" +
 	"leftBehind\x12\x1a\n" +
 	"\bwarnings\x18\f \x03(\tR\bwarnings\x128\n" +
-	"\ftenant_moves\x18\r \x03(\v2\x15.meridian.v1.HomeMoveR\vtenantMoves\"\xd6\x01\n" +
+	"\ftenant_moves\x18\r \x03(\v2\x15.meridian.v1.HomeMoveR\vtenantMoves\x12>\n" +
+	"\x1bawaiting_transactions_count\x18\x0e \x01(\x04R\x19awaitingTransactionsCount\"\xd6\x01\n" +
 	"\n" +
 	"LeftBehind\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.meridian.v1.LeftBehind.KindR\x04kind\x12\x16\n" +
@@ -2014,12 +2033,13 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\achanged\x18\x02 \x01(\bR\achanged\"a\n" +
 	"\x0eRegionTransfer\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12;\n" +
-	"\x06result\x18\x02 \x01(\v2#.meridian.v1.FailOverRegionResponseR\x06result\"\x80\x01\n" +
+	"\x06result\x18\x02 \x01(\v2#.meridian.v1.FailOverRegionResponseR\x06result\"\xb1\x01\n" +
 	"\bHomeMove\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\tR\x05group\x12\x18\n" +
-	"\apending\x18\x04 \x01(\bR\apending2\xbf\v\n" +
+	"\apending\x18\x04 \x01(\bR\apending\x12/\n" +
+	"\x13awaits_transactions\x18\x05 \x01(\bR\x12awaitsTransactions2\xbf\v\n" +
 	"\x0fTopologyService\x12\xaa\x01\n" +
 	"\tAddRegion\x12\x1d.meridian.v1.AddRegionRequest\x1a\x1e.meridian.v1.AddRegionResponse\"^ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$D\n" +
 	"\rregion {name}\x12\bfounders\x1a\x06shards\x1a\x0fhistory_from_ms\x1a\awitness\x1a\areplace\x12\x9b\x01\n" +

@@ -153,7 +153,26 @@ class Stream(Message):
     shards: ShardRange
     regions: RepeatedCompositeFieldContainer[StreamRegion]
     home: HomeStatus
-    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ...) -> None: ...
+    era: int
+    past_partition_counts: RepeatedScalarFieldContainer[int]
+    restored_from: StreamSource
+    restoring: bool
+    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ..., era: int | None = ..., past_partition_counts: Iterable[int] | None = ..., restored_from: StreamSource | None = ..., restoring: bool | None = ...) -> None: ...
+
+class StreamSource(Message):
+    cluster_uuid: str
+    stream_id: int
+    origins: RepeatedCompositeFieldContainer[OriginMapping]
+    era: int
+    past_partition_counts: RepeatedScalarFieldContainer[int]
+    earlier: RepeatedCompositeFieldContainer[StreamSource]
+    backup: str
+    def __init__(self, *, cluster_uuid: str | None = ..., stream_id: int | None = ..., origins: Iterable[OriginMapping] | None = ..., era: int | None = ..., past_partition_counts: Iterable[int] | None = ..., earlier: Iterable[StreamSource] | None = ..., backup: str | None = ...) -> None: ...
+
+class OriginMapping(Message):
+    source: Origin
+    target: Origin
+    def __init__(self, *, source: Origin | None = ..., target: Origin | None = ...) -> None: ...
 
 class HomeSettings(Message):
     region: str
@@ -410,9 +429,11 @@ class GetTopologyResponse(Message):
     replication: int
     deciders: RepeatedCompositeFieldContainer[Deciders]
     supported_feature_level: int
+    grown_shard_count: int
+    active_feature_level: int
     removed_regions: RepeatedCompositeFieldContainer[Region]
     witnesses: RepeatedCompositeFieldContainer[Node]
-    def __init__(self, *, cluster_uuid: str | None = ..., regions: Iterable[Region] | None = ..., nodes: Iterable[Node] | None = ..., node: int | None = ..., region: str | None = ..., catalog_leader: int | None = ..., replication: int | None = ..., deciders: Iterable[Deciders] | None = ..., supported_feature_level: int | None = ..., removed_regions: Iterable[Region] | None = ..., witnesses: Iterable[Node] | None = ...) -> None: ...
+    def __init__(self, *, cluster_uuid: str | None = ..., regions: Iterable[Region] | None = ..., nodes: Iterable[Node] | None = ..., node: int | None = ..., region: str | None = ..., catalog_leader: int | None = ..., replication: int | None = ..., deciders: Iterable[Deciders] | None = ..., supported_feature_level: int | None = ..., grown_shard_count: int | None = ..., active_feature_level: int | None = ..., removed_regions: Iterable[Region] | None = ..., witnesses: Iterable[Node] | None = ...) -> None: ...
 
 class Deciders(Message):
     nodes: RepeatedScalarFieldContainer[int]
@@ -535,7 +556,8 @@ class SubscribeStart(Message):
     latest_by_key: bool
     only_partitions: RepeatedScalarFieldContainer[int]
     assigned_stream_partitions: int
-    def __init__(self, *, stream: StreamRef | None = ..., earliest: Earliest | None = ..., latest: Latest | None = ..., time_ms: int | None = ..., cursor: bytes | None = ..., credit_bytes: int | None = ..., not_before_ms: int | None = ..., stream_id: int | None = ..., deleted: bool | None = ..., format: int | None = ..., max_message_bytes: int | None = ..., latest_by_key: bool | None = ..., only_partitions: Iterable[int] | None = ..., assigned_stream_partitions: int | None = ...) -> None: ...
+    accepts_translated_cursor: bool
+    def __init__(self, *, stream: StreamRef | None = ..., earliest: Earliest | None = ..., latest: Latest | None = ..., time_ms: int | None = ..., cursor: bytes | None = ..., credit_bytes: int | None = ..., not_before_ms: int | None = ..., stream_id: int | None = ..., deleted: bool | None = ..., format: int | None = ..., max_message_bytes: int | None = ..., latest_by_key: bool | None = ..., only_partitions: Iterable[int] | None = ..., assigned_stream_partitions: int | None = ..., accepts_translated_cursor: bool | None = ...) -> None: ...
 
 class Earliest(Message):
     def __init__(self) -> None: ...
@@ -561,7 +583,8 @@ class SubscribeStarted(Message):
     partitions: int
     cursor: bytes
     latest_by_key: bool
-    def __init__(self, *, stream_id: int | None = ..., partitions: int | None = ..., cursor: bytes | None = ..., latest_by_key: bool | None = ...) -> None: ...
+    cursor_translated: bool
+    def __init__(self, *, stream_id: int | None = ..., partitions: int | None = ..., cursor: bytes | None = ..., latest_by_key: bool | None = ..., cursor_translated: bool | None = ...) -> None: ...
 
 class Batch(Message):
     lane: Lane

@@ -9,7 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use meridian_chaos::{
-    CommandOutput, RunningCommand, TestCluster, get, meridian_binary_path, reserve_free_ports, wait_until,
+    ClusterSetup, CommandOutput, RunningCommand, TestCluster, get, meridian_binary_path, reserve_free_ports,
+    wait_until,
 };
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
@@ -513,14 +514,18 @@ fn data_of_release_0_3_0_with_changed_regions_opens() {
     check_changed_regions("0.3.0-regions");
 }
 
+/// The other nodes know an added node's addresses only from the catalog, which still has the archive's ports.
+fn update_node_addresses(cluster: &TestCluster, node: &str) {
+    let config = cluster.config_path(node);
+    let config = config.to_str().expect("a path in UTF-8");
+    let _ = cluster.run_cli(&["node", "add", "--config", config]).assert_success();
+}
+
 /// Opens an archive of `tests/stored/pack-regions.sh`. Its recorded commands cover the regions, links, restrictions,
 /// shards, an invoice, `verify` of every stream, and the events of the streams that have one lane.
 fn check_changed_regions(archive: &str) {
     let cluster = open_cluster_from_release(archive);
-    // The other nodes know an added node's addresses only from the catalog, which still has the archive's ports.
-    let config = cluster.config_path("sa");
-    let config = config.to_str().expect("a path in UTF-8");
-    let _ = cluster.run_cli(&["node", "add", "--config", config]).assert_success();
+    update_node_addresses(&cluster, "sa");
     check_recorded_commands(&cluster);
     for stream in ["orders", "private", "wide"] {
         let recorded = std::fs::read_to_string(cluster.test_file_path(&format!("read/{stream}.ndjson")));
@@ -569,6 +574,49 @@ fn data_with_converted_and_coupled_streams_opens() {
     let credits = cluster.run_cli(&["stream", "describe", "credits", "--json"]).assert_success();
     let credits: serde_json::Value = serde_json::from_slice(&credits.stdout).expect("the output is JSON");
     assert_eq!(credits["home"]["region"], "ap", "{credits}");
+}
+
+/// Opens the archive of `tests/stored/pack-restores.sh`.
+#[test]
+fn data_after_restores_opens() {
+    let cluster = open_cluster_from_release("level-14-restores");
+    update_node_addresses(&cluster, "ap");
+    check_recorded_commands(&cluster);
+    for region in ["us", "eu", "ap"] {
+        cluster.publish(region, "orders", &["1".to_owned()], &[]);
+    }
+    // The count includes the shard restore's marker in each of the two partitions.
+    assert_eq!(cluster.wait_converged("orders", WAIT_TIMEOUT).common_event_count, 18);
+    assert_eq!(consume(&cluster, "us", "orders", "start").len(), 16);
+    check_redrive(&cluster);
+}
+
+#[test]
+fn backup_of_feature_level_14_restores_with_its_offsets() {
+    let cluster = TestCluster::start(ClusterSetup::default());
+    let dir = cluster.test_file_path("archive");
+    std::fs::create_dir(&dir).expect("the folder is writable");
+    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored/level-14-restores.tar.gz"), &dir);
+    let backup = dir.join("backup");
+    let backup = backup.to_str().expect("a path in UTF-8");
+    let _ =
+        cluster.run_cli(&["backup", "restore", backup, "--keep-offsets", "--region", "us"]).assert_success();
+    for stream in ["orders", "moved", "ordered", "jobs", "failed"] {
+        let recorded = std::fs::read_to_string(dir.join(format!("read/{stream}.ndjson")));
+        let recorded = parse_event_lines(&recorded.expect("the archive has the file"));
+        wait_until(&format!("{stream} has the backup's events"), WAIT_TIMEOUT, || {
+            let events = consume(&cluster, "us", stream, "start");
+            if events == recorded { Ok(()) } else { Err(format!("{events:?}")) }
+        });
+    }
+    check_redrive(&cluster);
+}
+
+/// Redrives the only dead letter of `tests/stored/pack-restores.sh`.
+fn check_redrive(cluster: &TestCluster) {
+    let redrive = ["queue", "redrive", "jobs", "workers", "--region", "us", "--json"];
+    let report: Value = cluster.run_cli(&redrive).assert_success().json();
+    assert_eq!(report["redriven"], 1, "{report}");
 }
 
 /// Opens the archive of `tests/stored/pack-ordered.sh`, whose order records are from three terms.

@@ -6,7 +6,13 @@ folder=$(mktemp -d)
 data=$folder/data
 # shellcheck source=infra/testing/dev-cluster.sh
 source "$(dirname "$0")/../../../infra/testing/dev-cluster.sh"
-trap 'stop_dev || true; wait || true; rm -rf "$folder"' EXIT
+
+clean_up() {
+    stop_dev || true
+    wait || true
+    rm -rf "$folder"
+}
+trap clean_up EXIT
 
 meridian() {
     "$release" "$@"
@@ -16,6 +22,11 @@ meridian() {
 record() {
     meridian "${@:2}" --json |
         jq -cs "{arguments: \$ARGS.positional, code: 0, output: map($1)}" --args -- "${@:2}" --json >>"$data/answers.ndjson"
+}
+
+# Waits until the output of a command satisfies a jq FILTER.
+await() {
+    until meridian "${@:2}" --json | jq -e "$1" >/dev/null; do sleep 0.5; done
 }
 
 # Starts the regions us, eu and ap.

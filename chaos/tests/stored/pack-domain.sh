@@ -42,11 +42,6 @@ process_order() {
     meridian queue work orders workers --limit 1 --region ap -- sh -c 'grep -qv 2 || exit 65'
 }
 
-# Waits until the output of a command satisfies a jq FILTER.
-await() {
-    until meridian "${@:2}" --json | jq -e "$1" >/dev/null; do sleep 0.5; done
-}
-
 start --kafka
 meridian stream create grown --partitions 2
 meridian group create grown leased --scope global --majority-lease --region us

@@ -7,6 +7,7 @@ use meridian_sdk::v1::mirror_repair::Phase;
 use meridian_sdk::{Admin, SdkError, v1};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output};
+use serde_json::{Value, json};
 
 /// A node reads its whole volume when it rewinds a mirror.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -19,6 +20,9 @@ pub struct RepairMirrorsArgs {
     /// Show which events would be published again and which nodes would restart, without changing anything.
     #[arg(long)]
     dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -44,6 +48,9 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
     let admin = args.connection.named_region_client(region, endpoints.clone(), args.timeout)?.admin();
     let mut plan = find_diverged_shards(&admin, region).await?;
     if plan.is_empty() {
+        if args.json {
+            output::print_json(&repair_json(&args, &[]))?;
+        }
         eprintln!("no mirror of region {region} has diverged; nothing was changed");
         return Ok(CommandExitCode::Ok);
     }
@@ -56,31 +63,35 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
         shards.retain(is_refused);
         shards.extend(run_steps(&admin, region, plan, false).await?);
     }
+    if args.json {
+        output::print_json(&repair_json(&args, &shards))?;
+    }
     let (refused, repaired): (Vec<_>, Vec<_>) = shards.into_iter().partition(is_refused);
-    for shard in &repaired {
-        // The entry without a node is the last frame that the repair has published.
-        let nodes: Vec<u32> = shard.copies.iter().map(|copy| copy.node).filter(|node| *node != 0).collect();
-        output::print_line(format!("{}: diverged on {}", shard.name, names.format_node_list(&nodes)))?;
-        for row in &shard.lanes {
+    if !args.json {
+        for shard in &repaired {
+            let nodes = diverged_nodes(shard);
+            output::print_line(format!("{}: diverged on {}", shard.name, names.format_node_list(&nodes)))?;
+            for row in &shard.lanes {
+                output::print_line(format!(
+                    "  {} partition {}: {} of the mirrors, then {} of the origin{}",
+                    row.stream,
+                    row.lane.unwrap_or_default().partition,
+                    human::format_count_with_noun(row.mirror_events, "event"),
+                    human::format_count(row.origin_events),
+                    if row.has_deleted_events {
+                        "; others were already deleted, and consumers may have missed them"
+                    } else {
+                        ""
+                    }
+                ))?;
+            }
+        }
+        for shard in &refused {
             output::print_line(format!(
-                "  {} partition {}: {} of the mirrors, then {} of the origin{}",
-                row.stream,
-                row.lane.unwrap_or_default().partition,
-                human::format_count_with_noun(row.mirror_events, "event"),
-                human::format_count(row.origin_events),
-                if row.has_deleted_events {
-                    "; others were already deleted, and consumers may have missed them"
-                } else {
-                    ""
-                }
+                "{}: cannot be repaired, because it stores {}",
+                shard.name, shard.obstacle
             ))?;
         }
-    }
-    for shard in &refused {
-        output::print_line(format!(
-            "{}: cannot be repaired, because it stores {}",
-            shard.name, shard.obstacle
-        ))?;
     }
     if changes_mirrors {
         eprintln!(
@@ -112,6 +123,31 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
         "cannot repair the mirrors of {}; see docs/operate/disks.md#repair-a-diverged-mirror",
         human::format_count_with_noun(refused.len() as u64, "shard")
     )))
+}
+
+fn diverged_nodes(shard: &v1::MirrorRepair) -> Vec<u32> {
+    // The entry without a node is the last frame that the repair has published.
+    shard.copies.iter().map(|copy| copy.node).filter(|node| *node != 0).collect()
+}
+
+fn repair_json(args: &RepairMirrorsArgs, shards: &[v1::MirrorRepair]) -> Value {
+    let lane_json = |row: &v1::RepairedLane| {
+        json!({
+            "stream": row.stream, "partition": row.lane.unwrap_or_default().partition,
+            "mirror_events": row.mirror_events, "origin_events": row.origin_events,
+            "has_deleted_events": row.has_deleted_events,
+        })
+    };
+    let shard_json = |shard: &v1::MirrorRepair| {
+        let lanes: Vec<Value> = shard.lanes.iter().map(lane_json).collect();
+        let obstacle = (shard.phase() == Phase::Refused).then_some(&shard.obstacle);
+        json!({
+            "name": shard.name, "number": shard.number, "nodes": diverged_nodes(shard),
+            "lanes": lanes, "obstacle": obstacle,
+        })
+    };
+    let shards: Vec<Value> = shards.iter().map(shard_json).collect();
+    json!({ "region": args.region, "dry_run": args.dry_run, "shards": shards })
 }
 
 async fn find_diverged_shards(admin: &Admin, region: &str) -> Result<Vec<v1::MirrorRepair>, CommandFailure> {

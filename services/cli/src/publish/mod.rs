@@ -28,7 +28,8 @@ const NO_MAJORITY_ADVICE: &str = "a region accepts events only while a majority 
  the nodes that are down, or publish to another region with --region NAME or --endpoint URL. A home stream accepts \
  events only while its home does. With --survive region, the home fails over automatically if the tenant is in sync \
  (see `meridian tenant list`) and a majority of the regions is running. If that setting does not cover the stream and \
- its home is down, move it with `meridian stream move STREAM --to REGION --force`";
+ its home is down, move it with `meridian stream move STREAM --to REGION --force`. If all nodes are running, \
+ `meridian check` shows whether a shard is damaged";
 /// Advice for a publisher that is blocked by a quota.
 const QUOTA_ADVICE: &str =
     "publishing is throttled by a quota (see `meridian quota list`). Raise the quota, or increase --timeout";

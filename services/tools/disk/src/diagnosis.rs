@@ -313,7 +313,8 @@ impl Findings {
                 let message =
                     format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
                 let advice = "The node can start, but cannot become the leader of an affected shard until it has \
-                 compared its data with the other replicas";
+                 compared its data with the other replicas. If it has the only replica, start the node and run \
+                 `meridian shard restore REGION --dry-run`";
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
@@ -362,7 +363,8 @@ impl DiagnosisReport {
         page.append_line(match (self.verdict, &self.lock_holder) {
             (Verdict::Ok | Verdict::Warning, None) => "all data is intact; the node can start with this disk",
             (Verdict::Problem, None) => {
-                "the node can start with this disk; damaged data will be repaired from other nodes"
+                "the node can start with this disk; damaged data will be repaired from other nodes that have an intact \
+                 copy. If a shard stays without a leader, run `meridian shard restore REGION --dry-run`"
             }
             (Verdict::Ok | Verdict::Warning, Some(_)) => "all completed writes are intact",
             (Verdict::Problem, Some(_)) => "some completed writes are damaged",
@@ -474,6 +476,7 @@ mod tests {
         assert!(page.as_str().contains(
             "and 2 more; use --json to list all\n         Replace it (docs/operate/failures.md#data-is-damaged)\n"
         ));
+        assert!(page.as_str().contains("meridian shard restore"));
         assert!(!report.is_healthy());
     }
 }

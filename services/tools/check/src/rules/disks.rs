@@ -84,7 +84,8 @@ pub fn check_data_integrity(facts: &ClusterDiagnostics) -> Vec<Finding> {
         let condition = node.process_and_machine_state()?;
         let damaged_frame_count = condition.quarantined_frames;
         let mut advice = (
-            "Start any nodes that are down; they may have intact replicas",
+            "Start any nodes that are down; they may have intact replicas. If a shard still has no leader, run \
+             `meridian shard restore REGION --dry-run`",
             "docs/operate/failures.md#data-is-damaged",
         );
         let format_age = |age_ms| human::format_approx_duration(Duration::from_millis(age_ms));

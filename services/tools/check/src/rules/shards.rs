@@ -30,7 +30,8 @@ fn check_region_shards(facts: &ClusterDiagnostics, region: &RegionDiagnostics) -
         new_finding(Verdict::Problem, message)
             .with_measurement(leaderless_count as f64, 1.0, "shards")
             .with_advice(
-                "Start the nodes that are down; a majority of each shard's replicas must be running",
+                "Start the nodes that are down; a majority of each shard's replicas must be running. If replicas \
+                 are lost or damaged, run `meridian shard restore REGION --dry-run`",
                 "docs/operate/runbook.md#meridianshardwithoutleader",
             )
     } else if damaged_count > 0 {
@@ -41,7 +42,8 @@ fn check_region_shards(facts: &ClusterDiagnostics, region: &RegionDiagnostics) -
         new_finding(Verdict::Problem, message)
             .with_measurement(damaged_count as f64, 1.0, "shards")
             .with_advice(
-                "Make sure that all nodes are running; the logs are repaired from other replicas",
+                "Make sure that all nodes are running; the logs are repaired from other replicas. If no intact \
+                 replica exists, run `meridian shard restore REGION --dry-run`",
                 "docs/operate/failures.md#data-is-damaged",
             )
     } else if under_replicated_count > 0 {

@@ -158,6 +158,10 @@ pub async fn run(args: Args) -> CommandOutcome {
             format_group_count_suffix(summary.groups.restored_count),
             format_schema_count_suffix(plan.schemas.version_count())
         ))?;
+        if summary.exact_stream_count > 0 {
+            let streams = human::format_count_with_noun(summary.exact_stream_count as u64, "stream");
+            eprintln!("the offsets of {streams} were kept");
+        }
     }
     let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
     let new_streams = plan.streams.iter().filter(|stream| {

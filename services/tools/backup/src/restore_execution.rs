@@ -30,6 +30,8 @@ use crate::{
 pub struct RestoreSummary {
     /// The number of restored streams, including those that were already complete.
     pub stream_count: usize,
+    /// The number of restored streams whose events have their original offsets.
+    pub exact_stream_count: usize,
     /// The number of events that this run published.
     pub published_event_count: u64,
     /// The streams that were left unchanged because of a conflict.
@@ -270,6 +272,7 @@ pub async fn execute_restore(
             }
         }
     }
+    summary.exact_stream_count = exact_streams.len();
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
     for (stream, stream_entry, end) in streams_with_groups {
         let to_tenant_client = |client| tenant_client(client, &stream.tenant, idle_timeout);

@@ -81,7 +81,13 @@ async fn begin_move(
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
     let begin = streams
         .iter()
-        .map(|&(stream, revision)| v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision })
+        .map(|&(stream, revision)| v1::CatalogBeginMove {
+            stream_id: stream.0,
+            region,
+            forced,
+            revision,
+            alone: false,
+        })
         .collect();
     propose(admin, begin, Vec::new()).await.map(drop)
 }

@@ -206,6 +206,7 @@ fn homes_move_together_or_not_at_all_and_their_cuts_survive_a_snapshot() {
                 region: to.0.into(),
                 forced: true,
                 revision: Some(revision),
+                alone: false,
             });
         HomeChange::MoveTogether(v1::CatalogMoveTogether { begin: moves.to_vec(), end: Vec::new() })
     };

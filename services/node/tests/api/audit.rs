@@ -172,9 +172,10 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let restore_queue_request =
         v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
     let _ = owner.call_unary("BackupService/RestoreQueue", restore_queue_request).await;
-    let _ =
-        owner.call_unary("BackupService/BeginStreamRestore", v1::BeginStreamRestoreRequest::default()).await;
-    let _ = owner.call_unary("BackupService/EndStreamRestore", v1::EndStreamRestoreRequest::default()).await;
+    let begin_request = v1::BeginStreamRestoreRequest { stream: stream.clone(), ..Default::default() };
+    let end_request = v1::EndStreamRestoreRequest { stream: stream.clone(), ..Default::default() };
+    let _ = owner.call_unary("BackupService/BeginStreamRestore", begin_request).await;
+    let _ = owner.call_unary("BackupService/EndStreamRestore", end_request).await;
     let restore_numbers_request = v1::RestoreInvoiceNumbersRequest::default();
     let _ = owner.call_unary("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
     let redrive_request =

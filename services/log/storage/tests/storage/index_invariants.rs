@@ -38,7 +38,8 @@ fn push_chained_frame(frames: &mut Vec<FrameIndexUpdate>, frame: FrameIndexUpdat
     let (seq, chain_hash) = frames
         .last()
         .map_or((Seq(1), ChainHash::GENESIS), |last| (last.header.seq.next(), last.header.chain_hash));
-    let payload = Bytes::from(vec![7; frame.header.payload_len as usize]);
+    let extension_len = Frame::build(frame.header, chain_hash, Bytes::new()).header.payload_len;
+    let payload = Bytes::from(vec![7; (frame.header.payload_len - extension_len) as usize]);
     let built_frame = Frame::build(FrameHeader { seq, ..frame.header }, chain_hash, payload);
     frames.push(FrameIndexUpdate { header: built_frame.header, ..frame });
 }

@@ -1,5 +1,6 @@
 //! Ids of idempotent producers, unique over all nodes and restarts.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use meridian_types::{Boot, NodeId, ProducerId};
@@ -13,13 +14,17 @@ const PRODUCER_ID_NODE_BITS: u32 = 15;
 pub struct ProducerIdAllocator {
     node: NodeId,
     boot_number: Boot,
+    /// Random, because a disk that was rolled back to a snapshot repeats boot numbers. A new producer with an old id
+    /// would have its first batches acknowledged as duplicates.
+    sequence_start: u64,
     issued_count: AtomicU64,
 }
 
 impl ProducerIdAllocator {
     /// Creates the allocator for one boot of a node.
     pub fn new(node: NodeId, boot_number: Boot) -> Self {
-        Self { node, boot_number, issued_count: AtomicU64::new(0) }
+        let sequence_start = RandomState::new().hash_one(node.0) >> (64 - PRODUCER_ID_COUNTER_BITS);
+        Self { node, boot_number, sequence_start, issued_count: AtomicU64::new(0) }
     }
 
     /// Returns the next unused producer ID.
@@ -40,7 +45,7 @@ impl ProducerIdAllocator {
         }
         let id = node << (PRODUCER_ID_BOOT_BITS + PRODUCER_ID_COUNTER_BITS)
             | boot << PRODUCER_ID_COUNTER_BITS
-            | sequence_number;
+            | ((self.sequence_start + sequence_number) % (1 << PRODUCER_ID_COUNTER_BITS));
         Ok(ProducerId(id as i64))
     }
 }
@@ -48,6 +53,12 @@ impl ProducerIdAllocator {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_boot_number_does_not_repeat_ids() {
+        let first_id = || ProducerIdAllocator::new(NodeId(1), Boot(2)).allocate_id().unwrap();
+        assert_ne!([first_id(), first_id()], [first_id(), first_id()]);
+    }
 
     #[test]
     fn ids_are_unique_and_positive() {

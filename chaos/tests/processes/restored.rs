@@ -200,7 +200,7 @@ fn shard_restore_refills_a_damaged_sole_replica_from_its_mirror() {
     cluster.create_stream(STREAM, 1);
     let values: Vec<String> = (0..4).map(|number| format!("sole-replica-event-{number}")).collect();
     for value in values[..3].chunks(1) {
-        cluster.publish("us", STREAM, value, &["--codec", "none"]);
+        cluster.publish("us", STREAM, value, &["--text", "--codec", "none"]);
     }
     cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     cluster.terminate("eu");
@@ -220,7 +220,7 @@ fn shard_restore_refills_a_damaged_sole_replica_from_its_mirror() {
         .assert_failed_with(&["node 99 is not in this region"]);
     let _ = cluster.run_cli(&["shard", "restore", "us"]).assert_success();
     assert!(plan().is_empty());
-    cluster.publish("us", STREAM, &values[3..], &[]);
+    cluster.publish("us", STREAM, &values[3..], &["--text"]);
     cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     for region in ["us", "eu"] {
         let mut events = Vec::new();
@@ -239,7 +239,7 @@ fn readers_pass_the_events_that_a_shard_restore_has_lost() {
         [("grown", &[]), ("homed", &["--home", "us"]), ("ordered", &["--home", "us", "--order", "global"])];
     let publish = |cluster: &TestCluster, value: &str| {
         for (stream, _) in streams {
-            cluster.publish("us", stream, &[value.to_owned()], &["--codec", "none"]);
+            cluster.publish("us", stream, &[value.to_owned()], &["--text", "--codec", "none"]);
         }
     };
     let read = |cluster: &TestCluster, stream: &str| {

@@ -1,6 +1,5 @@
 //! Ids of idempotent producers, unique over all nodes and restarts.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use meridian_types::{Boot, NodeId, ProducerId};
@@ -23,7 +22,7 @@ pub struct ProducerIdAllocator {
 impl ProducerIdAllocator {
     /// Creates the allocator for one boot of a node.
     pub fn new(node: NodeId, boot_number: Boot) -> Self {
-        let sequence_start = RandomState::new().hash_one(node.0) >> (64 - PRODUCER_ID_COUNTER_BITS);
+        let sequence_start = rand::random::<u64>() >> (64 - PRODUCER_ID_COUNTER_BITS);
         Self { node, boot_number, sequence_start, issued_count: AtomicU64::new(0) }
     }
 

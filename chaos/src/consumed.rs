@@ -17,6 +17,8 @@ pub struct EventRow {
     /// Incarnation of the origin, or `None` for the first.
     pub incarnation: Option<u16>,
     pub offset: u64,
+    /// Set in home streams and ordered streams.
+    pub stream_offset: Option<u64>,
     /// Hybrid logical clock time, as text.
     pub hlc: String,
     /// Timestamp set by the producer.

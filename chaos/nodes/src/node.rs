@@ -31,6 +31,7 @@ pub struct Node {
     pub is_being_removed: Cell<bool>,
     pub has_damaged_volume: Cell<bool>,
     has_damaged_database: Cell<bool>,
+    has_lost_all_volume_files: Cell<bool>,
 }
 
 impl Node {
@@ -54,6 +55,7 @@ impl Node {
                     is_being_removed: Cell::default(),
                     has_damaged_volume: Cell::default(),
                     has_damaged_database: Cell::default(),
+                    has_lost_all_volume_files: Cell::default(),
                 });
             }
         }
@@ -134,11 +136,16 @@ impl Node {
         fs::write(self.config_path(), config)
     }
 
-    /// A node may refuse to run on a damaged database. The other nodes must then serve without it.
+    /// A node may refuse to run on a damaged database, or without any volume file. The other nodes must then serve
+    /// without it.
     pub fn has_stopped_because_of_damage(&self) -> bool {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default().to_lowercase();
-        self.has_damaged_database.get()
-            && log.lines().last().is_some_and(|error| error.contains("damaged") || error.contains("corrupt"))
+        let error = log.lines().last().unwrap_or_default();
+        if self.has_lost_all_volume_files.get() {
+            return self.process.get().and_then(control::exit_of) == Some(Exit::Code(3))
+                && error.contains("the volume's files are missing from the data directory");
+        }
+        self.has_damaged_database.get() && (error.contains("damaged") || error.contains("corrupt"))
     }
 
     /// Damages the directory `store`, and returns the place. A bit flips in the last written block, or else in another.
@@ -167,6 +174,7 @@ impl Node {
             Damage::FlippedBit => {}
             Damage::MissingFile => {
                 let path = blocks[rand::random_range(0..blocks.len())].0;
+                self.has_lost_all_volume_files.set(store == "volume" && paths.len() == 1);
                 return fs::remove_file(path).map(|()| path.display().to_string());
             }
             Damage::OverwrittenRounds | Damage::ZeroedRounds => {

@@ -58,6 +58,10 @@ async fn in_time(
 async fn check_repair(context: &Context, node: &Node) -> Result<(), Violation> {
     loop {
         sleep(SETTLING_TIME).await;
+        if node.has_stopped_because_of_damage() {
+            context.count("disks: node stayed down without volume files");
+            return Ok(());
+        }
         let metrics = fetch_metrics(node).await.unwrap_or_default();
         match DAMAGE_METRICS.iter().find(|name| !metrics.contains(&format!("\n{name} 0\n"))) {
             Some(name) => context.log(format!("{name} is not 0 on {}", node.name())),

@@ -83,7 +83,7 @@ impl ExactRestore {
     /// Begins the restore, and stores the batches of `pack` and the rest of `reader`, up to any damage.
     pub async fn place_lanes(
         &self,
-        (admin, name): (&Admin, &str),
+        (admin, phase_admin, name): (&Admin, &Admin, &str),
         entry: &StreamEntry,
         reader: &mut CutReader<'_>,
         mut pack: Option<Vec<PackedBatch>>,
@@ -92,7 +92,7 @@ impl ExactRestore {
     ) -> Result<PlacedLanes, BackupError> {
         let row = Box::pin(admin.get_stream(name)).await?;
         let id = StreamId(row.id);
-        Box::pin(admin.begin_stream_restore(name, self.source.clone())).await?;
+        Box::pin(phase_admin.begin_stream_restore(name, self.source.clone())).await?;
         Box::pin(restore_cuts((admin, name), &row, reader.archive, entry, &self.origins)).await?;
         let mut placers = BTreeMap::new();
         for saved in entry.restored_lanes() {

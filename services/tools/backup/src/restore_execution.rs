@@ -257,7 +257,7 @@ pub async fn execute_restore(
                 exact_streams.push(ExactStream { id, entry: stream_entry, plan: exact });
                 if stream.state.needs_events() && opens_after_groups(stream, stream_entry) {
                     streams_to_open.push((
-                        client.admin(),
+                        phase_client(&client, &stream.tenant, idle_timeout)?.admin(),
                         &stream.name,
                         end.cursor.clone(),
                         exact.order.clone(),
@@ -409,10 +409,11 @@ async fn place_missing_events(
         return Ok(Some(failure));
     }
     let (admin, events_before) = (client.admin(), progress.processed_events);
+    let phase_admin = phase_client(client, &stream.tenant, idle_timeout)?.admin();
     let mut exact = exact.clone();
     summary.warnings.extend(Box::pin(exact.claim_era(archive, &admin, (&stream.tenant, name))).await?);
     let PlacedLanes { starts, ends } = Box::pin(exact.place_lanes(
-        (&admin, name),
+        (&admin, &phase_admin, name),
         stream_entry,
         &mut reader,
         first_pack,
@@ -423,7 +424,7 @@ async fn place_missing_events(
     let has_order = !exact.order.is_empty();
     if has_order {
         // Only lanes that are in the order can be trimmed.
-        Box::pin(admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
+        Box::pin(phase_admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
     }
     if starts.lanes().next().is_some() {
         Box::pin(wait_until_mirrored(client, name, &starts, idle_timeout)).await?;
@@ -431,7 +432,7 @@ async fn place_missing_events(
     }
     // The events before a damaged file become readable too. Another backup can still add the rest.
     if !has_order && (reader.damage.is_some() || !opens_after_groups(stream, stream_entry)) {
-        Box::pin(admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
+        Box::pin(phase_admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
     }
     let mut restored_count = progress.processed_events - events_before;
     if let StreamRestoreState::PartlyRestored(count) = stream.state {
@@ -443,6 +444,13 @@ async fn place_missing_events(
             stream.event_count
         ))
     }))
+}
+
+/// Returns a client for beginning and ending a restore. In those calls, the node waits several times for each region
+/// that is down, which can take longer than `idle_timeout`.
+fn phase_client(client: &Client, tenant: &str, idle_timeout: Duration) -> Result<Client, BackupError> {
+    const MIN_PHASE_TIMEOUT: Duration = Duration::from_secs(30);
+    tenant_client(client, tenant, idle_timeout.max(MIN_PHASE_TIMEOUT))
 }
 
 /// Publishes the backup's events that the target stream does not have yet. Returns `None` on success, or the reason why

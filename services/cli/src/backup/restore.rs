@@ -50,6 +50,9 @@ pub struct Args {
     /// Fail without changing anything if a stream cannot keep its offsets.
     #[arg(long)]
     keep_offsets: bool,
+    /// Publish the events of all regions in this region, in order and with new offsets.
+    #[arg(long, conflicts_with = "keep_offsets")]
+    merge: bool,
     /// Check the backup's files and show what would be restored, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -69,6 +72,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         restores_only_missing_streams: args.missing_only,
         skips_schemas: args.skip_schemas,
         checks_files: args.dry_run,
+        merges_lanes: args.merge,
     };
     let plan = meridian_backup::plan_restore(
         &backup_location,

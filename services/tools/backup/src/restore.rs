@@ -52,6 +52,8 @@ pub struct RestoreOptions {
     pub skips_schemas: bool,
     /// Read all backup files, so that the plan shows the damage that its execution would find.
     pub checks_files: bool,
+    /// Publish the events of all regions in the restoring region, with new offsets.
+    pub merges_lanes: bool,
 }
 
 /// The changes that a restore would make.
@@ -241,7 +243,8 @@ pub async fn plan_restore(
     if options.stream.is_some() || options.restores_only_missing_streams {
         skipped_tenant_messages.clear();
     }
-    let exact_planner = Box::pin(ExactPlanner::new(&client.admin(), &manifest, &topology)).await;
+    let exact_planner =
+        Box::pin(ExactPlanner::new(&client.admin(), &manifest, &topology, options.merges_lanes)).await;
     let tenants = Box::pin(client.admin().list_tenants()).await?;
     let stored_packs = archive.list_packs().await?;
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());

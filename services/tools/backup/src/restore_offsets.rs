@@ -27,11 +27,17 @@ pub(super) struct ExactPlanner<'a> {
     manifest: &'a Manifest,
     topology: &'a v1::GetTopologyResponse,
     cluster_time_ms: u64,
+    merges_lanes: bool,
     pub unreachable_regions: BTreeSet<String>,
 }
 
 impl<'a> ExactPlanner<'a> {
-    pub async fn new(admin: &Admin, manifest: &'a Manifest, topology: &'a v1::GetTopologyResponse) -> Self {
+    pub async fn new(
+        admin: &Admin,
+        manifest: &'a Manifest,
+        topology: &'a v1::GetTopologyResponse,
+        merges_lanes: bool,
+    ) -> Self {
         let probes: Vec<_> = topology
             .regions
             .iter()
@@ -42,7 +48,7 @@ impl<'a> ExactPlanner<'a> {
         let condition = Box::pin(admin.node()).await.ok().and_then(|node| node.condition);
         let node_time_ms = condition.map(|condition| condition.answered_at_ms).filter(|time| *time > 0);
         let cluster_time_ms = node_time_ms.unwrap_or_else(|| SystemClock.now().0);
-        Self { manifest, topology, cluster_time_ms, unreachable_regions }
+        Self { manifest, topology, cluster_time_ms, merges_lanes, unreachable_regions }
     }
 
     /// Plans to keep the offsets of a stream that has `settings` and is stored in `regions`. `earlier` is the source
@@ -136,6 +142,9 @@ impl<'a> ExactPlanner<'a> {
             existing_id == Some(entry.id) && self.topology.cluster_uuid == self.manifest.cluster_id;
         if is_original && (stream.event_count == 0 || stream.state == StreamRestoreState::FullyRestored) {
             return Ok(Ok(None));
+        }
+        if self.merges_lanes {
+            return Ok(Err("--merge is set".to_owned()));
         }
         if stream.existing_events != ExistingEvents::default() {
             return Ok(Err("the stream has already had events".to_owned()));

@@ -84,6 +84,10 @@ fn keeps_lanes_and_offsets_and_continues_after_a_damaged_file() {
     user.run_ok(&format!("backup create backups --full {US_TARGET_ARGS}"));
     assert_eq!(parse_json(&user.run_ok(&restore))["published"], 10);
     assert_eq!(read_sorted("again"), read_sorted("orders"));
+
+    user.run_ok(&format!("backup restore backups --stream orders --as merged --merge {US_TARGET_ARGS}"));
+    let origins: Vec<_> = read_sorted("merged").iter().map(|row| parse_json(row)["origin"].clone()).collect();
+    assert_eq!(origins, ["us"; 20]);
 }
 
 #[test]

@@ -54,7 +54,7 @@ pub enum Command {
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Create(args) => Box::pin(run_until_signal(create::run(args))).await,
-        Command::Verify(args) => run_until_signal(verify::run(args)).await,
+        Command::Verify(args) => run_until_signal(Box::pin(verify::run(args))).await,
         Command::Restore(args) => Box::pin(run_until_signal(restore::run(args))).await,
         // Pruning is safe to kill at any moment, including at the prompt, so it needs no signal handler.
         Command::Prune(args) => prune::run(args).await,

@@ -66,8 +66,8 @@ impl FaultReason {
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::ChainHashMismatch | Self::OriginLogShorter => {
-                "Keep the disks of both regions, and run `meridian shard repair`. Restoring a disk from an old \
-                 snapshot causes this fault."
+                "Keep the disks of both regions, delete nothing, and run `meridian shard repair`. Restoring a disk \
+                 from an old snapshot causes this fault."
             }
             Self::SourceDamaged => {
                 "Start any nodes that are down. The damage is repaired automatically from other replicas \

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Hlc, Lane, Offset, Origin, Partition};
-use meridian_wire::{ApiError, Reason, v1};
+use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::{DeliveryOrder, Subscription};
@@ -60,6 +60,7 @@ impl KeyOrderMergeState {
             end_offsets_by_origin: BTreeMap::new(),
             barriers: KnownBarriers::default(),
             restored_before: Offset::ZERO,
+            stall_hlc_by_origin: BTreeMap::new(),
         };
         Self {
             key_order_merge: KeyOrderMerge::default(),
@@ -81,6 +82,8 @@ struct UndeliveredHlcBounds {
     barriers: KnownBarriers,
     /// Events below this offset come from a backup, so their shard's HLC is no lower bound for theirs.
     restored_before: Offset,
+    /// When the reader was told of each origin's stall. A later batch shows that the origin is back.
+    stall_hlc_by_origin: BTreeMap<Origin, Hlc>,
 }
 
 struct RemoteOriginEndOffsets {
@@ -105,6 +108,18 @@ impl Subscription {
             self.plan.requeue_lane(lane);
         }
         let (gateway, local_region) = (&self.gateway, self.gateway.shard_host().local_origin().region);
+        let stall_hlcs = &mut merge.undelivered_hlc_bounds.stall_hlc_by_origin;
+        let earlier_stalls = std::mem::take(stall_hlcs);
+        for stalled in &self.reported_stalled_transactions {
+            let Some(Ok(lane)) = stalled.lane.as_ref().map(Lane::try_from) else { continue };
+            let hlc = earlier_stalls.get(&lane.origin).copied().unwrap_or_else(|| {
+                (0..row.settings.partitions)
+                    .filter_map(|number| self.plan.shard(Lane { partition: Partition(number), ..lane }))
+                    .map(|shard| self.local_lane_watch.next_hlc_lower_bound(shard))
+                    .fold(Hlc::at(gateway.reads().clock().now()), Hlc::max)
+            });
+            stall_hlcs.insert(lane.origin, hlc);
+        }
         let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
         let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(needs_origin_ends).collect();
@@ -203,11 +218,7 @@ impl Subscription {
         self.merge_state.as_ref().is_some_and(|merge| {
             merge.key_order_merge.must_wait(
                 lane,
-                merge.undelivered_hlc_bounds.unread_hlc_bound(
-                    &self.plan,
-                    &self.local_lane_watch,
-                    &self.reported_stalled_transactions,
-                ),
+                merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
             )
         })
     }
@@ -274,11 +285,7 @@ impl Subscription {
         let lanes = &merge.key_order_merge;
         match lanes.delivery_barrier(
             lane,
-            merge.undelivered_hlc_bounds.unread_hlc_bound(
-                &self.plan,
-                &self.local_lane_watch,
-                &self.reported_stalled_transactions,
-            ),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
         ) {
             Some(_) => limit.min(
                 (TOTAL_READ_BYTES_FOR_MERGED_LANES / lanes.count_lanes_sharing_keys(lane))
@@ -303,11 +310,7 @@ impl Subscription {
             due.lane,
             &buffer.batches,
             limit,
-            merge.undelivered_hlc_bounds.unread_hlc_bound(
-                &self.plan,
-                &self.local_lane_watch,
-                &self.reported_stalled_transactions,
-            ),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
         );
         let batches = buffer.batches.drain(..released_count).collect();
         if buffer.batches.is_empty() {
@@ -452,11 +455,7 @@ impl Subscription {
             lane,
             batches,
             usize::MAX,
-            merge.undelivered_hlc_bounds.unread_hlc_bound(
-                &self.plan,
-                &self.local_lane_watch,
-                &self.reported_stalled_transactions,
-            ),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
         );
         let held_back_batches = batches.split_off(released_count);
         let held_back_bytes: usize = held_back_batches.iter().map(|batch| batch.batch.len()).sum();
@@ -518,14 +517,9 @@ async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
 
 impl UndeliveredHlcBounds {
     /// Returns the `unread` callback for [`KeyOrderMerge`], which gives a lower bound on the HLC of a lane's unread
-    /// batches. If the reader was told that one of an origin's transactions is stalled, the merge does not wait for
+    /// batches. If the reader was told that one of an origin's transactions is stalled, earlier batches do not wait for
     /// that origin's transactions.
-    fn unread_hlc_bound(
-        &self,
-        plan: &ReadPlan,
-        appends: &LaneWatch,
-        stalled: &[v1::StalledTransaction],
-    ) -> impl Fn(Lane) -> Option<Hlc> {
+    fn unread_hlc_bound(&self, plan: &ReadPlan, appends: &LaneWatch) -> impl Fn(Lane) -> Option<Hlc> {
         move |lane: Lane| {
             if plan.is_paused(lane) {
                 return None;
@@ -533,10 +527,11 @@ impl UndeliveredHlcBounds {
             if plan.may_have_unsent_events(lane) {
                 return Some(Hlc::ZERO);
             }
-            let mut lanes = stalled.iter().filter_map(|row| Lane::try_from(row.lane.as_ref()?).ok());
-            let open_transaction_hlc = plan.blocking_transaction_hlc(lane).filter(|_| {
-                self.delivery_order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin)
-            });
+            let stall_hlc = self.stall_hlc_by_origin.get(&lane.origin).copied().unwrap_or(Hlc::ZERO);
+            let open_transaction_hlc = plan
+                .blocking_transaction_hlc(lane)
+                .filter(|_| self.delivery_order == DeliveryOrder::ByKey)
+                .map(|hlc| hlc.max(stall_hlc));
             let unmirrored_hlc = self.end_offsets_by_origin.get(&lane.origin).and_then(|mirror| {
                 // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
                 let shard_hlc = appends.next_hlc_lower_bound(plan.shard(lane)?);

@@ -16,7 +16,7 @@ pub struct StorageOptions {
     pub backs_up_bank: bool,
     /// Whether `backup restore` is killed and repeated.
     pub kills_restores: bool,
-    /// What a `Corrupt` step does.
+    /// The kind of damage that a `Corrupt` step causes.
     pub damage: Damage,
     /// Whether the nodes scrub every few seconds. A damaged volume must then be intact in the end.
     pub scrubs: bool,

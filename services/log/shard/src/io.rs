@@ -35,7 +35,7 @@ pub struct ShardPublishRequest {
     pub position: Option<BatchPosition>,
 }
 
-/// Where a restored or imported batch must be stored.
+/// The required position of a restored or imported batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchPosition {
     /// The batch is stored only if the lane ends here.
@@ -55,7 +55,7 @@ pub struct LaneEra {
     pub is_restoring: bool,
 }
 
-/// What a leader needs from the catalog and the index to append a batch.
+/// The catalog and index state that a leader needs to append a batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AppendContext {
     /// The revision of the stream's home, which is recorded in the batch.

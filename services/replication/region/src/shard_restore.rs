@@ -145,7 +145,7 @@ pub(crate) fn may_need_shard_restore(region: &Region, lost: &BTreeSet<NodeId>) -
     })
 }
 
-/// Which shards [`restore_shards`] changes.
+/// Selects the shards that [`restore_shards`] changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardRestoreMode {
     DryRun,

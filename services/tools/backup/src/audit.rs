@@ -34,7 +34,7 @@ pub(crate) async fn copy_audit_log(
     copier.finish(TenantName::system().as_str(), AUDIT_STREAM, &stream.settings.unwrap_or_default()).await
 }
 
-/// Where a backup's audit records come from.
+/// The source of a backup's audit records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditLogSource {
     pub backup_number: u64,

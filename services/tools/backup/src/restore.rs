@@ -72,7 +72,7 @@ pub struct RestorePlan {
     pub billing_counts: BillingRestoreCounts,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
-    /// What happens to the link settings, the shard count and the audit log.
+    /// The outcome for the link settings, the shard count and the audit log.
     pub cluster_notes: Vec<String>,
     pub schemas: SchemaRestorePlan,
     /// The number of consumer groups and work queues in the selected streams.

@@ -83,7 +83,7 @@ pub(crate) fn last_stream_era(entry: &StreamEntry, lane_era: u32, region_count: 
     lane_era * (region_count + old_incarnations).max(origins.len()) as u32 + Offset(hole_total).era()
 }
 
-/// Stores the cuts of an ordered stream. They must precede its events, which the home would otherwise order anew.
+/// Stores the cuts of an ordered stream. They must precede its events, which the home would otherwise order again.
 pub(crate) async fn restore_cuts(
     (admin, name): (&Admin, &str),
     stream: &v1::Stream,

@@ -140,7 +140,7 @@ impl Bank<'_> {
     }
 }
 
-/// What a restored ledger must agree with.
+/// The data against which a restored ledger is checked.
 struct Books<'a> {
     transfers: &'a [Transfer],
     original: &'a Ledger,

@@ -17,7 +17,7 @@ pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const BRIEF_MIRROR_WAIT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Where the shards of other origins may be read.
+/// The permitted sources for reading other origins' shards.
 #[derive(Clone, Copy)]
 pub(super) enum Source {
     /// At their leaders, if the mirrors lag.

@@ -19,7 +19,7 @@ const REWRITE_OVERHEAD_BYTES_PER_SHARD: u64 = 2 * BLOCK_LEN;
 /// Allowance for a file header and the records of a release.
 const REWRITE_OVERHEAD_BYTES_PER_FILE: u64 = 6 * BLOCK_LEN;
 
-/// What compacting a sealed file would gain if all its frames were live.
+/// The space that compacting a sealed file would free if all its frames were live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileDensity {
     Dense,

@@ -190,6 +190,10 @@ impl KeyOrderMerge {
         self.family(lane)?.lanes().find(|(_, head)| head.is_read).map(|(lane, _)| lane)
     }
 
+    pub fn merged_lanes(&self) -> impl Iterator<Item = Lane> + '_ {
+        self.lanes_sharing_keys.values().flat_map(LaneMerge::lanes).map(|(lane, _)| lane)
+    }
+
     pub fn held_back_lanes(&self) -> impl Iterator<Item = Lane> + '_ {
         let lanes = self.lanes_sharing_keys.values().flat_map(LaneMerge::lanes);
         lanes.filter(|(_, head)| head.is_read).map(|(lane, _)| lane)

@@ -16,6 +16,7 @@ pub(crate) mod pending_repairs;
 pub(crate) mod read_plan;
 pub mod response_decoder;
 pub(crate) mod response_packer;
+pub(crate) mod stall_ends;
 pub mod subscription;
 pub(crate) mod time_filter;
 pub mod uneven_drops;

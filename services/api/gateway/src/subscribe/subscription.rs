@@ -699,6 +699,7 @@ impl Subscription {
                         return result.err().unwrap_or_else(|| no_quorum_error_for(&self.gateway, self.stream).into());
                     }
                     self.resume_after_skipped_transactions();
+                    Box::pin(self.record_stall_ends()).await;
                     let warning = self.order_state.as_mut().and_then(|state| state.unsent_warning.take());
                     if warning.is_some() || self.reported_stalled_transactions != self.stalled_transactions() {
                         let mut cursor_mark = self.build_mark();

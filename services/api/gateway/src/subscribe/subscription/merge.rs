@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Hlc, Lane, Offset, Origin, Partition};
-use meridian_wire::{ApiError, Reason};
+use meridian_types::{Hlc, Lane, Offset, Origin, Partition, RegionId, ShardId};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use super::{DeliveryOrder, Subscription};
@@ -19,6 +19,7 @@ use crate::gateway::Gateway;
 use crate::subscribe::lane_merge::KeyOrderMerge;
 use crate::subscribe::next_event::hlc_at;
 use crate::subscribe::read_plan::{PlannedRead, ReadPlan};
+use crate::subscribe::stall_ends::StallEnds;
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::lane_watch::LaneWatch;
@@ -51,6 +52,7 @@ pub(super) struct KeyOrderMergeState {
     withheld_lanes: BTreeSet<Lane>,
     /// The origins for which the reader has received a [`Subscription::key_order_warning`].
     warned_origins: BTreeSet<Origin>,
+    stall_ends: StallEnds,
 }
 
 impl KeyOrderMergeState {
@@ -60,7 +62,6 @@ impl KeyOrderMergeState {
             end_offsets_by_origin: BTreeMap::new(),
             barriers: KnownBarriers::default(),
             restored_before: Offset::ZERO,
-            stall_hlc_by_origin: BTreeMap::new(),
         };
         Self {
             key_order_merge: KeyOrderMerge::default(),
@@ -70,6 +71,7 @@ impl KeyOrderMergeState {
             recovered_logs: RecoveredLogs::default(),
             withheld_lanes: BTreeSet::new(),
             warned_origins: BTreeSet::new(),
+            stall_ends: StallEnds::default(),
         }
     }
 }
@@ -82,8 +84,6 @@ struct UndeliveredHlcBounds {
     barriers: KnownBarriers,
     /// Events below this offset come from a backup, so their shard's HLC is no lower bound for theirs.
     restored_before: Offset,
-    /// When the reader was told of each origin's stall. A later batch shows that the origin is back.
-    stall_hlc_by_origin: BTreeMap<Origin, Hlc>,
 }
 
 struct RemoteOriginEndOffsets {
@@ -108,18 +108,6 @@ impl Subscription {
             self.plan.requeue_lane(lane);
         }
         let (gateway, local_region) = (&self.gateway, self.gateway.shard_host().local_origin().region);
-        let stall_hlcs = &mut merge.undelivered_hlc_bounds.stall_hlc_by_origin;
-        let earlier_stalls = std::mem::take(stall_hlcs);
-        for stalled in &self.reported_stalled_transactions {
-            let Some(Ok(lane)) = stalled.lane.as_ref().map(Lane::try_from) else { continue };
-            let hlc = earlier_stalls.get(&lane.origin).copied().unwrap_or_else(|| {
-                (0..row.settings.partitions)
-                    .filter_map(|number| self.plan.shard(Lane { partition: Partition(number), ..lane }))
-                    .map(|shard| self.local_lane_watch.next_hlc_lower_bound(shard))
-                    .fold(Hlc::at(gateway.reads().clock().now()), Hlc::max)
-            });
-            stall_hlcs.insert(lane.origin, hlc);
-        }
         let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
         let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(needs_origin_ends).collect();
@@ -160,6 +148,39 @@ impl Subscription {
             );
         }
         self.retry_held_back_lanes();
+    }
+
+    /// Looks up the lane ends of each region whose transactions have just stalled. After a failure, its lanes keep waiting
+    /// until the next call.
+    pub(super) async fn record_stall_ends(&mut self) {
+        let stalled = stalled_regions(&self.stalled_transactions()).collect();
+        let Some(merge) = &mut self.merge_state else { return };
+        for region in merge.stall_ends.update_regions(stalled) {
+            let (mut shards, mut is_readable) = (BTreeSet::<ShardId>::new(), true);
+            for lane in merge.key_order_merge.merged_lanes().filter(|lane| lane.origin.region == region) {
+                if let Some(shard) = self.plan.shard(lane) {
+                    shards.insert(shard);
+                    is_readable &= self.plan.has_confirmed_source(lane);
+                }
+            }
+            if shards.is_empty() || !is_readable {
+                continue;
+            }
+            if let Ok(extents) = self.gateway.reads().lane_extents(self.stream, shards, None).await {
+                let stored = extents.iter().filter(|extent| extent.start_offset < extent.end_offset);
+                merge
+                    .stall_ends
+                    .record(region, stored.map(|extent| (extent.lane, extent.end_offset)).collect());
+            }
+        }
+    }
+
+    /// Returns how many of a lane's next `batches` need not wait for open transactions, because the reader was told of a
+    /// stall. `None` if the lane's next batch must wait for them.
+    fn overtaking_count(&self, lane: Lane, batches: &[LaneBatch]) -> Option<usize> {
+        stalled_regions(&self.reported_stalled_transactions).find(|region| *region == lane.origin.region)?;
+        let next_offset = self.plan.cursor().next(lane.origin, lane.partition);
+        self.merge_state.as_ref()?.stall_ends.overtaking_count(lane, next_offset, batches)
     }
 
     /// Discards the held-back batches and reads their lanes again, because a home move may have made them late events.
@@ -215,10 +236,15 @@ impl Subscription {
     /// Returns whether the lane's next batch is known, but must be held back until another lane's earlier batches are
     /// delivered.
     pub(super) fn waits_for_other_lane(&self, lane: Lane) -> bool {
+        let overtaking = self.overtaking_count(lane, &[]);
         self.merge_state.as_ref().is_some_and(|merge| {
             merge.key_order_merge.must_wait(
                 lane,
-                merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
+                merge.undelivered_hlc_bounds.unread_hlc_bound(
+                    &self.plan,
+                    &self.local_lane_watch,
+                    overtaking.is_some(),
+                ),
             )
         })
     }
@@ -283,9 +309,14 @@ impl Subscription {
     pub(super) fn cap_read_bytes_for_merge(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge_state else { return limit };
         let lanes = &merge.key_order_merge;
+        let overtaking = self.overtaking_count(lane, &[]);
         match lanes.delivery_barrier(
             lane,
-            merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(
+                &self.plan,
+                &self.local_lane_watch,
+                overtaking.is_some(),
+            ),
         ) {
             Some(_) => limit.min(
                 (TOTAL_READ_BYTES_FOR_MERGED_LANES / lanes.count_lanes_sharing_keys(lane))
@@ -305,12 +336,17 @@ impl Subscription {
             return None;
         }
         let (limit, end) = (self.memory_budget_and_max_read_bytes().1, buffer.end_offset);
+        let overtaking = self.overtaking_count(due.lane, &buffer.batches);
         let merge = self.merge_state.as_mut()?;
         let released_count = merge.key_order_merge.release_deliverable_batches(
             due.lane,
-            &buffer.batches,
+            &buffer.batches[..overtaking.unwrap_or(buffer.batches.len())],
             limit,
-            merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(
+                &self.plan,
+                &self.local_lane_watch,
+                overtaking.is_some(),
+            ),
         );
         let batches = buffer.batches.drain(..released_count).collect();
         if buffer.batches.is_empty() {
@@ -447,15 +483,20 @@ impl Subscription {
     }
 
     fn buffer_held_back_batches(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end_offset: Offset) {
+        let overtaking = self.overtaking_count(lane, batches);
         let Some(merge) = &mut self.merge_state else { return };
         if !self.plan.has_confirmed_source(lane) {
             return;
         }
         let released_count = merge.key_order_merge.release_deliverable_batches(
             lane,
-            batches,
+            &batches[..overtaking.unwrap_or(batches.len())],
             usize::MAX,
-            merge.undelivered_hlc_bounds.unread_hlc_bound(&self.plan, &self.local_lane_watch),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(
+                &self.plan,
+                &self.local_lane_watch,
+                overtaking.is_some(),
+            ),
         );
         let held_back_batches = batches.split_off(released_count);
         let held_back_bytes: usize = held_back_batches.iter().map(|batch| batch.batch.len()).sum();
@@ -507,6 +548,10 @@ impl Subscription {
     }
 }
 
+fn stalled_regions(stalled: &[v1::StalledTransaction]) -> impl Iterator<Item = RegionId> {
+    stalled.iter().filter_map(|row| Some(Lane::try_from(row.lane.as_ref()?).ok()?.origin.region))
+}
+
 /// Returns the HLC of a lane's first retained batch, or `None` if the lane is empty or unreachable.
 async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
@@ -517,9 +562,13 @@ async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
 
 impl UndeliveredHlcBounds {
     /// Returns the `unread` callback for [`KeyOrderMerge`], which gives a lower bound on the HLC of a lane's unread
-    /// batches. If the reader was told that one of an origin's transactions is stalled, earlier batches do not wait for
-    /// that origin's transactions.
-    fn unread_hlc_bound(&self, plan: &ReadPlan, appends: &LaneWatch) -> impl Fn(Lane) -> Option<Hlc> {
+    /// batches.
+    fn unread_hlc_bound(
+        &self,
+        plan: &ReadPlan,
+        appends: &LaneWatch,
+        ignores_transactions: bool,
+    ) -> impl Fn(Lane) -> Option<Hlc> {
         move |lane: Lane| {
             if plan.is_paused(lane) {
                 return None;
@@ -527,11 +576,9 @@ impl UndeliveredHlcBounds {
             if plan.may_have_unsent_events(lane) {
                 return Some(Hlc::ZERO);
             }
-            let stall_hlc = self.stall_hlc_by_origin.get(&lane.origin).copied().unwrap_or(Hlc::ZERO);
             let open_transaction_hlc = plan
                 .blocking_transaction_hlc(lane)
-                .filter(|_| self.delivery_order == DeliveryOrder::ByKey)
-                .map(|hlc| hlc.max(stall_hlc));
+                .filter(|_| self.delivery_order == DeliveryOrder::ByKey && !ignores_transactions);
             let unmirrored_hlc = self.end_offsets_by_origin.get(&lane.origin).and_then(|mirror| {
                 // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
                 let shard_hlc = appends.next_hlc_lower_bound(plan.shard(lane)?);

@@ -138,6 +138,10 @@ async fn kafka_fetch_crosses_holes_but_not_gaps() {
     admin.trim_stream("orders", &lost).await.unwrap();
     assert_eq!(kafka.fetch("orders", 12).await, Err(OffsetOutOfRange));
     assert_eq!(kafka.fetch("orders", 13).await, Ok(vec![new]));
+
+    // Release 0.3.0 subtracts these offsets from that of the first event, to find events that a backup lacks.
+    let kept = admin.retention("orders", None).await.unwrap().lanes.remove(0);
+    assert_eq!((kept.first, kept.kept_from), (new, new));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

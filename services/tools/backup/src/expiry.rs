@@ -36,7 +36,7 @@ pub(crate) async fn has_lost_events(
         })
     });
     missed.extend(starts);
-    missed.iter().any(|(lane, end)| *end > trim.next(lane.origin(), lane.partition))
+    missed.iter().any(|(lane, end)| end.count_since(trim.next(lane.origin(), lane.partition)) > 0)
 }
 
 /// Returns the end of each gap of deleted events that `previous` has neither copied nor reported.
@@ -51,7 +51,7 @@ fn new_gap_ends(entry: &StreamEntry, previous: Option<&StreamEntry>) -> Vec<(Lan
 /// Returns the lanes that start after their end in `previous`. A copy from the oldest retained event records no gap.
 fn starts_beyond(entry: &StreamEntry, previous: &StreamEntry) -> Vec<(LaneKey, Offset)> {
     let starts = entry.lanes.iter().filter_map(|lane| Some((lane.lane, lane.first_offset?)));
-    starts.filter(|(lane, start)| *start > copied_end(previous, *lane)).collect()
+    starts.filter(|(lane, start)| start.count_since(copied_end(previous, *lane)) > 0).collect()
 }
 
 fn copied_end(entry: &StreamEntry, lane: LaneKey) -> Offset {

@@ -81,6 +81,11 @@ impl OffsetByTimeSearch {
     }
 }
 
+/// Moves a lane's start to the era of its first batch.
+fn start_in_era_of(start: Offset, first_batch: Offset) -> Offset {
+    start.advanced_to_era(first_batch.era()).min(first_batch).max(start)
+}
+
 /// Estimates a lane's start offset under a size limit, using its mean event size.
 fn start_offset_for_size_limit(extent: &StoredLaneExtent, max_bytes: Option<u64>) -> Offset {
     let excess_bytes = max_bytes.map_or(0, |max_bytes| extent.retained_bytes.saturating_sub(max_bytes));
@@ -358,8 +363,13 @@ impl Admin {
             }
             false => None,
         };
+        // Clients of release 0.3.0 would count a jump between eras before the first batch as stored events.
+        let start_offset = first_batch.map_or(stored_range.start_offset, |batch| {
+            start_in_era_of(stored_range.start_offset, batch.base_offset)
+        });
+        new_start_offset = new_start_offset.max(start_offset);
         Ok(LaneRetentionEffect {
-            stored_range,
+            stored_range: StoredLaneExtent { start_offset, ..stored_range },
             oldest_event_time: first_batch.map(|first_batch| first_batch.received_at),
             new_start_offset,
             newest_dropped_event_time,

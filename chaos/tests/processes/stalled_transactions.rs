@@ -180,11 +180,14 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     let list_missing_from_backup = |cluster: &TestCluster| {
         let backup = cluster.run_cli(&backup_args);
         assert!(
-            backup.exit_code == Some(1) && backup.stderr.contains("may split transactions"),
+            backup.exit_code == Some(0) && backup.stderr.contains("may split transactions"),
             "{backup:?}"
         );
         let summary: Value = backup.json();
         assert_eq!(summary["incomplete"], 0);
+        let verified: Value =
+            cluster.run_cli(&["backup", "verify", backup_dir, "--json"]).assert_success().json();
+        assert_eq!(verified["inconsistent"], summary["inconsistent"]);
         summary["lacking"].to_string()
     };
     assert!(list_missing_from_backup(&cluster).contains("offsets 0 to 0"));
@@ -211,6 +214,7 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
         let output =
             cluster.run_cli(&[&["backup", "restore", backup_dir][..], &options].concat()).assert_success();
         assert_eq!(output.json::<Value>()["published"], published);
+        assert_eq!(output.stderr.contains("may split transactions"), gaps > 0, "{}", output.stderr);
         let omissions = output.stderr.lines().filter(|line| line.contains("not in the backup"));
         assert_eq!(omissions.filter(|line| line.contains(": offsets ")).count(), gaps, "{}", output.stderr);
     }

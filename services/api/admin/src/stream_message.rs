@@ -2,7 +2,7 @@
 
 use meridian_metadata::catalog::{Catalog, ShardSetOwner, StreamRow, segment_kind_to_wire};
 use meridian_reads::residency::first_shard_in_range;
-use meridian_types::home::StreamHome;
+use meridian_types::home::{SegmentKind, StreamHome};
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::CleanupPolicy;
 use meridian_types::{RegionId, ShardRange};
@@ -73,8 +73,10 @@ fn home_status(catalog: &Catalog, row: &StreamRow, home: &StreamHome) -> v1::Hom
             ended_at_ms: segment.ended_at.0,
             quarantined: quarantined.contains(&index),
         });
+    let last_forced = home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced);
     v1::HomeStatus {
         term: home.term.into(),
+        last_forced_term: last_forced.map_or(0, |segment| segment.term.into()),
         moving_to: home
             .pending_move
             .map(|pending_move| region_name(catalog, pending_move.to))

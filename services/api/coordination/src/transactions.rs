@@ -97,7 +97,8 @@ pub struct TransactionTable {
     /// Set for the tenants that have, or once had, a failover domain.
     versions: BTreeMap<TenantId, v1::TransactionTableVersion>,
     stages: BTreeMap<TransactionKey, CompletionStage>,
-    holds: BTreeMap<TenantId, CommitHold>,
+    /// The last hold by tenant and `Hold::is_partial`, so that partial cuts cannot crowd out a complete one.
+    holds: BTreeMap<(TenantId, bool), CommitHold>,
     /// Each tenant's token since its last commit, and the table's revision when it was issued.
     hold_tokens: BTreeMap<TenantId, (u64, u64)>,
     /// The number of the last shard restore against which all rows have been checked.

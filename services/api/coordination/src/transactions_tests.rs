@@ -533,13 +533,16 @@ fn closing_waits_for_committed_positions_and_outlives_the_coordinator() {
 
 /// Requests a hold for which the coordinator's unused token is `cut_id`.
 fn hold(coordinator: &mut TestCoordinator, cut_id: u64) -> Option<u64> {
-    let response =
-        coordinator.request_as("", None, Ask::Hold(v1::transaction_request::Hold { cut_id, token: cut_id }));
+    let response = coordinator.request_as(
+        "",
+        None,
+        Ask::Hold(v1::transaction_request::Hold { cut_id, token: cut_id, is_partial: false }),
+    );
     (response.refusal() == Refusal::Unspecified).then_some(response.hold_token)
 }
 
 fn release(coordinator: &mut TestCoordinator, cut_id: u64, token: u64) -> bool {
-    let release = Ask::Release(v1::transaction_request::Hold { cut_id, token });
+    let release = Ask::Release(v1::transaction_request::Hold { cut_id, token, is_partial: false });
     coordinator.request_as("", None, release).refusal() == Refusal::Unspecified
 }
 
@@ -561,6 +564,21 @@ fn hold_token_proves_that_no_commit_was_in_progress() {
     assert_eq!(hold(coordinator, 3), Some(3));
     coordinator.adopt(Vec::new(), 9);
     assert!(!release(coordinator, 3, 3));
+}
+
+#[test]
+fn partial_holds_have_a_budget_that_does_not_limit_other_holds() {
+    let (coordinator, mut held_seconds) = (&mut TestCoordinator::new(), 0);
+    for cut_id in 0..1500 {
+        let request = v1::transaction_request::Hold { cut_id, token: cut_id, is_partial: true };
+        coordinator.request_as("", None, Ask::Hold(request));
+        held_seconds += u32::from(coordinator.transactions.are_commits_held(TENANT, coordinator.now.instant));
+        coordinator.advance(1000);
+    }
+    assert_eq!(held_seconds, 33, "2% of the time, and one hold on credit");
+    assert!(!coordinator.transactions.are_commits_held(TENANT, coordinator.now.instant));
+    hold(coordinator, 1500);
+    assert!(coordinator.transactions.are_commits_held(TENANT, coordinator.now.instant));
 }
 
 #[test]

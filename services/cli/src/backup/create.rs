@@ -65,7 +65,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "schemas": summary.schema_count, "unseen": inaccessible_stream_count, "events": event_count,
             "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": stream_event_counts_json(&summary.deleted_streams),
-            "inconsistent": summary.inconsistencies,
+            "inconsistent": summary.inconsistencies, "failed_cuts": summary.tenants_with_failed_cuts,
             "lost": summary.streams_with_lost_events, "stale": summary.stale_items.iter().map(|item| item.name).collect::<Vec<_>>(),
             "kept_elsewhere": summary.events_older_than_backup_by_region.iter().map(|(region, entries)| (region, stream_event_counts_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
@@ -93,10 +93,11 @@ pub async fn run(args: Args) -> CommandOutcome {
             "meridian: backup {backup_number} was created but is incomplete: events may be missing from {stream_count}"
         );
     }
-    for message in &summary.inconsistencies {
+    super::print_inconsistencies(&summary.inconsistencies);
+    for tenant in &summary.tenants_with_failed_cuts {
         eprintln!(
-            "meridian: backup {backup_number} was created but may split transactions: {message}. Check `meridian lag`, \
-             and run the command again"
+            "meridian: backup {backup_number} was created, but the cut of tenant {tenant} failed. Check `meridian lag`, and \
+             run the command again"
         );
     }
     for stream in &summary.streams_with_lost_events {
@@ -118,7 +119,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         || !summary.streams_with_lost_events.is_empty()
         || inaccessible_stream_count > 0
         || summary.incomplete_stream_count > 0;
-    Ok(if is_incomplete || !summary.inconsistencies.is_empty() {
+    Ok(if is_incomplete || !summary.tenants_with_failed_cuts.is_empty() {
         CommandExitCode::CheckFailed
     } else {
         CommandExitCode::Ok

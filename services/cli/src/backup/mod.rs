@@ -190,3 +190,9 @@ fn print_backup_omissions(omissions: &[String]) {
         eprintln!("meridian: and {} more (--json lists all)", omissions.len() - MAX_LISTED_ITEMS);
     }
 }
+
+fn print_inconsistencies(messages: &[String]) {
+    for message in messages {
+        eprintln!("warning: {message}");
+    }
+}

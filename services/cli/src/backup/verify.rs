@@ -47,10 +47,12 @@ pub async fn run(args: Args) -> CommandOutcome {
         bytes_read: bytes,
         matched_event_count,
         omissions,
+        inconsistencies,
         is_damaged,
         stream_problems: findings,
     } = report;
     print_backup_omissions(&omissions);
+    super::print_inconsistencies(&inconsistencies);
     for StreamProblem { stream, message } in &findings {
         eprintln!("{stream}: {message}");
     }
@@ -61,7 +63,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             .collect();
         output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "whole": findings.is_empty(), "streams": stream_count, "events": event_count, "bytes": bytes,
-            "same_in_cluster": matched_event_count, "lacking": omissions, "findings": findings,
+            "same_in_cluster": matched_event_count, "lacking": omissions, "inconsistent": inconsistencies, "findings": findings,
         }))?;
     } else {
         let integrity_label = if findings.is_empty() { "intact" } else { "NOT INTACT" };

@@ -14,6 +14,7 @@ use crate::archive::Archive;
 use crate::audit::{AUDIT_STREAM, copy_audit_log};
 use crate::billing::BillingConfig;
 use crate::cluster_settings::{ClusterSettings, read_links};
+use crate::consistency::inconsistency_messages;
 use crate::expiry::has_lost_events;
 use crate::extents::LaneRanges;
 use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
@@ -69,8 +70,10 @@ pub struct BackupSummary {
     /// The number of streams whose backup is missing events that the cluster has, or may have. `omissions` has the
     /// details.
     pub incomplete_stream_count: usize,
-    /// A message for each tenant whose transactions may be split.
+    /// Describes how the backup may be inconsistent.
     pub inconsistencies: Vec<String>,
+    /// The tenants whose commits overlapped the cut, or may have been undone by a forced move during the copy.
+    pub tenants_with_failed_cuts: Vec<String>,
     /// The streams whose events were deleted, other than by a trim, before any backup copied them.
     pub streams_with_lost_events: Vec<String>,
     pub stale_items: Vec<StaleItem>,
@@ -231,6 +234,9 @@ pub async fn create_backup(
         let incremental_base_entry = previous_entry
             .as_ref()
             .filter(|previous| !is_full_backup && !in_place::was_restored_since(previous, &settings));
+        if let Some((cut, base)) = cuts.get_mut(&tenant).zip(incremental_base_entry) {
+            cut.build_on(base);
+        }
         let mut cut = cuts.get(&tenant).and_then(|cut| cut.of_stream(id));
         let mut copier =
             StreamCopier::new(&archive, id, backup_number, incremental_base_entry, &stored_packs).await?;
@@ -378,10 +384,12 @@ pub async fn create_backup(
         // The packs can have events of partitions that were added during the copy.
         let rows: BTreeMap<StreamId, v1::Stream> =
             admin.list_streams().await?.into_iter().map(|row| (StreamId(row.id), row)).collect();
-        for entry in streams.iter_mut().filter(|entry| entry.tenant == tenant) {
-            let row = rows.get(&entry.id);
-            cut.complete(entry, row);
-            if let Some(row) = row {
+        let mut entries: Vec<_> = streams.iter_mut().filter(|entry| entry.tenant == tenant).collect();
+        if cut.complete(&mut entries, &rows) {
+            summary.tenants_with_failed_cuts.push(tenant.clone());
+        }
+        for entry in entries {
+            if let Some(row) = rows.get(&entry.id) {
                 record_layout(entry, row);
             }
             if entry.lanes.iter().any(|lane| lane.lane.partition.0 >= entry.partitions) {
@@ -479,9 +487,10 @@ pub async fn create_backup(
     summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
     summary.schema_count = manifest.schemas.values().map(|registry| registry.versions.len()).sum();
     summary.event_count = manifest.streams.iter().map(StreamEntry::events_in_cut).sum();
-    summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
+    summary.omissions =
+        manifest.permission_omissions().chain(omission_messages).chain(manifest.rewind_messages()).collect();
     summary.deleted_streams = deleted_streams;
-    summary.inconsistencies = manifest.inconsistency_messages().into_iter().collect();
+    summary.inconsistencies = inconsistency_messages(&manifest.streams);
     if !trimmed_streams.is_empty() {
         for region in OtherRegion::list_from_topology(&topology) {
             let older_events = region.count_older_events(&trimmed_streams).await;

@@ -20,6 +20,7 @@ mod audit;
 mod billing;
 mod chain;
 mod cluster_settings;
+mod consistency;
 mod contract_suspension;
 mod create;
 mod cut_reader;

@@ -125,19 +125,20 @@ impl Manifest {
     /// Returns one message, with the reason, for each range of events that is missing from the backup.
     pub fn gap_messages(&self) -> Vec<String> {
         let gaps = self.streams.iter().flat_map(|entry| entry.omissions(0, &self.regions));
-        gaps.chain(self.inconsistency_messages()).collect()
+        gaps.chain(self.rewind_messages()).collect()
     }
 
-    /// Returns the reasons why tenants' transactions may be split.
-    pub fn inconsistency_messages(&self) -> BTreeSet<String> {
-        let describe = |entry: &StreamEntry| {
-            let reason = entry.inconsistency.as_ref()?;
-            Some(format!(
-                "tenant {}: some events or offsets of its last transactions may be missing: {reason}",
-                entry.tenant
-            ))
-        };
-        self.streams.iter().filter_map(describe).collect()
+    /// Names the groups whose progress comes from an earlier backup.
+    pub fn rewind_messages(&self) -> impl Iterator<Item = String> {
+        self.streams.iter().flat_map(|entry| {
+            entry.rewound_groups.iter().map(move |(name, region)| {
+                format!(
+                    "{}: the latest progress of group {name} in region {region}, which was unreachable or lagged. After a \
+                     restore, the group continues from its position in an earlier backup",
+                    entry.qualified_name()
+                )
+            })
+        })
     }
 
     /// Returns one message for each item that the backup omits because the credentials lacked permission to read it.
@@ -264,6 +265,12 @@ pub(crate) struct StreamEntry {
     /// Why the tenant's transactions may be split.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inconsistency: Option<String>,
+    /// Why the groups, except `rewound_groups`, may be ahead of their results.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_inconsistency: Option<String>,
+    /// The name and region of each group whose progress comes from an earlier, consistent cut.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub rewound_groups: BTreeSet<(String, String)>,
     /// The time of the newest HLC in the packs, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_batch_ms: Option<u64>,

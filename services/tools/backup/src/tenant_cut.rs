@@ -1,21 +1,19 @@
 //! Fixes the contents of a tenant's backup before any event is copied.
 //!
 //! Progress is read before the ends of the streams, so that a backup has the results of all work that it records as
-//! finished. This also holds if the cluster cannot take a cut.
+//! finished. If the cluster cannot take a cut, this holds only within the backup's region.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use meridian_sdk::{Admin, Reason, SdkError, v1};
-use meridian_types::{Clock as _, Cursor, Lane, Offset, StreamId, SystemClock};
+use meridian_types::{Cursor, Lane, Offset, StreamId};
 
 use crate::BackupError;
+use crate::consistency::{CutReport, consistent_groups, transactional_regions};
 use crate::groups::export_groups;
 use crate::manifest::{Base64Protobuf, GroupEntry, StreamEntry, encode_settings};
 use crate::stream_cut::StreamCut;
-
-/// Coordinators keep an idle transactional id for longer than this.
-const RECENT_TRANSACTION_MS: u64 = 6 * 24 * 3_600_000;
 
 #[derive(Default)]
 pub(crate) struct TenantCut {
@@ -24,10 +22,10 @@ pub(crate) struct TenantCut {
     groups: BTreeMap<StreamId, Vec<GroupEntry>>,
     /// The cut and home term of each stream. Empty if the cluster took no cut.
     streams: BTreeMap<StreamId, (StreamCut, u32)>,
-    has_transactions: bool,
-    inconsistency: Option<String>,
-    /// The regions outside the cut that seem to have no transactional id.
-    unchecked_regions: Vec<u32>,
+    /// The consistent groups of the backup that this one builds on.
+    fallback_groups: BTreeMap<StreamId, Vec<GroupEntry>>,
+    report: CutReport,
+    overlaps_commits: bool,
 }
 
 fn protocol_error(error: impl ToString) -> SdkError {
@@ -56,9 +54,14 @@ impl TenantCut {
         };
         let mut cut = Self {
             earlier_groups,
-            has_transactions: response.has_transactions,
-            unchecked_regions: response.unchecked_regions,
-            inconsistency: Some(response.inconsistency).filter(|reason| !reason.is_empty()),
+            report: CutReport {
+                was_taken: !response.streams.is_empty(),
+                has_transactions: response.has_transactions,
+                inconsistency: Some(response.inconsistency).filter(|reason| !reason.is_empty()),
+                unchecked_regions: response.unchecked_regions,
+                absent_regions: response.absent_regions,
+            },
+            overlaps_commits: response.overlaps_commits,
             ..Self::default()
         };
         for stream in response.streams {
@@ -87,8 +90,42 @@ impl TenantCut {
         self.streams.get(&id).map(|(cut, _)| cut.clone()).or_else(|| is_newer.then(StreamCut::default))
     }
 
-    /// Adds the groups to a copied stream. `row` describes the stream after the copy, unless it was deleted.
-    pub fn complete(&mut self, entry: &mut StreamEntry, row: Option<&v1::Stream>) {
+    /// Records the previous backup's entry that a stream's copy continues.
+    pub fn build_on(&mut self, base: &StreamEntry) {
+        if !self.report.absent_regions.is_empty() {
+            self.fallback_groups.insert(base.id, consistent_groups(base));
+        }
+    }
+
+    /// Adds the groups and any inconsistency to the tenant's copied streams, which `rows` describe after the copy. Returns
+    /// whether there is evidence of split transactions, and not just a lack of proof.
+    pub fn complete(
+        &mut self,
+        entries: &mut [&mut StreamEntry],
+        rows: &BTreeMap<StreamId, v1::Stream>,
+    ) -> bool {
+        let (mut risk, mut has_evidence) = (self.report.transaction_risk(entries), self.overlaps_commits);
+        for entry in entries.iter() {
+            if let Some(home) = rows.get(&entry.id).and_then(|row| row.home.as_ref())
+                && let Some((_, term)) = self.streams.get(&entry.id)
+                && self.report.has_transactions
+                && may_have_excluded_commits(home, *term)
+            {
+                risk =
+                    Some(format!("the home of stream {} was moved by force during the backup", entry.name));
+                has_evidence |= !transactional_regions(entry).is_empty();
+            }
+        }
+        for entry in entries {
+            self.add_groups(entry);
+            entry.inconsistency.clone_from(&risk);
+            let earlier = self.fallback_groups.remove(&entry.id).unwrap_or_default();
+            self.report.secure_groups(entry, &earlier);
+        }
+        has_evidence
+    }
+
+    fn add_groups(&mut self, entry: &mut StreamEntry) {
         if let Some(earlier_groups) = &mut self.earlier_groups {
             let mut groups = earlier_groups.remove(&entry.name).unwrap_or_default();
             // The name may have belonged to another stream.
@@ -107,29 +144,12 @@ impl TenantCut {
             }
             entry.groups = groups;
         }
-        entry.inconsistency.clone_from(&self.inconsistency);
-        let recent_ms = SystemClock.now().0.saturating_sub(RECENT_TRANSACTION_MS);
-        if entry.last_transaction_ms.iter().any(|(region, time_ms)| {
-            *time_ms > recent_ms && self.unchecked_regions.contains(&u32::from(region.0))
-        }) {
-            entry.inconsistency = Some("a region's first transactions are mirrored only in part".to_owned());
-        }
-        if let Some((home, (_, term))) =
-            row.and_then(|row| row.home.as_ref()).zip(self.streams.get(&entry.id))
-            && self.has_transactions
-            && may_have_excluded_commits(home, *term)
-        {
-            entry.inconsistency = Some("a stream's home was moved by force during the backup".to_owned());
-        }
     }
 }
 
 /// Whether a forced move after `term` may have aborted commits that the backup had already copied in part.
 fn may_have_excluded_commits(home: &v1::HomeStatus, term: u32) -> bool {
-    home.term > term
-        && home.voters.is_empty()
-        && !home.fails_over_with_tenant
-        && home.segments.iter().any(|segment| segment.kind() == v1::home_segment::Kind::Forced)
+    home.last_forced_term >= term.max(1) && home.voters.is_empty() && !home.fails_over_with_tenant
 }
 
 /// Returns the offsets up to which a stream is copied. `latest` is the stream's end, from after the cut.
@@ -165,16 +185,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recent_transaction_of_an_unchecked_region_is_reported() {
-        let (mut cut, now_ms) =
-            (TenantCut { unchecked_regions: vec![2], ..TenantCut::default() }, SystemClock.now().0);
-        for (region, time_ms, is_reported) in [(1, now_ms, false), (2, 1, false), (2, now_ms, true)] {
-            let mut entry = StreamEntry {
-                last_transaction_ms: [(RegionId(region), time_ms)].into(),
-                ..StreamEntry::default()
+    fn only_evidence_of_split_transactions_fails_a_backup() {
+        for (case, inconsistency, last_forced_term, expected) in [
+            ("a planned move after an old forced move", None, 2, (false, false)),
+            ("a region with idle transactional ids is down", Some("down".to_owned()), 0, (true, false)),
+            ("a forced move during the copy", None, 3, (true, true)),
+        ] {
+            let mut entry =
+                StreamEntry { last_transaction_ms: [(RegionId(1), 1)].into(), ..StreamEntry::default() };
+            let mut cut = TenantCut {
+                streams: [(entry.id, (StreamCut::default(), 3))].into(),
+                report: CutReport {
+                    was_taken: true,
+                    has_transactions: true,
+                    inconsistency,
+                    ..CutReport::default()
+                },
+                ..TenantCut::default()
             };
-            cut.complete(&mut entry, None);
-            assert_eq!(entry.inconsistency.is_some(), is_reported);
+            let home = Some(v1::HomeStatus { term: 4, last_forced_term, ..Default::default() });
+            let rows = BTreeMap::from([(entry.id, v1::Stream { home, ..Default::default() })]);
+            let has_evidence = cut.complete(&mut [&mut entry], &rows);
+            assert_eq!((entry.inconsistency.is_some(), has_evidence), expected, "{case}");
         }
     }
 

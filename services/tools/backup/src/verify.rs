@@ -33,6 +33,8 @@ pub struct VerifyReport {
     /// Messages that describe the data that the backup omits, because that data was unavailable or the credentials
     /// could not read it.
     pub omissions: Vec<String>,
+    /// Describes how the backup may be inconsistent.
+    pub inconsistencies: Vec<String>,
     /// Whether any file of the backup is missing or corrupt.
     pub is_damaged: bool,
     /// The problems found.
@@ -71,6 +73,7 @@ pub async fn verify_backup(
         stream_count: manifest.streams.len(),
         matched_event_count: comparison_client.map(|_| 0),
         omissions: manifest.omission_messages(),
+        inconsistencies: crate::consistency::inconsistency_messages(&manifest.streams),
         ..VerifyReport::default()
     };
     for (index, entry) in manifest.streams.iter().enumerate() {

@@ -27,13 +27,14 @@ pub(super) struct RequestedHold {
     pub origin: Origin,
     tenant: TenantId,
     cut_id: u64,
+    is_partial: bool,
     /// `None` if the coordinator did not respond, or did not complete its commits in time.
     token: Option<u64>,
 }
 
 impl RequestedHold {
-    pub async fn request(manager: &GroupManager, tenant: TenantId, origin: Origin) -> Self {
-        let hold = Self { origin, tenant, cut_id: rand::random(), token: None };
+    pub async fn request(manager: &GroupManager, tenant: TenantId, origin: Origin, is_partial: bool) -> Self {
+        let hold = Self { origin, tenant, cut_id: rand::random(), is_partial, token: None };
         let deadline = Instant::now() + COORDINATOR_TIMEOUT;
         while Instant::now() < deadline {
             match hold.send(manager, Operation::Hold(hold.to_wire())).await {
@@ -53,7 +54,7 @@ impl RequestedHold {
     }
 
     fn to_wire(&self) -> Hold {
-        Hold { cut_id: self.cut_id, token: self.token.unwrap_or_default() }
+        Hold { cut_id: self.cut_id, token: self.token.unwrap_or_default(), is_partial: self.is_partial }
     }
 
     async fn send(&self, manager: &GroupManager, operation: Operation) -> Option<v1::TransactionResponse> {

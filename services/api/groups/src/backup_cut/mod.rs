@@ -44,8 +44,12 @@ pub async fn take_backup_cut(
     let principal = manager.gateway().authorize_tenant(&request.tenant)?;
     let (catalog, tenant) = (manager.catalog().state(), principal.tenant);
     manager.check_stores_tenant(tenant)?;
+    let is_partial = catalog.streams().any(|row| {
+        row.tenant == tenant && !manager.gateway().can_see_stream(&principal.tenant_name, &row.name)
+    });
     let mut cutter = Cutter {
         manager,
+        is_partial,
         principal,
         unreached_barriers: BTreeSet::new(),
         mirror_timeout: Duration::from_millis(request.mirror_timeout_ms.into()).min(MAX_MIRROR_TIMEOUT),
@@ -69,7 +73,7 @@ pub async fn take_backup_cut(
             Ok(cut) if is_last || cut.inconsistency.is_empty() => return Ok(cut),
             Err(error) if is_last => {
                 let has_transactions = !cutter.transactional_origins(&catalog).await.is_empty();
-                let inconsistency = if has_transactions { error.message.clone() } else { String::new() };
+                let inconsistency = error.message.clone();
                 return Ok(v1::TakeBackupCutResponse {
                     has_transactions,
                     inconsistency,
@@ -84,6 +88,8 @@ pub async fn take_backup_cut(
 struct Cutter<'a> {
     manager: &'a GroupManager,
     principal: Principal,
+    /// Whether the tenant has streams that the caller may not consume.
+    is_partial: bool,
     /// The partition barriers that the last attempt's ends did not reach.
     unreached_barriers: BTreeSet<BarrierId>,
     mirror_timeout: Duration,
@@ -111,7 +117,7 @@ impl Cutter<'_> {
         let mut requests = Vec::new();
         for origin in writing_origins(&before, &group_shards(&before, tenant)) {
             if current.contains(&origin) && home.is_none_or(|home| home == origin) {
-                requests.push(Box::pin(RequestedHold::request(manager, tenant, origin)));
+                requests.push(Box::pin(RequestedHold::request(manager, tenant, origin, self.is_partial)));
             }
         }
         let holds = join_all(requests).await;
@@ -144,6 +150,7 @@ impl Cutter<'_> {
         if let Some(home) = home.filter(|_| has_transactions) {
             unproven = BTreeSet::from([home]);
         }
+        let overlaps_commits = has_transactions && !self.is_partial && outcomes.contains(&Some(false));
         for (hold, outcome) in holds.iter().zip(outcomes) {
             if outcome == Some(true) && current.contains(&hold.origin) {
                 unproven.remove(&hold.origin);
@@ -159,10 +166,25 @@ impl Cutter<'_> {
             Some(origin) => lagging_origin_message(&before, *origin),
         };
         let streams = streams.into_iter().map(StreamEnds::into_wire).collect();
-        let mut unchecked = writing_origins(&before, &shards);
-        unchecked.retain(|origin| home.is_none() && !current.contains(origin) && !unproven.contains(origin));
-        let unchecked_regions = unchecked.iter().map(|origin| u32::from(origin.region.0)).collect();
-        Ok(v1::TakeBackupCutResponse { streams, groups, has_transactions, inconsistency, unchecked_regions })
+        let mut absent = &writing_origins(&before, &shards) - &current;
+        // Only the home of a failover domain writes its home streams.
+        if self.streams(&before).iter().all(|row| {
+            before.domain_of(row.id).is_some()
+                && before.homes().get(row.id).is_some_and(|home| !home.is_ordered())
+        }) {
+            absent.clear();
+        }
+        let unchecked = absent.difference(&unproven).filter(|_| home.is_none());
+        let regions = absent.iter().filter_map(|origin| before.region(origin.region));
+        Ok(v1::TakeBackupCutResponse {
+            streams,
+            groups,
+            has_transactions,
+            inconsistency,
+            unchecked_regions: unchecked.map(|origin| u32::from(origin.region.0)).collect(),
+            absent_regions: regions.map(|row| row.name.to_string()).collect(),
+            overlaps_commits,
+        })
     }
 
     /// Waits until this region has everything that was read of `origins`. Commits are no longer held.

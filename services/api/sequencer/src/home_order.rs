@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_types::home::{Span, StreamHome};
+use meridian_types::home::{HOLE_ORIGIN, Span, StreamHome};
 use meridian_types::{Offset, Origin, Partition, StreamId};
 
 use crate::ordered_stream::OrderedStream;
@@ -100,7 +100,11 @@ impl HomeOrder {
             OffsetBounds { start, stable: stable.max(frozen_end), end: end.max(frozen_end) }
         };
         let end = self.first_unread_offset(partition, |span| lane(span).end);
-        let start = self.first_unread_offset(partition, |span| lane(span).start).min(end);
+        let mut start = self.first_unread_offset(partition, |span| lane(span).start).min(end);
+        if self.frozen_cuts().is_some_and(|(_, frozen)| start < frozen.end_cut.stream_offset(partition)) {
+            // The holes of the frozen cuts may follow the first retained event.
+            start = Offset(start.0.saturating_sub(self.home.frozen_end(partition, HOLE_ORIGIN).0));
+        }
         // Transactions among late events count as aborted, so they do not hold back the stable offset.
         let stable_in = |span: &Span| if span.is_late { lane(span).end } else { lane(span).stable };
         OffsetBounds { start, stable: self.first_unread_offset(partition, stable_in).clamp(start, end), end }

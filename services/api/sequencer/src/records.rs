@@ -23,7 +23,7 @@ pub(crate) fn record_to_publish_request(
     offset: Offset,
     timestamp: Timestamp,
 ) -> Result<ShardPublishRequest, BatchError> {
-    let ends = record.lane_end_offsets.offsets_by_origin().map(|(origin, offsets)| v1::OrderEnds {
+    let ends = record.lane_end_offsets.offsets_and_holes().map(|(origin, offsets)| v1::OrderEnds {
         origin: Some(origin.into()),
         offsets: offsets.iter().map(|offset| offset.0).collect(),
     });
@@ -90,13 +90,16 @@ pub(crate) fn parse_order_record(lane: Lane, batch: &LaneBatch) -> Result<OrderR
 #[cfg(test)]
 mod tests {
     use meridian_types::RegionId;
+    use meridian_types::home::HOLE_ORIGIN;
 
     use super::*;
 
     #[test]
     fn record_survives_encoding() {
         let (stream, origin) = (StreamId(7), Origin::first(RegionId(2)));
-        let lane_end_offsets = Arc::new([(origin, Partition(3), Offset(9))].into_iter().collect());
+        let lane_end_offsets = Arc::new(
+            [(origin, Partition(3), Offset(9)), (HOLE_ORIGIN, Partition(3), Offset(7))].into_iter().collect(),
+        );
         let record = OrderRecord {
             home_revision: 4,
             term: 3,

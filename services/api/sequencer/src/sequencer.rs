@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use meridian_order::log::cut_count_in_finished_terms;
 use meridian_reads::reads::ReadRouter;
-use meridian_types::home::StreamHome;
-use meridian_types::{Cursor, StreamId};
+use meridian_types::home::{HOLE_ORIGIN, StreamHome};
+use meridian_types::{Cursor, Offset, StreamId};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
@@ -97,7 +97,12 @@ impl Sequencer {
             // The cut may never be decided, so it must stay out of the readers' cache.
             let cut_log = CutLog::new(self.read_router.clone(), stream);
             let last = Box::pin(cut_log.last_decided_entry(home, count, count)).await?;
-            last.cut.lane_offsets().for_each(|(origin, partition, end)| cursor.set(origin, partition, end));
+            for (origin, partition, end) in last.cut.lane_offsets() {
+                cursor.set(origin, partition, end);
+                if let length @ 1.. = last.cut.hole_length(partition) {
+                    cursor.set(HOLE_ORIGIN, partition, Offset(length));
+                }
+            }
         }
         Ok(cursor)
     }

@@ -139,9 +139,12 @@ impl StreamOrder {
                 let start = window.preceding_cut.stream_offset(partition).max(from);
                 let unread =
                     window.event_spans(partition).filter(|span| span.stream_offset(span.lane_end) > from);
+                let mut first_start = None;
                 let spans = unread.take_while(|span| {
+                    // `from` can be in a hole.
+                    let first = *first_start.get_or_insert(span.stream_start.max(from));
                     start == from
-                        && stream.estimate_read_bytes(span.stream_start.count_since(from)) < max_bytes
+                        && stream.estimate_read_bytes(span.stream_start.count_since(first)) < max_bytes
                 });
                 Ok((spans.collect(), start))
             }

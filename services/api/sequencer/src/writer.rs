@@ -123,6 +123,10 @@ async fn write_next_order_record(
     {
         finished_cut = state.cut_log.last_decided_entry(&home, finished_count, finished_count).await?.cut;
     }
+    let ordered: &Cut = match previous {
+        Some(last) if last.record.term == home.term => &last.record.lane_end_offsets,
+        _ => &finished_cut,
+    };
     let mut record = next_order_record(&home, local, &last, stable_ends, &finished_cut);
     if has_restored_lanes && let Some(cut) = record.as_ref().map(|record| record.lane_end_offsets.clone()) {
         let ends = stop_at_restores(&cut, stable_ends, &waiting_lanes);
@@ -142,10 +146,6 @@ async fn write_next_order_record(
         Box::pin(barriers.load_up_to(reads, &row, ends)).await?;
         record = next_order_record(&home, local, &last, &stop_at_barriers(&cut, barriers), &finished_cut);
         if let Some(cut) = record.as_ref().map(|record| record.lane_end_offsets.clone()) {
-            let ordered: &Cut = match previous {
-                Some(last) if last.record.term == home.term => &last.record.lane_end_offsets,
-                _ => &finished_cut,
-            };
             let ends = Box::pin(windows.limit_cut(state, barriers, &extents, ordered, &cut)).await;
             record = next_order_record(&home, local, &last, &ends, &finished_cut);
         }
@@ -153,6 +153,21 @@ async fn write_next_order_record(
     let Some(mut record) = record else {
         return Ok(MIN_ORDER_RECORD_INTERVAL / 2);
     };
+    let loss_count = catalog.restores().order_loss_count(row.id);
+    if local == home.origin && loss_count > 0 {
+        let first_era = catalog.restores().restored_before(row.id).era();
+        let lane_eras = |partition: Partition| -> u32 {
+            catalog
+                .origins_of(&row)
+                .map(|origin| catalog.era_of(Lane { stream: row.id, partition, origin }))
+                .sum()
+        };
+        Arc::make_mut(&mut record.lane_end_offsets).skip_lost_offsets(
+            ordered,
+            (first_era, loss_count),
+            lane_eras,
+        );
+    }
     if home.pending_move.is_some() && catalog.shard_era(leader.id) > 0 {
         if !has_read_all_lanes {
             return Err(ApiError::new(Reason::NotReady, "the home's order lane has not been read yet"));

@@ -174,8 +174,8 @@ impl ViewRead {
         debug_assert!(
             self.spans_to_read
                 .windows(2)
-                .all(|pair| pair[0].stream_offset(pair[0].lane_end) == pair[1].stream_start),
-            "the spans of a read have contiguous stream offsets"
+                .all(|pair| pair[0].stream_offset(pair[0].lane_end) <= pair[1].stream_start),
+            "the spans of a read have ascending stream offsets"
         );
         let (mut event_count, mut bytes) = (0, 0);
         'spans: for span in &self.spans_to_read {

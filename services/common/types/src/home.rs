@@ -22,6 +22,9 @@ pub const ORDER_PARTITION: Partition = Partition(crate::limits::PARTITIONS);
 /// partition, yet a hole in every term still leaves offsets below 2^53, which JavaScript numbers represent exactly.
 pub const HOLE_LENGTH: u64 = 100_000_000_000;
 
+/// The placeholder origin under which segments and cuts store the lengths of holes. It sorts after all real origins.
+pub const HOLE_ORIGIN: Origin = Origin::first(PLACEHOLDER_ORIGIN_REGION);
+
 /// The term of the *frozen* segments, with which a converted ordered stream starts. They hold the events before its last
 /// cut, one segment per origin. The cuts interleave these events, so their spans do not give their stream offsets.
 const FROZEN_TERM: u16 = 0;
@@ -158,8 +161,13 @@ impl StreamHome {
         now: Timestamp,
     ) -> Self {
         let mut home = Self { term: FROZEN_TERM, revision: self.revision, ..Self::new(self.origin, true) };
+        if last_cut.lanes().any(|(lane, _)| lane.origin == HOLE_ORIGIN) {
+            // The cuts' holes come first, so that the last frozen span ends at the last cut's stream offset.
+            home.append_segment(HOLE_ORIGIN, SegmentKind::Late, last_cut, now);
+        }
         for (cursor, mut writers) in [(last_cut, BTreeSet::new()), (ends, origins.clone())] {
             writers.extend(last_cut.lanes().chain(cursor.lanes()).map(|(lane, _)| lane.origin));
+            writers.remove(&HOLE_ORIGIN);
             for origin in writers {
                 home.append_segment(origin, SegmentKind::Planned, cursor, now);
             }
@@ -291,7 +299,7 @@ impl StreamHome {
     /// a trim need not be a prefix of their order, so only a lane's own deleted events are sure to precede its start.
     pub fn start_after_trim(&self, partition: Partition, start: impl Fn(Origin) -> Offset) -> Offset {
         self.frozen_segments()
-            .filter(|segment| start(segment.origin) < segment.end_offset(partition))
+            .filter(|segment| !segment.is_hole() && start(segment.origin) < segment.end_offset(partition))
             .map(|segment| start(segment.origin))
             .min()
             .unwrap_or_else(|| self.first_unread_offset(partition, |span| start(span.origin)))
@@ -425,7 +433,7 @@ impl StreamHome {
         });
         let ends: Vec<Offset> = lengths.collect();
         if ends.contains(&Offset(HOLE_LENGTH)) {
-            let origin = Origin::first(PLACEHOLDER_ORIGIN_REGION);
+            let origin = HOLE_ORIGIN;
             self.segments
                 .insert(index + 1, Segment { origin, term, kind: SegmentKind::Late, ends, ended_at });
         }

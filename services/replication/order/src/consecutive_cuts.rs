@@ -1,7 +1,7 @@
 //! Computes the order of events in each partition of an ordered stream from its cuts, and converts between stream
 //! offsets and lane offsets.
 //!
-//! Between two cuts, the events are ordered by origin, and then by their offset in the lane.
+//! Between two cuts, the events are ordered by origin, and then by their offset in the lane. A cut's hole precedes them.
 
 use std::sync::Arc;
 
@@ -31,14 +31,16 @@ impl ConsecutiveCuts {
         let previous_cuts = std::iter::once(&self.preceding_cut).chain(&self.cuts);
         let cuts = previous_cuts.zip(&self.cuts).zip(self.first_cut_index as usize..);
         let ranges = cuts.flat_map(move |((previous, cut), index)| {
-            cut.offsets_in_partition(partition)
-                .map(move |(origin, end)| (index, origin, previous.get(origin, partition), end))
+            cut.offsets_in_partition(partition).map(move |(origin, end)| {
+                (index, cut.hole_length(partition), origin, previous.get(origin, partition), end)
+            })
         });
-        let mut next_stream_start = self.preceding_cut.stream_offset(partition);
-        ranges.filter(|(_, _, start, end)| start < end).map(
-            move |(segment_index, origin, lane_start, lane_end)| {
-                let stream_start = next_stream_start;
-                next_stream_start = stream_start.plus(lane_end.0 - lane_start.0);
+        let mut lane_offset_sum =
+            self.preceding_cut.stream_offset(partition).0 - self.preceding_cut.hole_length(partition);
+        ranges.filter(|(.., start, end)| start < end).map(
+            move |(segment_index, hole_length, origin, lane_start, lane_end)| {
+                let stream_start = Offset(lane_offset_sum + hole_length);
+                lane_offset_sum += lane_end.0 - lane_start.0;
                 Span { segment_index, origin, lane_start, lane_end, stream_start, is_late: false }
             },
         )
@@ -72,7 +74,7 @@ impl ConsecutiveCuts {
     }
 
     /// Returns the next offset in each lane for a reader at `stream_offset`. The lane offsets add up to
-    /// `stream_offset`, unless it is past the last cut.
+    /// `stream_offset`, unless it is past a hole or the last cut.
     pub fn lane_offsets_at(&self, partition: Partition, stream_offset: Offset) -> Cut {
         let (mut positions, mut remaining) = (Cut::default(), stream_offset.0);
         for (origin, end) in self.preceding_cut.offsets_in_partition(partition) {
@@ -88,7 +90,8 @@ impl ConsecutiveCuts {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::RegionId;
+    use meridian_types::home::{HOLE_LENGTH, HOLE_ORIGIN, StreamHome};
+    use meridian_types::{Cursor, RegionId, StreamId, Timestamp};
 
     use super::*;
 
@@ -113,6 +116,53 @@ mod tests {
             .map(|span| (span.segment_index, span.origin, span.lane_start.0, span.stream_start.0));
         assert_eq!(spans.collect::<Vec<_>>(), [(7, EU, 1, 3), (9, US, 2, 5), (9, EU, 3, 8)]);
         assert_eq!(window.event_spans(Partition(1)).count(), 0);
+    }
+
+    /// Returns the cut that orders one more event of eu.
+    fn next_cut(previous: &Cut, losses: (u32, u64), lane_eras: u32) -> Cut {
+        let mut cut = previous.clone();
+        cut.advance(EU, P0, previous.get(EU, P0).plus(1));
+        cut.skip_lost_offsets(previous, losses, |_| lane_eras);
+        cut
+    }
+
+    #[test]
+    fn offset_of_a_lost_cut_skips_no_event() {
+        let surviving = window().preceding_cut;
+        // The second loss takes the hole of the first, and a jump of us to era 1.
+        let mut lost = next_cut(&surviving, (0, 1), 1);
+        lost.advance(US, P0, Offset(9).advanced_to_era(1));
+        let cuts = vec![Arc::new(next_cut(&surviving, (0, 2), 1))];
+        let window = ConsecutiveCuts { cuts, ..window() };
+        for stale in [Offset(4), lost.stream_offset(P0)] {
+            assert_eq!(window.lane_offsets_at(P0, stale), *surviving);
+        }
+        let first = window.first_unread_offset(P0, |origin| surviving.get(origin, P0));
+        assert_eq!(first.plus(1), window.end_cut().stream_offset(P0));
+        assert_eq!(window.lane_offsets_at(P0, first.plus(1)).get(EU, P0), Offset(2));
+    }
+
+    #[test]
+    fn each_loss_adds_one_hole_before_the_next_event() {
+        let idle = Partition(1);
+        let mut cut = Cut::from_iter([(US, idle, Offset(4))]);
+        // The last two steps follow a backup restore, after which the count starts again.
+        for (losses, hole_count) in [((0, 0), 0), ((0, 1), 1), ((0, 1), 1), ((1, 0), 1), ((1, 1), 2)] {
+            cut = next_cut(&cut, losses, 0);
+            assert_eq!((cut.hole_length(P0) / HOLE_LENGTH, cut.hole_length(idle)), (hole_count, 0));
+        }
+        assert_eq!(cut.event_count(), 9);
+    }
+
+    #[test]
+    fn converted_stream_continues_after_the_holes() {
+        let mut ends = Cursor::start(StreamId(1));
+        ends.set(US, P0, Offset(2));
+        let mut last_cut = ends.clone();
+        last_cut.set(HOLE_ORIGIN, P0, Offset(HOLE_LENGTH));
+        let home = StreamHome::new(US, true).to_home_stream(&[US].into(), &last_cut, &ends, Timestamp(1));
+        assert_eq!(home.stream_offset(P0, US, Offset(2)), Some(Offset(HOLE_LENGTH + 2)));
+        assert_eq!(home.start_after_trim(P0, |origin| ends.next(origin, P0)), Offset(HOLE_LENGTH + 2));
     }
 
     #[test]

@@ -2,9 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use meridian_types::home::{HOLE_LENGTH, HOLE_ORIGIN};
 use meridian_types::{Offset, Origin, Partition};
 
+/// Separates the numbers of a stream's losses from those in the cuts that it was restored with.
+const LOSS_NUMBERS_PER_ERA: u64 = 1_000_000;
+
 /// An offset in each lane of a stream. As a point in the order, it says how many events of each lane precede it.
+///
+/// The offsets of [`HOLE_ORIGIN`] are the total length of each partition's holes. They are not lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cut(BTreeMap<Origin, Vec<Offset>>);
 
@@ -25,7 +31,51 @@ impl Cut {
 
     /// Iterates over the origins in ascending order, each with its offsets by partition.
     pub fn offsets_by_origin(&self) -> impl Iterator<Item = (Origin, &[Offset])> {
+        self.offsets_and_holes().filter(|(origin, _)| *origin != HOLE_ORIGIN)
+    }
+
+    /// Like [`Cut::offsets_by_origin`], but includes [`HOLE_ORIGIN`].
+    pub fn offsets_and_holes(&self) -> impl Iterator<Item = (Origin, &[Offset])> {
         self.0.iter().map(|(origin, offsets)| (*origin, offsets.as_slice()))
+    }
+
+    /// Returns the total length of a partition's holes before the cut.
+    pub fn hole_length(&self, partition: Partition) -> u64 {
+        self.get(HOLE_ORIGIN, partition).0
+    }
+
+    /// Adds a hole to each partition that gets its first events since decided cuts may have been lost. The hole covers
+    /// the stream offsets that those cuts gave to other events. No partition ends with a hole.
+    ///
+    /// `loss_count` counts the stream's losses, and `first_era` is the era in which it was created or restored.
+    /// `lane_eras` returns the sum of the current eras of a partition's lanes.
+    pub fn skip_lost_offsets(
+        &mut self,
+        previous: &Self,
+        (first_era, loss_count): (u32, u64),
+        lane_eras: impl Fn(Partition) -> u32,
+    ) {
+        let advanced: Vec<Partition> = self
+            .lane_offsets()
+            .filter(|&(origin, partition, end)| previous.get(origin, partition) < end)
+            .map(|(_, partition, _)| partition)
+            .collect();
+        let first_number = u64::from(first_era) * LOSS_NUMBERS_PER_ERA;
+        let last_number = first_number + loss_count;
+        for partition in advanced {
+            // The remainder of the length numbers the last loss that it covers.
+            let length = previous.hole_length(partition);
+            let covered_number = length % HOLE_LENGTH;
+            let new_losses = last_number.saturating_sub(covered_number.max(first_number));
+            if new_losses > 0 {
+                // The lost cuts may have had an earlier hole, or a lane's jump to its era.
+                let ordered_eras: u32 =
+                    previous.offsets_in_partition(partition).map(|(_, end)| end.era()).sum();
+                let jumps = u64::from(lane_eras(partition).saturating_sub(ordered_eras)) * Offset::ERA_LENGTH;
+                let added = new_losses * (HOLE_LENGTH + jumps) + (last_number - covered_number);
+                self.advance(HOLE_ORIGIN, partition, Offset(length + added));
+            }
+        }
     }
 
     /// Iterates over the lanes whose offset is not 0.
@@ -46,11 +96,12 @@ impl Cut {
     /// Returns the stream offset of the first event of a partition after the cut.
     pub fn stream_offset(&self, partition: Partition) -> Offset {
         Offset(self.offsets_in_partition(partition).map(|(_, offset)| offset.0).sum())
+            .plus(self.hole_length(partition))
     }
 
     /// Returns the number of events before the cut in all partitions.
     pub fn event_count(&self) -> u64 {
-        self.0.values().flatten().map(|offset| offset.count_since(Offset::ZERO)).sum()
+        self.lane_offsets().map(|(.., offset)| offset.count_since(Offset::ZERO)).sum()
     }
 
     /// Returns the number of offsets that the cut stores.

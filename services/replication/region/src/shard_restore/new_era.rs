@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use meridian_batch::TransactionMarker;
-use meridian_metadata::catalog::{Catalog, CutOutcome, StreamRow, lanes_in_shard, tenants_at_risk};
+use meridian_metadata::catalog::{
+    Catalog, CutOutcome, StreamRow, lanes_in_shard, orders_at_risk, tenants_at_risk,
+};
 use meridian_shard::{LaneMarker, LogReader, ReadError, RefillStep};
 use meridian_storage::StateRow;
 use meridian_storage::index::OpenTransaction;
@@ -106,7 +108,7 @@ fn lane_markers(
 
 /// Describes, for an operator, what the restore of a shard in its origin may lose.
 pub(super) fn describe_risks(catalog: &Catalog, shard: ShardId) -> Vec<String> {
-    let at_risk = tenants_at_risk(catalog, shard);
+    let (at_risk, reordered) = (tenants_at_risk(catalog, shard), orders_at_risk(catalog, shard));
     let (mut streams, mut orders, mut tenants) = (Vec::new(), Vec::new(), Vec::new());
     for tenant in catalog.tenants_after(None) {
         let is_at_risk = at_risk.contains(&tenant.id);
@@ -121,11 +123,7 @@ pub(super) fn describe_risks(catalog: &Catalog, shard: ShardId) -> Vec<String> {
             {
                 streams.push(name());
             }
-            if let Some(home) = catalog.homes().home_of_ordered_stream(stream.id)
-                && home.voters.iter().all(|voter| *voter == shard.origin)
-                && catalog.origins_of(stream).count() > 1
-                && order_lane_in(catalog, stream, shard).is_some()
-            {
+            if reordered.contains(&stream.id) {
                 orders.push(name());
             }
         }

@@ -11,6 +11,7 @@ use meridian_order::log::cut_count_in_finished_terms;
 use meridian_order::{Cut, LastOrderRecord, include_lost_votes, next_order_record};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::recovered_logs::{RecoveredLogs, is_restored};
+use meridian_reads::routed_read::confirmed_lane_end;
 use meridian_region::LeaderLocation;
 use meridian_types::{Lane, Offset, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
@@ -115,7 +116,6 @@ async fn write_next_order_record(
         }
         waiting_lanes.extend(check.waiting_lanes.iter().map(|lane| (lane.origin, lane.partition)));
     }
-    let has_read_all_lanes = state.decided_order.borrow().is_some();
     let last = state.last_order_records.lock().clone();
     let previous = last.get(&local);
     let (mut finished_cut, finished_count) = (Arc::default(), cut_count_in_finished_terms(&home));
@@ -168,8 +168,14 @@ async fn write_next_order_record(
             lane_eras,
         );
     }
-    if home.pending_move.is_some() && catalog.shard_era(leader.id) > 0 {
-        if !has_read_all_lanes {
+    if home.pending_move.is_some()
+        && catalog.shard_era(leader.id) > 0
+        && local != home.origin
+        && home.voters.contains(&local)
+    {
+        // This node may have read a replica that lacks the cut of a lost vote.
+        let stored_end = Box::pin(confirmed_lane_end(reads, order_lane(row.id, home.origin))).await?;
+        if last.get(&home.origin).map_or(Offset::ZERO, |last| last.lane_end) < stored_end {
             return Err(ApiError::new(Reason::NotReady, "the home's order lane has not been read yet"));
         }
         include_lost_votes(&mut record, &home, local, &last);

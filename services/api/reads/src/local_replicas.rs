@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_batch::BatchView;
+use meridian_batch::{BatchView, TransactionMarker};
 use meridian_metadata::catalog::CutOutcome;
 use meridian_shard::ReadError;
 use meridian_storage::FrameKind;
@@ -142,6 +142,9 @@ impl ReadRouter {
             Box::pin(self.resolve_transaction_outcomes(lane, &mut batches, lane_read.lane_end_offset))
                 .await?;
         }
+        if catalog.restores().last_shard_restore() > 0 {
+            mark_lost_events(&mut batches);
+        }
         for range in catalog.homes().quarantined_ranges(lane) {
             for batch in batches.iter_mut().filter(|batch| range.contains(&batch.base_offset)) {
                 batch.transaction_status = TransactionStatus::Aborted;
@@ -204,6 +207,16 @@ impl ReadRouter {
     }
 }
 
+/// Unlike a gap of deleted events, an unknown outcome does not make Kafka consumers reset their offsets.
+fn mark_lost_events(batches: &mut [LaneBatch]) {
+    for batch in batches {
+        let marker = BatchView::new(&batch.batch).ok().and_then(|view| TransactionMarker::from_batch(&view));
+        if marker == Some(TransactionMarker::LOST_EVENTS) {
+            batch.transaction_status = TransactionStatus::Unknown;
+        }
+    }
+}
+
 /// Returns the producer ID if `batch` is a transactional data batch.
 fn transactional_producer_id(batch: &LaneBatch) -> Option<ProducerId> {
     let view = BatchView::new(&batch.batch).ok()?;
@@ -241,6 +254,18 @@ mod tests {
     use meridian_storage::{FrameLocation, ReadError as VolumeReadError};
 
     use super::*;
+
+    #[test]
+    fn only_the_hole_of_lost_events_is_a_gap() {
+        for (marker, gap_end) in [(TransactionMarker::FILLER, 5), (TransactionMarker::LOST_EVENTS, 9)] {
+            let batch = marker.to_batch(Timestamp(1)).unwrap();
+            let mut batches =
+                vec![LaneBatch { batch, hole_len: 3, event_count: 1, ..LaneBatch::gap_before(Offset(8)) }];
+            mark_lost_events(&mut batches);
+            let (visible, _) = crate::lane_read::to_read_committed_view((batches, Offset(9)));
+            assert_eq!(visible[0].previous_end(), Offset(gap_end));
+        }
+    }
 
     #[test]
     fn moved_directory_is_not_reported_as_damage() {

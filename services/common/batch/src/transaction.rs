@@ -47,6 +47,10 @@ impl TransactionMarker {
     /// the marker that aborts a client's batches with the same producer id. Requires feature level 14.
     pub const LOSS: Self = Self { transaction_number: i32::MAX, ..Self::FILLER };
 
+    /// Takes the last offset of events that are known to be lost, and its hole takes the others. Readers treat it as a
+    /// transaction with an unknown outcome. Requires feature level 14.
+    pub const LOST_EVENTS: Self = Self { transaction_number: i32::MAX - 1, ..Self::FILLER };
+
     /// Encodes the marker as a control batch.
     ///
     /// # Errors

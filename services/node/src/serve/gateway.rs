@@ -145,6 +145,8 @@ impl ClientServers {
         tasks.spawn(admin_api.clone().watch_deletions());
         tasks.spawn(meridian_admin::operate::set_draining::run_shard_set_draining(admin_api.clone()));
         tasks.spawn(meridian_admin::operate::set_erasure::run_shard_set_erasure(admin_api.clone()));
+        let known_ends = meridian_admin::homes::known_ends::known_ends_lookup(admin_api.clone());
+        tasks.spawn(meridian_region::run_shard_restores(node.region.clone(), known_ends));
         tasks.spawn(meridian_admin::homes::mover::run_home_moves(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_late_event_appender(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_voter_changes(admin_api.clone()));

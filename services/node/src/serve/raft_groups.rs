@@ -18,7 +18,7 @@ use meridian_region::{
     BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, ClusterAccess, Founder, RegionAgent,
     RegionConfig, announce_cluster_to_founders, build_peer_validator, join_cluster, join_region,
     reconcile_catalog_members, reconcile_nodes, report_feature_level, run_auto_restore, run_region_restores,
-    run_shard_restores, wait_until_removed_or_superseded,
+    wait_until_removed_or_superseded,
 };
 use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_types::{Clock, DiskUuid, Origin};
@@ -167,7 +167,6 @@ impl RaftGroups {
             clock: clock.clone(),
         });
         self.tasks.spawn(run_region_restores(node.region.clone()));
-        self.tasks.spawn(run_shard_restores(node.region.clone()));
         self.tasks.spawn(run_auto_restore(
             node.config.placement.manual_restore,
             region.clone(),

@@ -3,6 +3,7 @@
 //! [`restore_shards`] only records the decision. Each shard's restorer then does the work in the background, and repeats
 //! it after any failure.
 
+mod lost_events;
 mod new_era;
 mod plan;
 
@@ -18,6 +19,8 @@ use meridian_types::{LeaderEpoch, NodeId, Origin, SetVersion, ShardId, listed};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 
+pub use self::lost_events::KnownEndsLookup;
+use self::lost_events::add_lost_events_markers;
 use self::new_era::{describe_risks, plan_new_era};
 use self::plan::{choose_members, exclude_stale_tails, has_lost_majority, needs_restore};
 use crate::inputs::ClusterAccess;
@@ -233,7 +236,7 @@ pub async fn restore_shards(
 }
 
 /// Completes the restores of which this node is the restorer, and retires the banned nodes. Never returns.
-pub async fn run_shard_restores(region: Region) {
+pub async fn run_shard_restores(region: Region, find_known_ends: KnownEndsLookup) {
     let raised_eras = Mutex::default();
     let mut logged_errors: BTreeMap<ShardId, String> = BTreeMap::new();
     loop {
@@ -247,8 +250,10 @@ pub async fn run_shard_restores(region: Region) {
             .collect();
         logged_errors.retain(|shard, _| shards.contains(shard));
         for shards in shards.chunks(MAX_CONCURRENT_RESTORES) {
-            let restores: Vec<_> =
-                shards.iter().map(|shard| refill_and_lead(&region, *shard, &raised_eras)).collect();
+            let restores: Vec<_> = shards
+                .iter()
+                .map(|shard| refill_and_lead(&region, *shard, &raised_eras, &find_known_ends))
+                .collect();
             let results = join_all(restores).await;
             for (shard, result) in shards.iter().zip(results) {
                 if let Err(error) = result
@@ -266,6 +271,7 @@ async fn refill_and_lead(
     region: &Region,
     shard: ShardId,
     raised_eras: &Mutex<BTreeMap<ShardId, SetVersion>>,
+    find_known_ends: &KnownEndsLookup,
 ) -> Result<(), ShardRestoreError> {
     let (cluster, origin) = sync_metadata(region).await?;
     let (node, placement) = (region.0.identity.node, region.placement());
@@ -307,9 +313,16 @@ async fn refill_and_lead(
     Box::pin(refill.run(copies, false)).await?;
     if shard.origin == origin {
         refill.apply(RefillStep::SettleTail { is_kept }).await?;
+        let known_ends = find_known_ends(shard).await;
         let (catalog, reader, now) = (cluster.catalog.state(), host.reader(), cluster.clock.now());
         if shard_accepts_write(&catalog, shard, ShardWriteKind::Internal) {
-            let plan = tokio::task::spawn_blocking(move || plan_new_era(&catalog, &reader, shard, now));
+            let plan = tokio::task::spawn_blocking(move || {
+                let mut step = plan_new_era(&catalog, &reader, shard, now)?;
+                if let RefillStep::OpenEra { markers, .. } = &mut step {
+                    add_lost_events_markers(&catalog, &reader, known_ends, markers)?;
+                }
+                Ok::<_, ReadError>(step)
+            });
             let step = plan.await.map_err(|_| RefillFailure::Replica(RefillError::Interrupted))??;
             refill.apply(step).await?;
         }

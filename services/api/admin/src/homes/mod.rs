@@ -11,6 +11,7 @@ pub mod domain_mover;
 pub mod excluded_commits;
 pub(crate) mod failover_records;
 mod forced_cut;
+pub mod known_ends;
 pub mod mover;
 pub(crate) mod probes;
 mod survey;

@@ -1,0 +1,74 @@
+//! Finds the segments, cuts and commits that refer to the events of a shard that is being restored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::FutureExt as _;
+use futures::future::join_all;
+use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix, written_parts};
+use meridian_metadata::catalog::lanes_in_shard;
+use meridian_reads::log_ends::scan_rows;
+use meridian_region::KnownEndsLookup;
+use meridian_types::{Lane, Offset, Origin, Partition, ShardId, StreamId, TenantId};
+
+use super::cut::journal_shard;
+use crate::admin::Admin;
+
+pub fn known_ends_lookup(admin: Admin) -> KnownEndsLookup {
+    Box::new(move |shard| find_known_ends(admin.clone(), shard).boxed())
+}
+
+/// Leaves out what cannot be read, because its shard may be waiting for a restore too.
+async fn find_known_ends(admin: Admin, shard: ShardId) -> BTreeMap<Lane, Offset> {
+    let (catalog, origin) = (admin.catalog().state(), shard.origin);
+    let (mut ends, mut tenants, mut lookups) = (BTreeMap::<Lane, Offset>::new(), BTreeSet::new(), Vec::new());
+    for stream in catalog.streams() {
+        let Some(home) = catalog.homes().home_of_any_stream(stream.id) else { continue };
+        let lanes = lanes_in_shard(&catalog, stream, shard);
+        let is_mirrored =
+            catalog.domain_of(stream.id).is_some() && !catalog.restores().is_at_risk(stream.tenant, shard);
+        if lanes.is_empty() || is_mirrored || catalog.is_restoring(stream.id) {
+            continue;
+        }
+        if !home.is_ordered() {
+            ends.extend(lanes.into_iter().map(|lane| (lane, home.ordered_end(lane.partition, origin))));
+            if tenants.insert(stream.tenant) {
+                lookups.push(committed_ends(admin.clone(), origin, stream.tenant).boxed());
+            }
+        } else if home.voters.len() == 1 {
+            // With more voters, another region has every ordered event.
+            ends.extend(lanes.into_iter().map(|lane| (lane, Offset::ZERO)));
+            lookups.push(ordered_ends(admin.clone(), stream.id).boxed());
+        }
+    }
+    let found = join_all(lookups).await.concat();
+    for (lane, end) in found {
+        ends.entry(lane).and_modify(|known| *known = end.max(*known));
+    }
+    ends
+}
+
+async fn ordered_ends(admin: Admin, stream: StreamId) -> Vec<(Lane, Offset)> {
+    let Some(order) = admin.gateway().sequencer().ordered_stream(stream) else { return Vec::new() };
+    let Ok(decided) = order.decided_order().await else { return Vec::new() };
+    decided
+        .end_cut
+        .lane_offsets()
+        .map(|(origin, partition, end)| (Lane { stream, partition, origin }, end))
+        .collect()
+}
+
+async fn committed_ends(admin: Admin, origin: Origin, tenant: TenantId) -> Vec<(Lane, Offset)> {
+    let Some(shard) = journal_shard(&admin, origin, tenant) else { return Vec::new() };
+    let rows = Box::pin(scan_rows(admin.reads(), None, shard, journal_key_prefix(tenant))).await;
+    let journal = CommitJournal::from_rows(tenant, &rows.unwrap_or_default());
+    let pending: Vec<_> =
+        journal.pending().flat_map(|commit| written_parts(&commit.record)).cloned().collect();
+    let mut ends = Vec::new();
+    for part in journal.into_settled().chain(pending) {
+        for (number, commits) in part.lanes {
+            let lane = Lane { stream: StreamId(part.stream_id), partition: Partition(number), origin };
+            ends.push((lane, Offset(commits.end)));
+        }
+    }
+    ends
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_batch::{
     BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Event, Header, Record, batch_without_events,
-    decode_batch, with_offset_and_epoch,
+    decode_batch, is_possibly_superseded, mark_possibly_superseded, with_offset_and_epoch,
 };
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::visibility::quarantine_end;
@@ -131,6 +131,18 @@ pub async fn resolve_late_kafka_batches(
     Ok((batches, aborted_offsets))
 }
 
+/// Hides the restored late events that [`resolve_late_kafka_batches`] hid in the backed-up stream.
+///
+/// # Errors
+/// A batch is damaged.
+pub fn hide_restored_late_batches(batches: &mut Vec<Bytes>) -> Result<(), BatchError> {
+    let hidden_last = batches.last().filter(|last| is_possibly_superseded(last));
+    let empty_last = hidden_last.map(|last| batch_without_events(last)).transpose()?;
+    batches.retain(|batch| !is_possibly_superseded(batch));
+    batches.extend(empty_last);
+    Ok(())
+}
+
 async fn resolve_late_batch(
     gateway: &Gateway,
     home: &StreamHome,
@@ -187,9 +199,10 @@ fn split_late_batch(
     let records = decode_batch(stored.batch, &BatchLimits::FOR_STORED_BATCHES)?;
     let (codec, was_retried) = (records.info().codec, filter.was_retried(&records));
     let is_hidden = |record: &Record| was_retried || filter.key_status(record) >= min_hidden_status;
+    let needs_mark = |record: &Record| !is_hidden(record) && filter.key_status(record) == KeyStatus::Unknown;
     let (mut records, mut parts) = (records.peekable(), Vec::new());
     while let Some(first) = records.next() {
-        let is_hidden_run = is_hidden(&first);
+        let (is_hidden_run, is_marked_run) = (is_hidden(&first), needs_mark(&first));
         let rewrite = |event: &Event| {
             if is_hidden_run {
                 return Event { timestamp: event.timestamp, ..Event::default() };
@@ -203,6 +216,7 @@ fn split_late_batch(
         if builder.push(&rewrite(&first.event)).is_ok() {
             while let Some(record) = records.peek()
                 && is_hidden(record) == is_hidden_run
+                && needs_mark(record) == is_marked_run
                 && builder.push(&rewrite(&record.event)).is_ok()
             {
                 records.next();
@@ -217,6 +231,8 @@ fn split_late_batch(
         let batch = with_offset_and_epoch(builder.build()?, first.offset, epoch);
         let (batch, transaction_status) = if is_hidden_run {
             (batch_without_events(&batch)?, TransactionStatus::Aborted)
+        } else if is_marked_run {
+            (mark_possibly_superseded(&batch)?, TransactionStatus::Committed)
         } else {
             (batch, TransactionStatus::Committed)
         };
@@ -299,6 +315,23 @@ mod tests {
         let for_kafka = split_late_batch(batch.clone(), &filter, Unknown, &header()).unwrap();
         assert_eq!((for_kafka[0].event_count, for_kafka[0].is_marker_or_aborted()), (3, true));
         assert_eq!(split(batch, &filter), [(40, 1, 1), (41, 2, 0), (43, 1, 1)]);
+    }
+
+    #[test]
+    fn possibly_superseded_events_stay_hidden_from_kafka_after_a_restore() {
+        let key_statuses = vec![Unknown, KeyStatus::Current, Unknown];
+        let filter = LateFilter { first_offset: Offset(40), key_statuses, ..LateFilter::default() };
+        let batch = stored_batch(BatchBuilder::new(Codec::Zstd), &["a", "b", "c"].map(|key| event(key, 1)));
+        assert_eq!(split(batch.clone(), &filter), [(40, 1, 1), (41, 1, 1), (42, 1, 1)]);
+        let restore = |part: LaneBatch| {
+            meridian_batch::validate_and_fix_non_transactional(part.batch, &BatchLimits::DEFAULT).unwrap().0
+        };
+        let backed_up = split_late_batch(batch, &filter, Superseded, &header()).unwrap();
+        let mut batches: Vec<Bytes> = backed_up.into_iter().map(restore).collect();
+        hide_restored_late_batches(&mut batches).unwrap();
+        let views = batches.iter().map(|batch| BatchView::new(batch).unwrap());
+        let fetched: Vec<_> = views.map(|view| (view.base_offset().0, view.records_count())).collect();
+        assert_eq!(fetched, [(41, 1), (42, 0)]);
     }
 
     #[test]

@@ -8,8 +8,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_batch::{BatchView, is_after_home_revision};
+use meridian_gateway::late_events::hide_restored_late_batches;
 use meridian_metadata::catalog::{FeatureLevel, survives_region_loss};
 use meridian_order::Cut;
+use meridian_reads::lane_read::damaged_batch_error;
 use meridian_sequencer::{OffsetBounds, StreamOrder};
 use meridian_types::home::{HOLE_LENGTH, StreamHome};
 use meridian_types::{Lane, Offset, Origin, Partition, StreamId, Timestamp};
@@ -173,6 +175,8 @@ impl ProtocolSession {
                     let first_newer =
                         read.batches.iter().position(|batch| is_after_home_revision(batch, home.revision));
                     read.batches.truncate(first_newer.unwrap_or(usize::MAX));
+                    hide_restored_late_batches(&mut read.batches)
+                        .map_err(|error| damaged_batch_error(fetch.lane, fetch.from_offset, &error))?;
                 }
                 if home.as_ref().is_some_and(|home| home.pending_move.is_some()) {
                     // The last transaction markers may lie past the cut, at the offsets of the new home's first events.

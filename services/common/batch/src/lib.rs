@@ -43,7 +43,7 @@ pub use foreign::{decode_kafka_broker_batch, rewrite_batch_producer};
 pub use layout::HEADER_BYTES;
 pub use limits::BatchLimits;
 pub use producer::{IdempotentProducer, ProducerSequence};
-pub use rewrite::batch_without_events;
+pub use rewrite::{batch_without_events, is_possibly_superseded, mark_possibly_superseded};
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
 pub use stamp::{
     epoch_for_home_revision, is_after_home_revision, set_offset_and_epoch, with_offset_and_epoch,

@@ -55,7 +55,8 @@ impl RecoveredLogs {
                     continue;
                 }
             }
-            if !is_restored(lane.origin) {
+            // A home stream's segments already order the incarnations.
+            if !is_restored(lane.origin) || catalog.homes().get(row.id).is_some() {
                 continue;
             }
             let Some(shard) = reads.shard_of(lane) else { continue };
@@ -97,6 +98,12 @@ async fn mirrored_backup_ends(
     ends: &[u8],
 ) -> Option<Vec<(Lane, Offset)>> {
     let mut ends: Vec<(Lane, Offset)> = Cursor::from_bytes(ends).ok()?.lanes().collect();
+    if let Some(home) = reads.catalog().state().homes().get(row.id).filter(|home| home.origin != origin) {
+        // Nothing waits for the events that a forced move has cut off.
+        for (lane, end) in &mut ends {
+            *end = home.ordered_end(lane.partition, lane.origin).min(*end);
+        }
+    }
     ends.retain(|(lane, end)| lane.origin == origin && *end > Offset::ZERO);
     if ends.is_empty() || !can_still_write(reads, row, origin) {
         return Some(Vec::new());

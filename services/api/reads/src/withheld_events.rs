@@ -53,13 +53,11 @@ pub async fn lower_to_deliverable_ends(reads: &ReadRouter, row: &StreamRow, ends
             lower_to_barrier(ends, origin, barrier, families, is_missing);
         }
         barriers.stop_at_unknown_increases(ends, row.settings.partitions);
-        if home.is_none() {
-            let lanes: Vec<Lane> = lanes.into_iter().map(|(lane, _)| lane).collect();
-            let mut recovered_logs = RecoveredLogs::default();
-            let check = Box::pin(recovered_logs.check(reads, row, lanes)).await;
-            for lane in check.waiting_lanes {
-                ends.set(origin, lane.partition, Offset::ZERO);
-            }
+        let lanes: Vec<Lane> = lanes.into_iter().map(|(lane, _)| lane).collect();
+        let mut recovered_logs = RecoveredLogs::default();
+        let check = Box::pin(recovered_logs.check(reads, row, lanes)).await;
+        for lane in check.waiting_lanes {
+            ends.set(origin, lane.partition, Offset::ZERO);
         }
     }
 }

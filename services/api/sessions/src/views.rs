@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::{BatchView, is_after_home_revision};
+use meridian_batch::{BatchView, is_after_home_revision, is_restored_batch};
 use meridian_gateway::late_events::hide_restored_late_batches;
 use meridian_metadata::catalog::{FeatureLevel, survives_region_loss};
 use meridian_order::Cut;
@@ -151,6 +151,7 @@ impl ProtocolSession {
     }
 
     async fn read_views(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
+        let catalog = self.0.read_call.gateway().catalog().state();
         let mut stored_fetches = Vec::with_capacity(fetches.len());
         let mut plans = Vec::with_capacity(fetches.len());
         for fetch in fetches {
@@ -184,7 +185,10 @@ impl ProtocolSession {
                     let last_data = read.batches.iter().rposition(|batch| !is_marker(&batch[..]));
                     read.batches.truncate(last_data.map_or(0, |index| index + 1));
                 }
-                if home.is_some_and(|home| home.pauses_readers()) {
+                // The order may lack the segments of a restore that this node did not know of.
+                let is_order_stale = read.batches.first().is_some_and(|first| is_restored_batch(first))
+                    && catalog.restores().source(fetch.lane.stream).is_none();
+                if home.is_some_and(|home| is_order_stale || home.pauses_readers()) {
                     read.batches.clear();
                 }
                 Ok(read)

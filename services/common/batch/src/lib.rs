@@ -46,7 +46,8 @@ pub use producer::{IdempotentProducer, ProducerSequence};
 pub use rewrite::{batch_without_events, is_possibly_superseded, mark_possibly_superseded};
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
 pub use stamp::{
-    epoch_for_home_revision, is_after_home_revision, set_offset_and_epoch, with_offset_and_epoch,
+    RESTORED_BATCH_EPOCH, epoch_for_home_revision, is_after_home_revision, is_restored_batch,
+    set_offset_and_epoch, with_offset_and_epoch,
 };
 pub use trace_context::{NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};
 pub use trace_stages::{BatchStage, BatchStageTracer, CompletedBatchStage, OptionalBatchStageTracer};

@@ -9,6 +9,14 @@ use crate::view::BatchView;
 /// A partitionLeaderEpoch from this value up holds the revision of the stream's home. No log reaches such an epoch.
 const HOME_REVISION_BASE: u32 = 1 << 30;
 
+/// The partitionLeaderEpoch of a batch that a restore from a backup has placed. No log reaches this epoch.
+pub const RESTORED_BATCH_EPOCH: LogEpoch = LogEpoch(HOME_REVISION_BASE - 1);
+
+/// Whether a stored batch comes from a backup. Only a reader that knows of the restore can tell its order.
+pub fn is_restored_batch(batch: &[u8]) -> bool {
+    BatchView::new(batch).is_ok_and(|view| view.partition_leader_epoch() == RESTORED_BATCH_EPOCH)
+}
+
 /// Returns the partitionLeaderEpoch for a home stream's batch that is appended at this revision of its home.
 pub fn epoch_for_home_revision(revision: u64) -> LogEpoch {
     LogEpoch(HOME_REVISION_BASE + revision.min(u64::from(HOME_REVISION_BASE - 1)) as u32)

@@ -294,7 +294,7 @@ impl QueueHandle {
             exclude_withheld_events(&mut lane_ends, &mirrored, &known_ends.barriers);
             known_ends.barriers.stop_at_unknown_increases(&mut lane_ends, row.settings.partitions);
         }
-        if order.is_none()
+        if order.as_ref().is_none_or(|order| order.home().is_some())
             && let Some(row) = self.source_stream()
         {
             let lanes: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
@@ -304,7 +304,7 @@ impl QueueHandle {
             }
             // The subscription withholds these lanes, which must not stop the jobs of other regions.
             for lane in check.waiting_lanes {
-                lane_ends.set(lane.origin, lane.partition, Offset::ZERO);
+                lane_ends.set(lane.origin, lane.partition, finished.get(lane.origin, lane.partition));
             }
         }
         let has_added_partitions = self

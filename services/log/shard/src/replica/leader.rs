@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use meridian_batch::{BatchView, IdempotentProducer, epoch_for_home_revision, with_offset_and_epoch};
+use meridian_batch::{
+    BatchView, IdempotentProducer, RESTORED_BATCH_EPOCH, epoch_for_home_revision, with_offset_and_epoch,
+};
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, HeaderExtension};
 use meridian_types::home::ORDER_PARTITION;
@@ -371,7 +373,10 @@ impl Replica {
             with_offset_and_epoch(
                 batch,
                 base_offset,
-                context.home_revision.map_or(log_epoch, epoch_for_home_revision),
+                match position.and_then(|position| position.original_hlc) {
+                    Some(_) => RESTORED_BATCH_EPOCH,
+                    None => context.home_revision.map_or(log_epoch, epoch_for_home_revision),
+                },
             ),
         );
         let FrameHeader { seq, hlc, .. } = frame.header;

@@ -75,6 +75,9 @@ fn restored_lane_continues_in_the_next_era() {
                 assert_eq!(reader.header_at_offset(lane, Offset(50)).unwrap().unwrap().event_hlc(), Hlc(9));
                 let in_hole = reader.lane_frames(lane, Offset(60), 1).unwrap();
                 assert_eq!(in_hole.frames[0].header.previous_end(), Offset(51));
+                let restored = reader.lane_frames(lane, Offset(50), 1).unwrap();
+                assert!(meridian_batch::is_restored_batch(&restored.frames[0].payload));
+                assert!(!meridian_batch::is_restored_batch(&in_hole.frames[0].payload));
                 if boot == 2 {
                     assert_eq!(reader.cached_lane_frames(shard.id, lane, Offset(60), 1), Some(in_hole));
                 }

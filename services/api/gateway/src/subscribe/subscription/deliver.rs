@@ -4,6 +4,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_batch::is_restored_batch;
 use meridian_sequencer::reader::ReadableRange;
 use meridian_sequencer::{StreamOrder, stage_of};
 use meridian_storage::index::TransactionStatus;

@@ -244,6 +244,8 @@ fn dead_letters_to_jobs(
                 key: key_hash(record.event.key.as_ref()).map(|key| key.get()),
                 reason: dead_letter.failure_reason,
                 again: true,
+                letter_lane: Some(lane.into()),
+                letter_offset: offset,
                 ..v1::StoredJob::default()
             }));
         }

@@ -157,6 +157,27 @@ impl Admin {
         Ok(redelivered_count)
     }
 
+    /// Restores up to 1,000 jobs whose events exist only as the dead letters that they name. Returns the name of the queue's
+    /// dead-letter stream, which is created if it is missing. Requires release 0.4.0.
+    ///
+    /// # Errors
+    /// Same as [`Admin::restore_queue`].
+    pub async fn restore_jobs_from_letters(
+        &self,
+        stream: &str,
+        queue: &str,
+        jobs: &[v1::StoredJob],
+    ) -> Result<String, SdkError> {
+        let request = v1::RestoreQueueRequest {
+            stream: Some(self.client().stream_ref(stream).await?),
+            group: queue.to_owned(),
+            jobs: jobs.to_vec(),
+            jobs_have_letters: true,
+            ..Default::default()
+        };
+        Ok(call!(self.call_backup_service, restore_queue, request)?.dead_letter_stream)
+    }
+
     /// Prepares a stream for the lanes of a backup. It rejects publishes until [`Admin::end_stream_restore`].
     ///
     /// # Errors

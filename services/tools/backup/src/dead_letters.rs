@@ -1,18 +1,22 @@
-//! Finds a queue's dead letters in its restored dead-letter stream, so that the queue need not write them again.
+//! Finds a queue's dead letters in a backup, so that the queue need not write them again, and can redrive those whose
+//! events the backup lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_batch::Header;
-use meridian_sdk::v1;
-use meridian_types::{Cursor, Incarnation, Offset, Partition, RegionId, StreamId};
+use meridian_sdk::{Client, Event, PublisherOptions, v1};
+use meridian_types::{Cursor, Incarnation, Lane, Offset, Partition, RegionId, StreamId};
 
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::cut_reader::CutReader;
 use crate::exact_restore::ExactRestore;
-use crate::manifest::StreamEntry;
+use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::decode_records;
 use crate::pack::LaneKey;
+
+const ORIGINAL_LANE_HEADER: &str = "meridian-dead-lane";
+const MAX_JOBS_PER_CALL: usize = 1000;
 
 /// The lane and offset of an event in the backup.
 pub(crate) type SavedPosition = (LaneKey, u64);
@@ -69,6 +73,87 @@ pub(crate) async fn find_dead_letters(
     Ok((letters, events))
 }
 
+/// Restores those of `jobs` whose content is in a dead letter of the backup, and returns their number. Unless the
+/// dead-letter stream is one of `exact_streams`, the letters are copied to the restored queue's.
+pub(crate) async fn restore_jobs_from_letters(
+    archive: &Archive,
+    (client, name): (&Client, &str),
+    (stream, queue): (ExactStream<'_>, &GroupEntry),
+    exact_streams: &[ExactStream<'_>],
+    mut jobs: BTreeMap<SavedPosition, v1::StoredJob>,
+) -> Result<usize, BackupError> {
+    // The plan's manifest has only the selected streams.
+    let number = stream.plan.source.backup.split_once('/').and_then(|(number, _)| number.parse().ok());
+    let entries = archive.require_backup(number).await?.streams;
+    let saved_name = queue.settings().queue.unwrap_or_default().dead_letters;
+    let admin = client.admin();
+    let target_name = Box::pin(admin.restore_jobs_from_letters(name, &queue.name, &[])).await?;
+    let mut events_by_letter: BTreeMap<(Lane, u64), SavedPosition> = BTreeMap::new();
+    for (event, job) in &jobs {
+        if let Some(Ok(lane)) = job.letter_lane.as_ref().map(Lane::try_from) {
+            events_by_letter.insert((lane, job.letter_offset), *event);
+        }
+    }
+    let (mut publisher, mut deliveries, mut restored) = (None, Vec::new(), Vec::new());
+    let with_letter = |job: v1::StoredJob, lane: Lane, letter_offset: u64| v1::StoredJob {
+        letter_lane: Some(lane.into()),
+        letter_offset,
+        ..job
+    };
+    for entry in &entries {
+        let has_letters =
+            entry.name == saved_name || events_by_letter.keys().any(|(lane, _)| lane.stream == entry.id);
+        if entry.tenant != stream.entry.tenant || !has_letters {
+            continue;
+        }
+        let exact =
+            exact_streams.iter().find(|other| other.entry.id == entry.id && entry.name == target_name);
+        let mut reader = CutReader::new(archive, entry);
+        while let Some(batches) = reader.next_pack().await? {
+            for batch in batches {
+                let (lane, base_offset) = (batch.lane, batch.base_offset.0);
+                for (offset, record) in (base_offset..).zip(decode_records(batch)?) {
+                    let meridian_batch::Event { key, value, mut headers, timestamp } = record.event;
+                    // Backups of release 0.3.0 do not record the positions of dead letters.
+                    let event =
+                        events_by_letter.get(&(lane.to_lane(entry.id), offset)).copied().or_else(|| {
+                            original_event(&headers, stream.entry.id, &queue.name)
+                                .filter(|event| jobs.get(event).is_some_and(|job| job.letter_lane.is_none()))
+                        });
+                    let Some(job) = event.and_then(|event| jobs.remove(&event)) else { continue };
+                    if let Some(lane) = exact.and_then(|exact| exact.plan.target_lane(exact.id, lane)) {
+                        restored.push(with_letter(job, lane, offset));
+                        continue;
+                    }
+                    // Without this header, the copy is not redriven as a second dead letter.
+                    headers.retain(|header| header.key != ORIGINAL_LANE_HEADER);
+                    let copy = Event {
+                        key,
+                        value,
+                        headers,
+                        timestamp: Some(timestamp),
+                        partition: Some(Partition(0)),
+                    };
+                    let open = match publisher.take() {
+                        Some(open) => open,
+                        None => Box::pin(client.publisher(&target_name, PublisherOptions::default())).await?,
+                    };
+                    deliveries.push((job, open.send(copy).await?));
+                    publisher = Some(open);
+                }
+            }
+        }
+    }
+    for (job, delivery) in deliveries {
+        let ack = delivery.await?;
+        restored.push(with_letter(job, ack.lane, ack.offset.0));
+    }
+    for jobs in restored.chunks(MAX_JOBS_PER_CALL) {
+        Box::pin(admin.restore_jobs_from_letters(name, &queue.name, jobs)).await?;
+    }
+    Ok(restored.len())
+}
+
 /// The last letters of a queue in one lane, none of which was redriven.
 #[derive(Default)]
 struct PendingLetters {
@@ -94,7 +179,7 @@ fn original_event(headers: &[Header], stream: StreamId, queue: &str) -> Option<S
     let text = |key: &str| {
         std::str::from_utf8(headers.iter().rfind(|header| header.key == key)?.value.as_deref()?).ok()
     };
-    let mut parts = text("meridian-dead-lane")?.split('/');
+    let mut parts = text(ORIGINAL_LANE_HEADER)?.split('/');
     if StreamId(parts.next()?.parse().ok()?) != stream || text("meridian-dead-group")? != queue {
         return None;
     }

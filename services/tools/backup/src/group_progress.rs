@@ -28,6 +28,8 @@ pub(crate) struct RestoredProgress {
     pub jobs: Vec<v1::StoredJob>,
     pub letters: Option<v1::RestoredLetters>,
     pub orphaned_dead_letter_count: usize,
+    /// The orphaned dead letters that have a position in the restored stream, by their position in the backup.
+    pub jobs_without_events: BTreeMap<SavedPosition, v1::StoredJob>,
 }
 
 impl RestoredProgress {
@@ -41,6 +43,7 @@ impl RestoredProgress {
             jobs: Vec::new(),
             letters: None,
             orphaned_dead_letter_count: 0,
+            jobs_without_events: BTreeMap::new(),
         }
     }
 }
@@ -186,11 +189,19 @@ impl GroupProgressTranslator {
         for (&(key, offset), job) in
             self.jobs_in_backup.iter().filter(|(event, _)| !with_letters.contains(*event))
         {
-            match target_lane(key).filter(|_| saved_offsets(stream, key).contains(&offset)) {
-                Some(lane) => {
-                    progress.jobs.push(v1::StoredJob { origin: Some(lane.origin.into()), ..job.clone() })
-                }
-                None => progress.orphaned_dead_letter_count += usize::from(job.again),
+            let saved = saved_offsets(stream, key);
+            let Some(lane) = target_lane(key).filter(|_| offset < saved.end) else {
+                progress.orphaned_dead_letter_count += usize::from(job.again);
+                continue;
+            };
+            let job = v1::StoredJob { origin: Some(lane.origin.into()), ..job.clone() };
+            let mut gaps = stream.entry.gaps.iter().filter(|gap| gap.lane == key);
+            let is_in_gap = gaps.any(|gap| (gap.first_offset.0..gap.next_offset.0).contains(&offset));
+            if job.again && (offset < saved.start || is_in_gap) {
+                progress.orphaned_dead_letter_count += 1;
+                progress.jobs_without_events.insert((key, offset), job);
+            } else if offset >= saved.start {
+                progress.jobs.push(job);
             }
         }
         progress
@@ -256,11 +267,18 @@ mod tests {
         let stream = ExactStream { id: new.stream, entry: &entry, plan: &plan };
         let range = |lane: Lane, first, next| v1::OffsetRange { lane: Some(lane.into()), first, next };
         let note = |lane: Lane| v1::LaneNote { lane: Some(lane.into()), note: "checkpoint".into() };
+        let redriven_job = |offset| v1::StoredJob {
+            origin: Some(old.origin.into()),
+            offset,
+            again: true,
+            ..Default::default()
+        };
         let state = v1::GroupState {
             handled: vec![range(old, 0, 15), range(old, 20, 99)],
             lost: vec![range(old, 2, 10)],
             committed_partitions: vec![0],
             notes: vec![note(old)],
+            jobs: [7, 12, 40].map(redriven_job).to_vec(),
             ..Default::default()
         };
         let progress = GroupProgressTranslator::for_exact_restore(&state, stream).to_exact_progress(
@@ -269,6 +287,8 @@ mod tests {
             &BTreeSet::new(),
         );
         assert_eq!(Vec::from_iter(progress.committed.lanes()), [(new, Offset(15))]);
+        assert_eq!(Vec::from_iter(progress.jobs_without_events.keys()), [&(lane(1), 7)]);
+        assert_eq!((progress.jobs.len(), progress.orphaned_dead_letter_count), (1, 2));
         assert_eq!((progress.handled, progress.notes), (vec![range(new, 20, 30)], vec![note(new)]));
     }
 

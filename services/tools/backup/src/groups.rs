@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::BackupError;
 use crate::archive::Archive;
-use crate::dead_letters::{ExactStream, find_dead_letters};
+use crate::dead_letters::{ExactStream, find_dead_letters, restore_jobs_from_letters};
 use crate::group_mark::{mark_of, read_mark, write_mark};
 use crate::group_progress::{GroupProgressTranslator, RestoredProgress};
 use crate::manifest::{GroupEntry, StreamEntry};
@@ -184,9 +184,8 @@ impl GroupRestore<'_> {
             };
             match result {
                 Ok(None) => {}
-                Ok(Some(redelivered_count)) => {
+                Ok(Some((redelivered_count, orphaned_dead_letter_count))) => {
                     outcome.restored_count += 1;
-                    let orphaned_dead_letter_count = progress.orphaned_dead_letter_count;
                     outcome.orphaned_dead_letters_by_queue.extend(
                         (orphaned_dead_letter_count > 0)
                             .then(|| (group_description.clone(), orphaned_dead_letter_count)),
@@ -255,8 +254,8 @@ impl GroupRestore<'_> {
             .collect())
     }
 
-    /// Restores one consumer group or work queue. Returns how many already handled events it will receive again, or
-    /// `None` if it already exists and was left unchanged.
+    /// Restores one consumer group or work queue. Returns how many already handled events it will receive again and
+    /// how many dead letters it cannot redrive, or `None` if it already exists and was left unchanged.
     async fn restore(
         &self,
         client: &Client,
@@ -264,7 +263,7 @@ impl GroupRestore<'_> {
         progress: &RestoredProgress,
         end: &Cursor,
         outcome: &mut RestoredGroups,
-    ) -> Result<Option<u64>, BackupError> {
+    ) -> Result<Option<(u64, usize)>, BackupError> {
         wait_until_mirrored(client, self.stream_name, end, self.idle_timeout).await?;
         let (admin, stream, name, settings) =
             (client.admin(), self.stream_name, &group.name, group.settings());
@@ -302,6 +301,18 @@ impl GroupRestore<'_> {
             Some(_) => self.restore_jobs(&admin, name, progress).await?,
             None => self.restore_positions(&admin, name, progress).await?,
         };
+        let mut orphaned_count = progress.orphaned_dead_letter_count;
+        let exact = self.exact_streams.iter().find(|exact| exact.id == end.stream);
+        if let Some(&exact) = exact.filter(|_| !progress.jobs_without_events.is_empty()) {
+            let jobs = progress.jobs_without_events.clone();
+            match Box::pin(restore_jobs_from_letters(self.archive, (client, stream), (exact, group), self.exact_streams, jobs)).await {
+                Ok(count) => orphaned_count -= count,
+                Err(error) => outcome.failure_messages.push(format!(
+                    "restored queue {name} of stream {stream} without some dead letters: {error}. Fix the cause, \
+                     delete the queue, and run the same command again"
+                )),
+            }
+        }
         // The new cluster may have too few regions, which must not cost the group its positions.
         if settings.majority_lease
             && restores_settings
@@ -315,7 +326,7 @@ impl GroupRestore<'_> {
         if settings.deletion_protection && restores_settings {
             admin.set_group_deletion_protection(stream, name, true).await?;
         }
-        Ok(Some(redelivered_count))
+        Ok(Some((redelivered_count, orphaned_count)))
     }
 
     /// Commits the positions of a consumer group, because Kafka consumers see only committed positions.

@@ -22,7 +22,8 @@ const MAX_REMEMBERED_QUEUE_RESETS: usize = 8;
 const DEAD_LETTER_HEADER_PREFIX: &str = "meridian-dead-";
 const ORIGINAL_LANE_HEADER: &str = "meridian-dead-lane";
 const ORIGINAL_OFFSET_HEADER: &str = "meridian-dead-offset";
-const GROUP_HEADER: &str = "meridian-dead-group";
+/// The header that names the queue of a dead letter.
+pub const GROUP_HEADER: &str = "meridian-dead-group";
 const TRY_COUNT_HEADER: &str = "meridian-dead-tries";
 const FAILURE_REASON_HEADER: &str = "meridian-dead-reason";
 

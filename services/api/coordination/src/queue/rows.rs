@@ -123,6 +123,12 @@ impl Queue {
             if !can_add_job || !self.jobs.add(*position, job) {
                 continue;
             }
+            if self.is_settled(*position)
+                && let Some(Ok(lane)) = stored.letter_lane.as_ref().map(Lane::try_from)
+            {
+                let letter = EventPosition { lane, offset: Offset(stored.letter_offset) };
+                self.dead_letter_by_redriven_job.insert(*position, letter);
+            }
             let remaining_time = Duration::from_millis(stored.until_ms.saturating_sub(now.wall_time.0))
                 .min(MAX_RESTORED_RETRY_DELAY);
             let retry_at = self.jobs.clock.to_tick(now.instant + remaining_time);

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, BatchError, BatchLimits, Codec, Event, Header, IdempotentProducer};
 use meridian_coordination::queue::EventContent;
-use meridian_coordination::queue::dead_letters::{FailedJob, is_dead_letter_header, to_dead_letter};
+use meridian_coordination::queue::dead_letters::{
+    FailedJob, GROUP_HEADER, is_dead_letter_header, to_dead_letter,
+};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
@@ -97,12 +99,17 @@ pub(super) fn is_complete_dead_letter(letter: &Event) -> bool {
         && letter.headers.iter().all(|header| header.key != OMITTED_PARTS_HEADER)
 }
 
-/// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete.
+/// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete, or is not one of
+/// `queue`: the caller of a restore can name any event of a shared dead-letter stream.
 pub(super) fn event_from_dead_letter(
     mut letter: EventContent,
     position: EventPosition,
+    queue: &str,
 ) -> Option<EventContent> {
-    if !is_complete_dead_letter(&stored_event_to_batch_event(letter.clone())) {
+    let owner = letter.event.headers.iter().rfind(|header| header.key == GROUP_HEADER)?;
+    if owner.value.as_deref() != Some(queue.as_bytes())
+        || !is_complete_dead_letter(&stored_event_to_batch_event(letter.clone()))
+    {
         return None;
     }
     letter.event.offset = position.offset.0;
@@ -161,6 +168,16 @@ mod tests {
         }
         assert_eq!(sizes.len(), count);
         sizes
+    }
+
+    #[test]
+    fn only_its_own_queue_reads_a_dead_letter() {
+        let headers = vec![v1::Header { key: GROUP_HEADER.into(), value: Some("mails".into()) }];
+        let event = v1::StoredEvent { value: Some("job".into()), headers, ..Default::default() };
+        let letter = EventContent { hlc: meridian_types::Hlc::ZERO, stage: 0, event };
+        let position = EventPosition { lane: Lane::default(), offset: Offset(3) };
+        let is_read = |queue| event_from_dead_letter(letter.clone(), position, queue).is_some();
+        assert_eq!(["mails", "other"].map(is_read), [true, false]);
     }
 
     #[test]

@@ -222,7 +222,7 @@ impl QueueHandle {
     }
 
     /// Returns the dead-letter stream, creating it if necessary.
-    async fn ensure_dead_letter_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
+    pub(super) async fn ensure_dead_letter_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
         let name = parse_stream_name(name)?;
         if let Some(row) = self.find_dead_letter_stream(&name).await? {
             return Ok(row);

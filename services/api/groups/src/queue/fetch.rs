@@ -68,7 +68,7 @@ impl QueueHandle {
             if let Some(content) = fetched_letters
                 .contents
                 .remove(&letter)
-                .and_then(|dead_letter| event_from_dead_letter(dead_letter, position))
+                .and_then(|dead_letter| event_from_dead_letter(dead_letter, position, &self.id.name))
             {
                 fetched.contents.insert(position, content);
             } else if fetched_letters.positions_over_byte_limit.contains(&letter) {

@@ -9,6 +9,7 @@ use meridian_types::{Lane, Offset, Origin, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::handle::QueueHandle;
+use super::residency::check_dead_letter_regions;
 use crate::errors::invalid_argument;
 
 impl QueueHandle {
@@ -24,12 +25,20 @@ impl QueueHandle {
         for range in &request.done {
             done_ranges.push((self.validate_lane(&range.lane.unwrap_or_default())?, range.first..range.next));
         }
+        let dead_letter_stream = match request.jobs_have_letters {
+            true => Box::pin(self.prepare_dead_letter_stream(&request.jobs)).await?,
+            false => String::new(),
+        };
         let mut jobs = Vec::new();
         for job in &request.jobs {
             let lane = v1::Lane { stream_id: self.id.stream.0, partition: job.partition, origin: job.origin };
             jobs.push((
                 EventPosition { lane: self.validate_lane(&lane)?, offset: Offset(job.offset) },
-                job.clone(),
+                // Other requests have the lanes of the backed-up cluster.
+                v1::StoredJob {
+                    letter_lane: job.letter_lane.filter(|_| request.jobs_have_letters),
+                    ..job.clone()
+                },
             ));
         }
         let letters = request.letters.as_ref().map(|letters| self.validate_letters(letters)).transpose()?;
@@ -48,7 +57,28 @@ impl QueueHandle {
         self.start_background_tasks(false)?;
         self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
-        Ok(v1::RestoreQueueResponse { repeated: repeated_count })
+        Ok(v1::RestoreQueueResponse { repeated: repeated_count, dead_letter_stream })
+    }
+
+    /// Creates the dead-letter stream if it is missing, checks that `jobs` refer to it, and returns its name.
+    async fn prepare_dead_letter_stream(&self, jobs: &[v1::StoredJob]) -> Result<String, ApiError> {
+        Box::pin(self.manager.gateway().raise_feature_level(FeatureLevel::V0_4)).await?;
+        let (name, _) =
+            self.update(|queue_state, _| queue_state.queue.settings.dead_letter_stream.clone())?;
+        let row = Box::pin(self.ensure_dead_letter_stream(&name)).await?;
+        if let Some(source) = self.source_stream() {
+            check_dead_letter_regions(&self.manager, &source, &row)?;
+        }
+        for job in jobs {
+            let lane = Lane::try_from(&job.letter_lane.unwrap_or_default())?;
+            if lane.stream != row.id || lane.partition.0 >= row.settings.partitions {
+                return Err(invalid_argument(format!(
+                    "cannot restore a job of queue {}: `letter_lane` must be a lane of stream {name}",
+                    self.id.name
+                )));
+            }
+        }
+        Ok(row.name.to_string())
     }
 
     /// Accepts only the queue's own dead-letter stream, because a redrive reads it without checking permissions.

@@ -244,6 +244,16 @@ fn trim_is_no_loss_and_dead_letters_outlive_their_events() {
         run("consume orders.mails.dead --limit 4").lines().filter(|line| line.contains("reject")).count(),
         4
     );
+
+    // Without its dead-letter stream, the queue writes two letters from two copies.
+    run("backup restore backups --stream orders --as again");
+    run("consume again.mails.dead --limit 4");
+    assert_eq!(parse_json(&run("queue redrive again mails --json"))["redriven"], 2);
+    user.run_ok(&format!("queue work again mails --limit 2 {US_TARGET_ARGS} -- false"));
+    assert_eq!(
+        run("consume again.mails.dead --limit 6").lines().filter(|line| line.contains("reject")).count(),
+        6
+    );
 }
 
 #[test]

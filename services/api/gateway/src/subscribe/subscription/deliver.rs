@@ -145,6 +145,15 @@ impl Subscription {
             self.plan.mark_lane_lagging(due_read.lane);
             return Ok(false);
         }
+        // A mirror can be ahead of its node's catalog. Restored batches precede all others of their lane.
+        let first_stored = batches.iter().find(|batch| !batch.batch.is_empty());
+        if !self.knows_of_restore && first_stored.is_some_and(|first| is_restored_batch(&first.batch)) {
+            let message = format!(
+                "this node has not learnt of the restore of stream {} yet; resume from your cursor",
+                self.stream_row.name
+            );
+            return Err(ApiError::new(Reason::NotReady, message).into());
+        }
         let stage = self.current_span().map_or(0, stage_of);
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, stage)) {
             // Drop these batches and read them again later, because the key scan needs their memory.

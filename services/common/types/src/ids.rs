@@ -125,7 +125,21 @@ impl Offset {
     /// Returns the last era that repeated restores may take, so that drills leave eras for real losses. The offsets of a
     /// stream with a home are sums over its lanes, and run out sooner.
     pub const fn last_era_for_repeated_restores(has_home: bool) -> u32 {
-        if has_home { 32 } else { 400 }
+        if has_home { 31 } else { 400 }
+    }
+
+    /// The last era of a restored backup. The rest are left to shard restores, which one stream must not be able to block.
+    pub const MAX_RESTORED_ERA: u32 = Self::MAX_ERA - 100;
+
+    /// Returns how many jumps to the lanes' era a restore allows for in a stream offset: one for each origin, and one for
+    /// the hole of a forced move away from each origin but the last.
+    pub fn jumps_per_stream_offset(origin_count: usize) -> u32 {
+        (2 * origin_count.max(1) - 1) as u32
+    }
+
+    /// Like [`Offset::MAX_RESTORED_ERA`], for the lanes of a home stream or an ordered stream.
+    pub fn max_restored_era_with_home(origin_count: usize) -> u32 {
+        (Self::MAX_RESTORED_ERA / Self::jumps_per_stream_offset(origin_count.max(3))).max(1)
     }
 
     /// Returns the era that contains this offset.

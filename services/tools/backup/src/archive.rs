@@ -187,32 +187,17 @@ impl Archive {
         )))
     }
 
-    /// Raises `era` above those of earlier restores into the stream `name`, but not beyond `last`, and records it for
-    /// `owner`. After an error, `era` is the best choice, but may be shared.
-    pub async fn claim_era(
-        &self,
-        name: &str,
-        owner: &str,
-        era: &mut u32,
-        last: u32,
-    ) -> Result<(), BackupError> {
-        let (dir, last) = (format!("{RESTORES_DIR}/{name}"), last.max(*era));
-        let claims = self.location.list(&dir).await?;
-        let first = claims
-            .iter()
-            .filter_map(|(name, _)| name.parse::<u32>().ok())
-            .map(|used| used.saturating_add(1))
-            .fold(*era, u32::max);
-        for candidate in first.min(last)..=last {
-            *era = candidate;
-            if self.location.write_if_absent(&format!("{dir}/{candidate}"), owner.to_owned().into()).await? {
-                return Ok(());
-            }
-        }
-        Err(BackupError::InvalidInput(format!(
-            "earlier restores have used all offset ranges; if they were drills, remove {dir} from {}",
-            self.location.name()
-        )))
+    /// Returns the first era above those that earlier restores into the stream `name` can have used.
+    pub async fn first_unclaimed_era(&self, name: &str) -> Result<u32, BackupError> {
+        let claims = self.location.list(&format!("{RESTORES_DIR}/{name}")).await?;
+        Ok(claims.iter().filter_map(|(era, _)| era.parse::<u32>().ok()).max().unwrap_or(0).saturating_add(1))
+    }
+
+    /// Records that the offsets of `owner` can reach `last_era`. Returns false if another restore has claimed that era.
+    pub async fn claim_eras(&self, name: &str, owner: &str, last_era: u32) -> Result<bool, BackupError> {
+        self.location
+            .write_if_absent(&format!("{RESTORES_DIR}/{name}/{last_era}"), owner.to_owned().into())
+            .await
     }
 
     /// Lists all packs, including those that belong to no completed backup.
@@ -430,10 +415,10 @@ mod tests {
         let location =
             BackupLocation::new(dir.path().to_str().unwrap(), std::time::Duration::from_secs(5)).unwrap();
         let archive = Archive::open_or_create(&location, "cluster").await.unwrap();
-        for (owner, expected) in [("a", (true, 1)), ("b", (true, 2)), ("c", (false, 2))] {
-            let mut era = 1;
-            let result = archive.claim_era("shop/orders", owner, &mut era, 2).await;
-            assert_eq!((result.is_ok(), era), expected);
+        assert_eq!(archive.first_unclaimed_era("shop/orders").await.unwrap(), 1);
+        for (owner, is_claimed) in [("a", true), ("a", true), ("b", false)] {
+            assert_eq!(archive.claim_eras("shop/orders", owner, 5).await.unwrap(), is_claimed);
         }
+        assert_eq!(archive.first_unclaimed_era("shop/orders").await.unwrap(), 6);
     }
 }

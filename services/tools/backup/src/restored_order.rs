@@ -9,6 +9,7 @@ use meridian_wire::{Message as _, parse_origin};
 
 use crate::BackupError;
 use crate::archive::Archive;
+use crate::cut_reader::LaneOffsets;
 use crate::homes::is_ordered_stream;
 use crate::manifest::StreamEntry;
 use crate::origin_map::OriginMap;
@@ -76,11 +77,30 @@ pub(crate) fn last_stream_era(entry: &StreamEntry, lane_era: u32, region_count: 
     let origins: BTreeSet<Origin> = entry.lanes.iter().map(|entry| entry.lane.origin()).collect();
     let old_incarnations = origins.iter().filter(|old| origins.iter().any(|new| old.is_past(*new))).count();
     let holes = entry.segments().iter().filter(|segment| segment.origin.is_none());
-    // Half an era is left for the holes of moves after the backup.
+    // Half an era is left for the events, and for the fixed part of later holes.
     let hole_total = holes
         .filter_map(|hole| hole.ends.iter().copied().max())
         .fold(Offset::ERA_LENGTH / 2, u64::saturating_add);
-    lane_era * (region_count + old_incarnations).max(origins.len()) as u32 + Offset(hole_total).era()
+    lane_era * Offset::jumps_per_stream_offset((region_count + old_incarnations).max(origins.len()))
+        + Offset(hole_total).era()
+}
+
+/// Whether the backup's cuts order events beyond `stored_ends`, although the stream's are final because it was converted.
+pub(crate) fn exceeds_final_cuts(
+    stream: &v1::Stream,
+    entry: &StreamEntry,
+    stored_ends: &LaneOffsets,
+) -> bool {
+    let are_cuts_final = !stream.restoring
+        && stream.home.as_ref().is_some_and(|home| home.voters.is_empty())
+        && stored_ends.values().any(|end| *end > Offset::ZERO);
+    let has_later_events = |segment: &v1::SavedSegment| {
+        stored_ends.iter().any(|(lane, stored)| {
+            segment.origin == Some(v1::Origin::from(lane.origin()))
+                && segment.ends.get(lane.partition.0 as usize).is_some_and(|end| *end > stored.0)
+        })
+    };
+    are_cuts_final && entry.segments().iter().filter(|segment| segment.term == 0).any(has_later_events)
 }
 
 /// Stores the cuts of an ordered stream. They must precede its events, which the home would otherwise order again.
@@ -178,6 +198,18 @@ mod tests {
     }
 
     #[test]
+    fn converted_stream_takes_later_segments_but_no_later_cuts() {
+        let stream = v1::Stream { home: Some(v1::HomeStatus::default()), ..Default::default() };
+        let mut saved = order(&[(Some(US), 6), (Some(US), 9)]);
+        saved.segments[0].term = 0;
+        let entry = StreamEntry { order: Some(Base64Protobuf(saved)), ..Default::default() };
+        let lane =
+            crate::pack::LaneKey { partition: Partition(0), region: US.region, incarnation: US.incarnation };
+        let exceeds = |end| exceeds_final_cuts(&stream, &entry, &LaneOffsets::from([(lane, Offset(end))]));
+        assert_eq!([0, 5, 6].map(exceeds), [false, true, false]);
+    }
+
+    #[test]
     fn order_extends_lanes_and_raises_the_era() {
         let settings = v1::StreamSettings { home: Some(v1::HomeSettings::default()), ..Default::default() };
         let mut entry = StreamEntry {
@@ -185,8 +217,8 @@ mod tests {
             encoded_settings: encode_settings(&settings),
             ..Default::default()
         };
-        assert_eq!([0, 1].map(|era| last_stream_era(&entry, era, 3)), [0, 3]);
+        assert_eq!([0, 1].map(|era| last_stream_era(&entry, era, 3)), [0, 5]);
         entry.order = Some(Base64Protobuf(order(&[(Some(US), 6), (None, Offset::ERA_LENGTH)])));
-        assert_eq!((last_stream_era(&entry, 1, 3), cut_ends(&entry)), (4, cursor(&[(US, 6)])));
+        assert_eq!((last_stream_era(&entry, 1, 3), cut_ends(&entry)), (6, cursor(&[(US, 6)])));
     }
 }

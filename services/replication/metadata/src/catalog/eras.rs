@@ -73,11 +73,16 @@ pub(super) fn continue_eras(catalog: &mut Catalog, ended: Origin, next: Origin) 
 }
 
 fn check_next_era_exists(catalog: &Catalog) -> Result<(), CatalogError> {
-    if let Some(stream) = catalog.streams().find(|stream| catalog.highest_era_of(stream) >= Offset::MAX_ERA) {
+    let is_used_up = |stream: &StreamRow| {
+        // A stream offset is a sum over the origins, to which a region restore adds one.
+        let home = catalog.homes().home_of_any_stream(stream.id);
+        let lane_count = home.map_or(1, |_| catalog.origins_of(stream).count() as u32 + 1);
+        (catalog.highest_era_of(stream) + 1) * lane_count > Offset::MAX_ERA
+    };
+    if let Some(stream) = catalog.streams().find(|stream| is_used_up(stream)) {
         return Err(malformed_error(format!(
-            "stream {} has used up its offsets in {} restores; copy it to a new stream, and delete it",
-            stream.name,
-            Offset::MAX_ERA
+            "earlier restores have used up the offsets of stream {}; copy it to a new stream, and delete it",
+            stream.name
         )));
     }
     Ok(())

@@ -117,6 +117,16 @@ fn automatic_failover_needs_three_locations() {
 }
 
 #[test]
+fn shard_restores_stop_before_summed_offsets_run_out() {
+    let mut catalog = catalog_with(3);
+    let stream = create(&mut catalog, "us", false, &[]).unwrap();
+    let lane = meridian_types::Lane { stream, partition: Partition(0), origin: Origin::first(US) };
+    let shard = catalog.shard_of(lane).unwrap();
+    while crate::catalog::eras::raise_shard_era(&mut catalog, shard).is_ok() {}
+    assert_eq!(catalog.era_of(lane), Offset::MAX_ERA / 4);
+}
+
+#[test]
 fn hole_covers_an_era_that_the_new_home_has_not_mirrored() {
     for cut in [5, Offset::ERA_LENGTH + 5] {
         let (mut catalog, partition) = (catalog_with(3), Partition(1));
@@ -129,6 +139,10 @@ fn hole_covers_an_era_that_the_new_home_has_not_mirrored() {
         assert!(end(&mut catalog, stream, revision, Some(cut)));
         let first_new = home(&catalog, stream).stream_offset(partition, Origin::first(EU), Offset::ZERO);
         assert_eq!(first_new, Some(Offset(Offset::ERA_LENGTH + 5 + HOLE_LENGTH)));
+        // A later restore under this name starts above both lanes and the hole.
+        let last_era =
+            crate::catalog::stream_restores::last_offset_era(&catalog, catalog.stream(stream).unwrap());
+        assert_eq!(last_era, 3 - Offset(cut).era());
     }
 }
 

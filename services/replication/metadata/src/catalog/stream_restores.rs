@@ -14,9 +14,6 @@ use super::restored_homes::install_order;
 use super::rows::{MAX_PAST_PARTITION_COUNTS, StreamRow};
 use super::state::Catalog;
 
-/// Leaves the remaining eras to shard restores, which one tenant's stream must not be able to block.
-const MAX_SOURCE_ERA: u32 = Offset::MAX_ERA - 100;
-
 pub(super) fn restore_stream(
     catalog: &mut Catalog,
     command: v1::CatalogRestoreStream,
@@ -72,9 +69,29 @@ fn deleted_namesake(catalog: &Catalog, stream: &StreamRow) -> Option<(StreamId, 
     Some((StreamId(row.stream_id), row.deleted_era))
 }
 
+/// Returns the last era that a stream's Kafka offsets can have reached. With a home, they are sums of lanes and holes.
+pub(super) fn last_offset_era(catalog: &Catalog, stream: &StreamRow) -> u32 {
+    let (lane_era, homes) = (catalog.highest_era_of(stream), catalog.homes());
+    let Some(home) = homes.home_of_any_stream(stream.id) else { return lane_era };
+    let holes = home.segments.iter().filter(|segment| segment.is_hole());
+    // Half an era is left for the events.
+    let hole_total = holes
+        .filter_map(|hole| hole.ends.iter().map(|length| length.0).max())
+        .fold(Offset::ERA_LENGTH / 2, u64::saturating_add);
+    let other_eras = if homes.home_of_cuts(stream.id).is_some() {
+        // Cuts have holes too: those of the backup, and one for each loss, which can repeat the lanes' jumps.
+        let jumps_per_lane = 1 + catalog.restores.order_loss_count(stream.id) as u32;
+        lane_era * jumps_per_lane * catalog.origins_of(stream).count() as u32
+            + catalog.restores.restored_before(stream.id).era().saturating_sub(1)
+    } else {
+        lane_era * home.origins().len() as u32
+    };
+    Offset(hole_total).era() + other_eras
+}
+
 /// Keeps only the last era of a deleted stream, in which Kafka consumers may still have offsets.
 pub(super) fn record_deletion(catalog: &mut Catalog, stream: &StreamRow) {
-    let mut deleted_era = catalog.highest_era_of(stream);
+    let mut deleted_era = last_offset_era(catalog, stream);
     catalog.restores.streams.remove_mut(&stream.id);
     if deleted_era == 0 {
         return;
@@ -97,6 +114,10 @@ fn merged_source(
 ) -> Result<v1::StreamSource, CatalogError> {
     let error = |problem: &str| malformed_error(format!("cannot restore stream {}: {problem}", stream.name));
     parse_uuid("the source's cluster", &source.cluster_uuid)?;
+    let max_era = match catalog.homes().home_of_any_stream(stream.id) {
+        Some(_) => Offset::max_restored_era_with_home(catalog.origins_of(stream).count()),
+        None => Offset::MAX_RESTORED_ERA,
+    };
     if let Some(previous) = catalog.restores.source(stream.id) {
         if previous.cluster_uuid != source.cluster_uuid || previous.stream_id != source.stream_id {
             return Err(error("it holds the backup of another stream; delete it, or choose another name"));
@@ -105,9 +126,7 @@ fn merged_source(
         source.origins.retain(|mapping| !previous.origins.contains(mapping));
         source.origins.extend_from_slice(&previous.origins);
     } else if let Some((_, era)) = deleted_namesake(catalog, stream) {
-        let has_home =
-            catalog.homes().get(stream.id).is_some() || catalog.homes().home_of_cuts(stream.id).is_some();
-        source.era = source.era.max((era + 1).min(Offset::last_era_for_repeated_restores(has_home)));
+        source.era = source.era.max((era + 1).min(max_era));
     }
     if !source.past_partition_counts.iter().all(|count| (1..stream.settings.partitions).contains(count)) {
         return Err(error("each of `past_partition_counts` must be below its partition count"));
@@ -125,8 +144,8 @@ fn merged_source(
     }
     let mut is_renumbered = false;
     for step in std::iter::once(&source).chain(&source.earlier) {
-        if step.stream_id == 0 || !(1..=MAX_SOURCE_ERA).contains(&step.era) {
-            return Err(error(&format!("a source needs a stream id, and an era from 1 to {MAX_SOURCE_ERA}")));
+        if step.stream_id == 0 || !(1..=max_era).contains(&step.era) {
+            return Err(error(&format!("a source needs a stream id, and an era from 1 to {max_era}")));
         }
         is_renumbered |= step.origins.iter().any(|mapping| mapping.source != mapping.target);
         if is_renumbered && step.stream_id == stream.id.0 {

@@ -1,0 +1,84 @@
+//! Keeps the offsets of a restored stream's new events above those of earlier restores from the same location.
+
+use meridian_sdk::{Admin, v1};
+use meridian_types::Offset;
+
+use crate::BackupError;
+use crate::archive::Archive;
+use crate::manifest::StreamEntry;
+use crate::restored_order::last_stream_era;
+
+/// Returns the last era in which the cluster is sure to accept the restore of a stream.
+pub(crate) fn max_era(topology: &v1::GetTopologyResponse, has_home: bool) -> u32 {
+    let regions = topology.regions.iter().chain(&topology.removed_regions);
+    let origin_count: usize = regions.map(|region| region.incarnation as usize).sum();
+    if has_home { Offset::max_restored_era_with_home(origin_count) } else { Offset::MAX_RESTORED_ERA }
+}
+
+fn max_repeated_era(topology: &v1::GetTopologyResponse, has_home: bool) -> u32 {
+    Offset::last_era_for_repeated_restores(has_home).min(max_era(topology, has_home))
+}
+
+fn shared_offsets_message(name: &str, reason: &str) -> String {
+    format!(
+        "another restore of {name} can use the same offsets for new events, so do not move stored positions between \
+         them: {reason}"
+    )
+}
+
+/// Raises `era` to `first_unclaimed`, but leaves eras for later backups of the stream `name`. Returns a warning if it
+/// stays lower.
+pub(crate) fn skip_claimed_eras(
+    era: &mut u32,
+    first_unclaimed: u32,
+    topology: &v1::GetTopologyResponse,
+    (name, has_home): (&str, bool),
+) -> Option<String> {
+    *era = first_unclaimed.min(max_repeated_era(topology, has_home)).max(*era);
+    let reason = format!(
+        "earlier restores have used all offset ranges; if they were drills, remove restores/{name} from the backup location"
+    );
+    (*era < first_unclaimed).then(|| shared_offsets_message(name, &reason))
+}
+
+/// Records the eras of a stream whose restore has begun. Returns a warning if another restore may share them.
+pub(crate) async fn claim_eras(
+    archive: &Archive,
+    admin: &Admin,
+    (tenant, name): (&str, &str),
+    entry: &StreamEntry,
+    planned_era: u32,
+) -> Result<Option<String>, BackupError> {
+    let (row, topology) = (Box::pin(admin.get_stream(name)).await?, Box::pin(admin.topology()).await?);
+    // The cluster raises the era above that of a deleted stream of this name, as far as it can.
+    let era = row.restored_from.as_ref().map_or(planned_era, |source| source.era);
+    let (name, owner) = (format!("{tenant}/{name}"), format!("{}/{}", topology.cluster_uuid, row.id));
+    let last_era = last_stream_era(entry, era.max(row.era), topology.regions.len());
+    let reason = match archive.claim_eras(&name, &owner, last_era).await {
+        Ok(true) if era < max_era(&topology, row.home.is_some()) => return Ok(None),
+        Ok(true) => "the stream has reached the last offset range".to_owned(),
+        Ok(false) => "it has taken the same offset range".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Ok(Some(shared_offsets_message(&name, &reason)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_restores_start_above_summed_offsets_or_warn() {
+        let regions = vec![v1::Region { incarnation: 1, ..Default::default() }; 3];
+        let topology = v1::GetTopologyResponse { regions, ..Default::default() };
+        let (mut first_unclaimed, jumps) = (1, Offset::jumps_per_stream_offset(3));
+        for expected in [(1, false), (6, false), (31, false), (31, true)] {
+            let mut era = 1;
+            let warning = skip_claimed_eras(&mut era, first_unclaimed, &topology, ("shop/orders", true));
+            assert_eq!((era, warning.is_some()), expected);
+            first_unclaimed = era * jumps + 1;
+        }
+        assert!(first_unclaimed <= max_era(&topology, true), "the stream's own backup keeps its offsets");
+        assert!(max_era(&topology, true) * jumps < Offset::MAX_ERA);
+    }
+}

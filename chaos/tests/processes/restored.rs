@@ -69,12 +69,26 @@ fn replacing_majority_restores_region_automatically() {
 /// The survivor crashes before it records that the last events are committed, and no mirror has them.
 #[test]
 fn restore_keeps_acknowledged_events_that_the_survivor_had_not_applied() {
+    restore_with_unapplied_events(false);
+}
+
+#[test]
+fn restore_recovers_unproven_events_once_a_skipped_node_responds() {
+    restore_with_unapplied_events(true);
+}
+
+fn restore_with_unapplied_events(skips_node: bool) {
     let runtime = new_runtime();
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
     let mut cluster = TestCluster::start_with_node_count(setup, 3);
     cluster.create_stream(STREAM, 1);
     let _ = cluster.wait_for_stable_shards("us");
     let _ = cluster.run_cli(&["link", "pause", "us", "eu"]).assert_success();
+    let skipped_node = skips_node.then(|| cluster.prepare_node("eu"));
+    if let Some(name) = &skipped_node {
+        let _ = cluster.run_cli_with_node_config(&["format"], name).assert_success();
+        let _ = cluster.run_cli_with_node_config(&["node", "add"], name).assert_success();
+    }
     // From now on, each acknowledgement needs the disk of us-3.
     cluster.terminate("us-1");
     let publisher = runtime.block_on(connect_publisher(&cluster));
@@ -94,6 +108,13 @@ fn restore_keeps_acknowledged_events_that_the_survivor_had_not_applied() {
     let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
     let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
     assert_eq!(publish("new"), 2);
+    if let Some(name) = &skipped_node {
+        cluster.spawn_node(name);
+        wait_until("the saved tail is appended", WAIT_TIMEOUT, || {
+            let counts = count_values(&cluster, "us");
+            counts.contains_key("unapplied").then_some(()).ok_or_else(|| cluster.log_tail("us-3"))
+        });
+    }
     let _ = cluster.run_cli(&["link", "resume", "us", "eu"]).assert_success();
     cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     let expected = BTreeMap::from(["first", "unapplied", "new"].map(|value| (value.to_owned(), 1)));

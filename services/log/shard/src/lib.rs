@@ -55,6 +55,7 @@ mod task;
 #[cfg(test)]
 mod tests_support;
 mod traced;
+mod unproven_frames;
 
 pub use barrier_requests::{BarrierRequest, BarrierRequestQueue};
 pub use checkpoint_repair::{CheckpointRepair, extend_dropped_frame_run};
@@ -94,3 +95,4 @@ pub use retire::FileRetirer;
 pub use scrub::{ScrubConfig, Scrubber};
 pub use tail::{LogTail, TailCache};
 pub use task::PartitionCountLookup;
+pub use unproven_frames::{intact_frames_after, save_unproven_frames};

@@ -19,6 +19,7 @@ mod priority;
 mod producer_state;
 pub mod record;
 pub mod round;
+mod saved_tails;
 mod seq_ranges;
 mod state_row;
 pub mod volume;
@@ -39,6 +40,7 @@ pub use index::{
 pub use location::FrameLocation;
 pub use priority::lower_thread_priority;
 pub use record::{EpochPromise, VolumeEntry};
+pub use saved_tails::{SavedTail, SavedTailStore};
 pub use seq_ranges::SeqRanges;
 pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS_PER_FRAME, StateRow};
 pub use volume::{

@@ -18,7 +18,7 @@ use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
     CleanerConfig, CleanupReport, EarlyDeletion, FileRetirer, LaneEra, LaneRetention, RetentionLookup,
     ScrubConfig, Scrubber, ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
-    keep_sealed_frames,
+    keep_sealed_frames, save_unproven_frames,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
 use meridian_storage::volume::{VolumeMarkFile, find_missing_file, prepare_rewinds, volume_file_name};
@@ -163,6 +163,17 @@ impl Storage {
         };
         let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
         let is_erased = move |no| catalog.state().must_erase_shard(local_region, no);
+        let saved_tails = meridian_storage::SavedTailStore(data_dir.volume_disk.clone());
+        if catalog_state.has_feature_level(FeatureLevel::V0_4) {
+            let origin = node.local_origin;
+            let save = || save_unproven_frames(&saved_tails, &recovered, &index, &reader, origin, &is_erased);
+            let context = "cannot save the last writes from before the region's restore; free disk space";
+            save()
+                .or_else(|_| writer.with_reserve_if_full(save))
+                .inspect_err(|_| writer.shutdown())
+                .map_err(|source| ServeError::System { context, source })?;
+        }
+        node.region.set_saved_tails(saved_tails);
         let shard_host = ShardHost::open(
             ShardHostConfig {
                 local_node: node.local_node.node,

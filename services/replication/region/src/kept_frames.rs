@@ -21,8 +21,8 @@ pub(crate) struct SurvivingLog {
 pub(crate) struct KeptFrames {
     /// The last frame that each node contributes. All of them are in one log.
     pub seqs: BTreeMap<NodeId, Seq>,
-    /// Whether frames are discarded only because an unreachable node could contradict them.
-    pub discards_unproven_frames: bool,
+    /// Whether frames are left to a saved tail only because an unreachable node could contradict them.
+    pub defers_unproven_frames: bool,
 }
 
 /// `is_complete` tells whether every node that may store the shard has responded. The error is a mirror's node that must
@@ -52,7 +52,7 @@ pub(crate) fn choose_kept_frames(logs: &[SurvivingLog], is_complete: bool) -> Re
         logs.iter().find(|log| log.outline.is_busy && (tail.is_some() || log.outline.end().seq >= last_seq));
     match busy {
         Some(log) if is_complete && !has_majority => Err(log.node),
-        _ => Ok(KeptFrames { seqs, discards_unproven_frames: tail.is_some() && !is_proven }),
+        _ => Ok(KeptFrames { seqs, defers_unproven_frames: tail.is_some() && !is_proven }),
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
     fn tail_needs_a_current_and_intact_majority_if_a_node_is_unreachable() {
         let mut logs = [log(1, 1, &[1, 1, 1]), log(2, 1, &[1, 1])];
         assert_eq!(kept(&logs, false), [3, 2]);
-        assert!(choose_kept_frames(&logs[..1], false).unwrap().discards_unproven_frames);
+        assert!(choose_kept_frames(&logs[..1], false).unwrap().defers_unproven_frames);
         logs[1].outline.may_have_lost_frames = true;
         assert_eq!(kept(&logs, false), [1, 1]);
         assert_eq!(kept(&[log(1, 1, &[1, 4]), log(2, 1, &[1])], false), [1, 1], "the set may have changed");

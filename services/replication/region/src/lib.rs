@@ -7,6 +7,7 @@
 mod adopted_deletions;
 mod agent;
 mod auto_restore;
+mod blocked_drains;
 mod boot_record;
 mod bootstrap;
 mod catalog_members;
@@ -28,6 +29,7 @@ mod incarnation;
 mod initial_members;
 mod inputs;
 mod kept_frames;
+mod late_frames;
 mod link_policy;
 mod log_copies;
 mod membership;
@@ -42,6 +44,7 @@ mod readiness;
 mod refill;
 mod region;
 mod region_restore;
+mod saved_tails;
 mod schemas;
 mod sealed_logs;
 mod server;
@@ -54,6 +57,7 @@ mod tests_support;
 
 pub use agent::RegionAgent;
 pub use auto_restore::{find_live_suspect_and_witness, run_auto_restore, survey_surviving_data};
+pub use blocked_drains::{shards_blocking_drains, watch_draining_nodes};
 pub use boot_record::{check_for_disk_rollback, record_boot};
 pub use bootstrap::{
     BootstrapError, BootstrapPlan, Founder, build_peer_validator, join_cluster, join_region,
@@ -68,6 +72,7 @@ pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_region_restored;
 pub use inputs::{ClusterAccess, RewindRequest, ShardCatalog};
+pub use late_frames::run_late_frame_recovery;
 pub use link_policy::CatalogLinkPolicy;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;

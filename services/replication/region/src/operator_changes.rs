@@ -9,6 +9,7 @@ use meridian_metadata::reconcile::check_node_removal_loses_no_data;
 use meridian_types::{NodeId, Origin, ShardId};
 
 use crate::Region;
+use crate::blocked_drains::has_unrecovered_frames;
 
 /// How long an operator's placement change waits for a response from the placement Raft group.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +62,13 @@ impl Region {
                 node,
             )
             .map_err(|rejection| PlacementChangeError::Rejected(rejection.message))?;
+            if Box::pin(has_unrecovered_frames(self, node)).await {
+                return Err(PlacementChangeError::Rejected(format!(
+                    "node {node} may have the only copy of events from before a region restore. Start or remove \
+                     the cluster's unreachable nodes, and run `meridian node drain {node} --wait`. To abandon the \
+                     events, stop node {node} and wait for placement.grace to pass"
+                )));
+            }
         }
         self.request_placement_changes(vec![change]).await
     }
@@ -83,7 +91,7 @@ impl Region {
     }
 
     /// Whether a node has been down for so long that an operator may give up the data that only it holds.
-    fn is_dead_past_rebuild_delay(&self, node: NodeId) -> bool {
+    pub(crate) fn is_dead_past_rebuild_delay(&self, node: NodeId) -> bool {
         let down_for = self.heartbeat_age(node).unwrap_or_else(|| self.0.started_at.elapsed());
         !self.is_live(node) && down_for >= self.0.config.replica_rebuild_delay
     }

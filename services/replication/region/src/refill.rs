@@ -75,6 +75,34 @@ impl Refill<'_> {
         Ok(self.wait_until_applied(self.local_log().await?.committed_seq).await?)
     }
 
+    /// Adds the committed frames of `copies` to a past incarnation's shard that this node leads.
+    pub async fn extend_past_shard(&self, copies: &BTreeMap<NodeId, LogCopy>) -> Result<(), RefillFailure> {
+        let sources: Vec<Source> = copies
+            .iter()
+            .map(|(node, copy)| Source { node: *node, last_seq: copy.committed_seq, frames: VecDeque::new() })
+            .collect();
+        self.copy_from(sources).await
+    }
+
+    /// Appends consecutive frames or one checkpoint to a fenced replica, or to the leader of a mirror.
+    pub async fn append(&self, frames: Vec<Frame>) -> Result<(), RefillError> {
+        let progress = self.replica.progress();
+        let is_origin = self.region.0.local_origin() == Some(self.replica.id.origin);
+        if is_origin || progress.leader_epoch != Some(self.epoch) {
+            return self.replica.refill(self.epoch, RefillStep::Frames(frames)).await;
+        }
+        // A leader would stop with a fault at a frame of another history.
+        let first_new = frames.iter().find(|frame| frame.header.last_seq() > progress.appended_seq);
+        if first_new.is_some_and(|frame| {
+            frame.header.kind != FrameKind::Checkpoint && !frame.directly_follows(progress.chain_hash)
+        }) {
+            return Err(RefillError::Diverged);
+        }
+        let last_seq = frames.last().map_or(Seq::ZERO, |frame| frame.header.last_seq());
+        self.replica.append_mirrored(self.epoch, frames).await;
+        self.wait_until_applied(last_seq).await
+    }
+
     async fn local_log(&self) -> Result<LogCopy, RefillError> {
         self.replica.describe_log().await.ok_or(RefillError::Interrupted)
     }
@@ -136,7 +164,7 @@ impl Refill<'_> {
             {
                 gaps.report_skipped_frames(shard, run, Vec::new()).await;
             }
-            match self.replica.refill(self.epoch, RefillStep::Frames(frames)).await {
+            match self.append(frames).await {
                 Ok(()) => self.wait_until_applied(last_seq).await?,
                 Err(RefillError::Diverged) => {
                     tracing::warn!(%shard, %node, "ignoring a copy of the shard that contradicts its committed frames");

@@ -75,6 +75,9 @@ pub(crate) struct RegionInner {
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
     pub past_shards: ReplicatedPastShards,
+    pub saved_tails: OnceLock<meridian_storage::SavedTailStore>,
+    /// For each draining node that has responded, the past shards that still need its frames.
+    pub shards_blocking_drains: Mutex<BTreeMap<NodeId, BTreeSet<ShardId>>>,
     pub agent_events: mpsc::UnboundedSender<AgentEvent>,
     pub shutdown_token: CancellationToken,
     connector: OnceLock<PeerConnector>,
@@ -156,6 +159,8 @@ impl Region {
             pending_forwards: PendingForwards::new(identity.boot_number),
             stop_states: StopStates::default(),
             past_shards: ReplicatedPastShards::default(),
+            saved_tails: OnceLock::new(),
+            shards_blocking_drains: Mutex::default(),
             agent_events: sender,
             shutdown_token: CancellationToken::new(),
             connector: OnceLock::new(),

@@ -119,9 +119,9 @@ fn summarise_kept_frames(
             .filter_map(|node| region_of(*node))
             .any(|id| catalog.may_store_shard(id, shard.no));
         let kept = choose_kept_frames(logs, is_complete).map_err(RegionRestoreError::MirrorBusy)?;
-        if kept.discards_unproven_frames {
-            tracing::warn!(%shard, nodes = listed(silent_nodes), "the restore discards the shard's last writes, because \
-             unreachable nodes may have different ones");
+        if kept.defers_unproven_frames {
+            tracing::warn!(%shard, nodes = listed(silent_nodes), "the shard's last writes are recovered only once these \
+             nodes have returned or been removed");
         }
         for (node, seq) in kept.seqs {
             seqs_by_node.entry(node).or_default().insert((origin, number), seq);

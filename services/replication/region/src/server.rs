@@ -24,6 +24,7 @@ use crate::log_copies::{describe_local_logs, read_local_log};
 use crate::mirror_rewind::{inspect_local_log, rewind_local_mirrors};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
+use crate::saved_tails::{list_local_tails, read_local_tail};
 use crate::sealed_logs::seal_local_logs;
 
 /// How often to recheck the volume's write queue while it exceeds `max_queued_replication_bytes`.
@@ -87,6 +88,24 @@ impl v1::region_service_server::RegionService for RegionServer {
         let shard = convert::shard_from_wire(request.shard.as_ref())
             .map_err(|DecodeError(reason)| Status::invalid_argument(reason))?;
         read_local_log(&self.0, &hello.region, shard, Seq(request.from_seq.max(1))).await.map(Response::new)
+    }
+
+    async fn list_saved_tails(
+        &self,
+        request: Request<v1::ListSavedTailsRequest>,
+    ) -> Result<Response<v1::ListSavedTailsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.0.validate_region_peer(&request.hello.unwrap_or_default(), &extensions)?;
+        list_local_tails(&self.0, request.settled_files).await.map(Response::new)
+    }
+
+    async fn read_saved_tail(
+        &self,
+        request: Request<v1::ReadSavedTailRequest>,
+    ) -> Result<Response<v1::ReadLogFramesResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.0.validate_region_peer(&request.hello.unwrap_or_default(), &extensions)?;
+        read_local_tail(&self.0, &request.file, request.position).await.map(Response::new)
     }
 
     async fn seal_logs(

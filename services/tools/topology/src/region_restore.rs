@@ -124,6 +124,19 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
     } else {
         print_restore_plan(&plan, &node_names)?;
     }
+    if topology.active_feature_level >= FeatureLevel::V0_4.number() {
+        if !plan.unreachable_nodes.is_empty() {
+            eprintln!(
+                "the region's last writes may be recovered only once the unreachable nodes have returned or been \
+                 removed. Consumers then receive them late, and twice if a publisher has retried them"
+            );
+        }
+        if !args.continue_offsets {
+            eprintln!(
+                "offsets restart at 0; Kafka consumers that store their own offsets need --continue-offsets"
+            );
+        }
+    }
     warn_of_tenants_at_risk(&quiet_client, &plan.region, args.timeout).await;
     if args.dry_run {
         if reports.is_empty() {

@@ -54,6 +54,7 @@ async fn erase_due_shard_sets(
         return Ok(());
     }
     tokio::time::sleep(SHARD_CLOSE_DELAY).await;
+    admin.region().prune_saved_tails(Vec::new()).await?;
     if !shards.is_empty() {
         tracing::info!(shards = shards.len(), "erasing shards that this region no longer stores");
         admin.shard_host().erase_shards(&shards).await?;

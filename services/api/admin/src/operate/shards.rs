@@ -23,13 +23,15 @@ impl Admin {
         }
         let placement = self.region().placement();
         let self_id = self.local_node().node;
+        let blocking_shards = meridian_region::shards_blocking_drains(self.region());
         let placed_shards = placement.shards().map(|(shard, row)| {
             let is_replica = row.members.contains(&self_id) || row.learner == Some(self_id);
             let progress = local_shards
                 .get(&shard)
                 .filter(|_| include_unplaced || is_replica)
                 .map(ShardHandle::progress);
-            shard_to_wire(shard, row, self_id, progress.as_ref())
+            let message = shard_to_wire(shard, row, self_id, progress.as_ref());
+            v1::Shard { changing: message.changing || blocking_shards.contains(&shard), ..message }
         });
         let mut shards: Vec<v1::Shard> = placed_shards.collect();
         let unplaced_shards =

@@ -1,5 +1,6 @@
 //! Implements `meridian node`, which lists, adds, drains and removes nodes.
 
+mod replacement;
 pub mod show;
 
 use std::collections::BTreeMap;
@@ -81,6 +82,9 @@ pub struct AddNodeArgs {
     /// restores the region (see `region restore`).
     #[arg(long, value_name = "NODE")]
     replaces: Option<NodeArg>,
+    /// Do not ask for confirmation if the replacement starts a restore.
+    #[arg(long, short)]
+    yes: bool,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -266,6 +270,9 @@ async fn add_node(args: AddNodeArgs) -> CommandOutcome {
         Some(name) => args.connection.node_names(&client.admin().topology().await?)?.resolve(name)?.0,
         None => 0,
     };
+    if replaced_node_id > 0 {
+        Box::pin(replacement::confirm_replacement(&client.admin(), replaced_node_id, args.yes)).await?;
+    }
     let request = AddNodeRequest { replaces: replaced_node_id, ..request };
     if client.admin().add_node(request).await? {
         eprintln!(

@@ -1,13 +1,14 @@
 //! Implements `meridian disk`, which inspects and checks a node's data directory, typically when the node does not
 //! start.
 //!
-//! The commands never modify the directory and do not need a running node.
+//! The commands do not need a running node. Only `salvage` writes, and only to its target.
 
 mod diagnosis;
 mod entries;
 pub mod inspect;
 mod names;
 mod overview;
+mod salvage;
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -33,6 +34,19 @@ pub enum Command {
     /// Check a node's disk for damage. Reports whether the node can start, which data needs repair from other replicas,
     /// and what to do. Read-only; if the node is running, only completed writes are checked.
     Check(CheckArgs),
+    /// Recover the events that a region restore lost from the disk of a removed node. Safe to repeat.
+    Salvage(SalvageArgs),
+}
+
+/// Arguments for `disk salvage`.
+#[derive(Debug, Args)]
+pub struct SalvageArgs {
+    /// Data directory of the removed node. It is not changed.
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+    /// Data directory of a stopped node of the restored region.
+    #[arg(long, value_name = "DIR")]
+    into: PathBuf,
 }
 
 /// Arguments for `disk inspect`.
@@ -107,6 +121,10 @@ pub fn run(command: &Command) -> CommandOutcome {
     match command {
         Command::Inspect(args) => inspect(args),
         Command::Check(args) => run_check(args),
+        Command::Salvage(args) => salvage::salvage_events(
+            &DataDirInspector::open(&args.from)?,
+            &DataDirInspector::open(&args.into)?,
+        ),
     }
 }
 

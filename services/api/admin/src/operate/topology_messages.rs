@@ -52,6 +52,7 @@ impl Admin {
                 NodeLiveness::Joining | NodeLiveness::Unknown => None,
             }),
             unreached: unreachable_addresses,
+            replaces: row.replaced_node.map_or(0, |node| node.0),
             cut_off: row.id == self.local_node().node && self.catalog().leader().is_none(),
         }
     }

@@ -504,6 +504,10 @@ pub struct PlacementSection {
     /// the loss, instead of starting the restore automatically.
     #[serde(skip_serializing_if = "is_default")]
     pub manual_restore: bool,
+    /// Whether an automatic region restore starts new offsets above the old ones instead of at 0, like
+    /// `meridian region restore --continue-offsets`. Applies from feature level 14.
+    #[serde(skip_serializing_if = "is_default")]
+    pub continue_offsets: bool,
 }
 
 impl Default for PlacementSection {
@@ -516,6 +520,7 @@ impl Default for PlacementSection {
             grace: ConfigDuration::from_millis(300_000),
             replication: 3,
             manual_restore: false,
+            continue_offsets: false,
         }
     }
 }

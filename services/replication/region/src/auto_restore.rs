@@ -36,10 +36,16 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+#[derive(Clone, Copy, Debug)]
+pub struct AutoRestoreConfig {
+    pub is_manual: bool,
+    pub continues_offsets: bool,
+}
+
 /// Restores the region whenever that becomes necessary. If `is_manual`, only resumes the shard restores that an
 /// operator has started. Never returns.
 pub async fn run_auto_restore(
-    is_manual: bool,
+    AutoRestoreConfig { is_manual, continues_offsets }: AutoRestoreConfig,
     region: RegionName,
     region_handle: Region,
     placement: PlacementHandle,
@@ -90,7 +96,8 @@ pub async fn run_auto_restore(
         let result = if replaced_nodes.is_empty() {
             continue;
         } else if !is_manual && last_led_at.elapsed() >= LEADERLESS_TIMEOUT {
-            restore_region_if_voters_lost(&region, &placement, &catalog, &*peers, &*clock).await
+            restore_region_if_voters_lost(&region, continues_offsets, &placement, &catalog, &*peers, &*clock)
+                .await
         } else {
             let lost_nodes = down_since.iter().filter(|(_, since)| since.elapsed() >= LEADERLESS_TIMEOUT);
             let lost_nodes = lost_nodes.map(|(node, _)| *node).collect();
@@ -133,6 +140,7 @@ async fn restore_shards_if_replicas_lost(
 
 async fn restore_region_if_voters_lost(
     region: &RegionName,
+    continues_offsets: bool,
     placement: &PlacementHandle,
     catalog: &CatalogHandle,
     peers: &dyn PeerChannels,
@@ -158,6 +166,8 @@ async fn restore_region_if_voters_lost(
     let restore_command =
         restore_command.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
+    let continues_offsets = continues_offsets && state.has_feature_level(FeatureLevel::V0_4);
+    let restore_command = RestoreRegion { continues_offsets, ..restore_command };
     execute_restore(restore_command, &non_member_nodes, catalog, peers, clock).await
 }
 

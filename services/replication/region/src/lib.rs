@@ -56,7 +56,9 @@ mod stop_states;
 mod tests_support;
 
 pub use agent::RegionAgent;
-pub use auto_restore::{find_live_suspect_and_witness, run_auto_restore, survey_surviving_data};
+pub use auto_restore::{
+    AutoRestoreConfig, find_live_suspect_and_witness, run_auto_restore, survey_surviving_data,
+};
 pub use blocked_drains::{shards_blocking_drains, watch_draining_nodes};
 pub use boot_record::{check_for_disk_rollback, record_boot};
 pub use bootstrap::{

@@ -54,20 +54,32 @@ impl Gateway {
         let catalog = self.catalog();
         let nodes_before_change: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
         let may_add_lanes = change.may_add_partitions();
+        // A restore makes several of these changes for each stream.
+        let down_nodes = match &change {
+            CatalogChange::CreateStream(_)
+            | CatalogChange::UpdateStream(_)
+            | CatalogChange::TrimStream(_)
+            | CatalogChange::RestoreStream(_)
+            | CatalogChange::Schemas(_) => {
+                self.reads().unreachable_nodes().down_during_restore.lock().clone()
+            }
+            _ => BTreeSet::new(),
+        };
         let (outcome, entry_count) = self.propose_returning_entry_count(change, timeout).await?;
         let committed_at = Instant::now();
         let confirm_deadline = confirm_deadline.max(committed_at + MIN_NODE_CONFIRMATION_TIMEOUT);
         let confirm_deadline =
             self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
         // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
-        let nodes = catalog
+        let (skipped_nodes, nodes): (BTreeSet<NodeId>, BTreeSet<NodeId>) = catalog
             .state()
             .nodes()
             .map(|node| node.id)
             .filter(|id| nodes_before_change.contains(id))
-            .collect();
+            .partition(|id| down_nodes.contains(id));
         let mut unconfirmed_nodes =
             catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
+        unconfirmed_nodes.extend(skipped_nodes);
         unconfirmed_nodes.remove(&self.local_node().node);
         if may_add_lanes && !unconfirmed_nodes.is_empty() {
             // Wait for the catalog's read leases to expire. Until then, a node that has just been cut off trusts its

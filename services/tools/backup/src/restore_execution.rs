@@ -446,8 +446,8 @@ async fn place_missing_events(
     }))
 }
 
-/// Returns a client for beginning and ending a restore. In those calls, the node waits several times for each region
-/// that is down, which can take longer than `idle_timeout`.
+/// Returns a client for beginning and ending a restore. In those calls, the node waits for mirrors and for regions
+/// that are down, which can take longer than `idle_timeout`.
 fn phase_client(client: &Client, tenant: &str, idle_timeout: Duration) -> Result<Client, BackupError> {
     const MIN_PHASE_TIMEOUT: Duration = Duration::from_secs(30);
     tenant_client(client, tenant, idle_timeout.max(MIN_PHASE_TIMEOUT))

@@ -4,6 +4,7 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_wire::v1::RestorePhase;
 use meridian_wire::{ApiError, Reason, v1};
 
+use super::down_nodes::detect_down_nodes;
 use super::lane_ends::settled_ends;
 use super::phases::{current_restore, enter_phase, resolve_target};
 use crate::admin::Admin;
@@ -15,6 +16,7 @@ pub(crate) async fn begin_restore(
     request: v1::BeginStreamRestoreRequest,
 ) -> Result<v1::BeginStreamRestoreResponse, ApiError> {
     let stream = resolve_target(admin, request.stream.as_ref()).await?;
+    detect_down_nodes(admin).await;
     let source = flatten_chain(request.source.unwrap_or_default());
     let mut restore = current_restore(admin, stream.id).await?;
     if restore.phase() == RestorePhase::Unspecified {

@@ -7,6 +7,7 @@ use meridian_types::Cursor;
 use meridian_wire::v1::RestorePhase;
 use meridian_wire::{ApiError, Reason, v1};
 
+use super::down_nodes::detect_down_nodes;
 use super::lane_ends::settled_ends;
 use super::mirrors::wait_until_mirrored;
 use super::phases::{current_restore, resolve_target};
@@ -17,6 +18,7 @@ pub(crate) async fn end_restore(
     request: v1::EndStreamRestoreRequest,
 ) -> Result<v1::EndStreamRestoreResponse, ApiError> {
     let stream = resolve_target(admin, request.stream.as_ref()).await?;
+    detect_down_nodes(admin).await;
     let restore = current_restore(admin, stream.id).await?;
     let Some(source) = restore.source.as_ref().filter(|_| restore.phase() != RestorePhase::Fenced) else {
         let message = format!("stream {} is not being restored; call BeginStreamRestore first", stream.name);

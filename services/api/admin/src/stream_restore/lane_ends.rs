@@ -15,6 +15,7 @@ use meridian_types::{Cursor, Lane, NodeId, Origin, Partition, ShardId, StreamId}
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::timeout;
 
+use super::down_nodes::nodes_not_down;
 use crate::admin::Admin;
 
 /// How long a leader waits for the catalog, and then for its last batches. Shorter than the calling node's timeout.
@@ -116,12 +117,17 @@ pub(super) async fn settled_ends(
 ) -> Result<Cursor, ApiError> {
     let (catalog, shards) = (admin.catalog().state(), admin.reads().shards_of_stream(stream));
     let mut extents = Box::pin(admin.reads().stored_lane_extents(stream.id, shards, None)).await?;
-    let origins: Vec<Origin> =
+    let is_target = |origin: Origin| {
+        source.origins.iter().any(|mapping| mapping.target == Some(v1::Origin::from(origin)))
+    };
+    let mut origins: Vec<Origin> =
         catalog.origins_of(stream).filter(|origin| !catalog.origin_has_ended(*origin)).collect();
+    origins.retain(|origin| {
+        is_target(*origin) || !nodes_not_down(admin, |region| region == origin.region).is_empty()
+    });
     let query = |origin: Origin| async move { (origin, settled_extents(admin, stream, origin).await) };
     for (origin, result) in join_all(origins.into_iter().map(query)).await {
-        let is_target = source.origins.iter().any(|mapping| mapping.target == Some(v1::Origin::from(origin)));
-        extents.extend(if is_target { result? } else { result.unwrap_or_default() });
+        extents.extend(if is_target(origin) { result? } else { result.unwrap_or_default() });
     }
     Ok(ends_of(stream.id, &extents))
 }

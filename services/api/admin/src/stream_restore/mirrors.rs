@@ -10,6 +10,7 @@ use meridian_types::{Cursor, NodeId, RegionId, ShardId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{Instant, sleep};
 
+use super::down_nodes::nodes_not_down;
 use super::lane_ends::ends_of;
 use crate::admin::Admin;
 
@@ -17,7 +18,8 @@ use crate::admin::Admin;
 const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits for every reachable region. A stream whose writes need several regions also needs a majority of them.
+/// Waits for every reachable region that no paused link holds back. A stream whose writes need several regions also
+/// needs a majority of them.
 pub(super) async fn wait_until_mirrored(
     admin: &Admin,
     stream: &StreamRow,
@@ -52,7 +54,7 @@ pub(super) async fn wait_until_mirrored(
     }
 }
 
-/// Returns how far a region is from `ends`, or `None` if none of its nodes responds.
+/// Returns how far a region is from `ends`, or `None` if none of its nodes responds or a paused link holds it back.
 async fn unmirrored_offsets(
     admin: &Admin,
     stream: &StreamRow,
@@ -64,7 +66,7 @@ async fn unmirrored_offsets(
     let extents = if region == admin.shard_host().local_origin().region {
         Box::pin(reads.stored_lane_extents(stream.id, shards, None)).await.unwrap_or_default()
     } else {
-        let nodes = reads.nodes_in(|other| other == region);
+        let nodes = nodes_not_down(admin, |other| other == region);
         let query = |node: NodeId| reads.peers().lane_extents(node, stream.id, &shards, None);
         let responses: Vec<_> = join_all(nodes.into_iter().map(query)).await.into_iter().flatten().collect();
         if responses.is_empty() {
@@ -73,7 +75,14 @@ async fn unmirrored_offsets(
         responses.iter().flat_map(|response| extents_from_wire(response).unwrap_or_default()).collect()
     };
     let mirrored = ends_of(stream.id, &extents);
-    let missing =
-        ends.lanes().map(|(lane, end)| end.0.saturating_sub(mirrored.next(lane.origin, lane.partition).0));
-    Some(missing.fold(0, u64::saturating_add))
+    let (catalog, now) = (admin.catalog().state(), admin.gateway().clock().now());
+    let mut backlog = 0u64;
+    for (lane, end) in ends.lanes() {
+        let missing = end.0.saturating_sub(mirrored.next(lane.origin, lane.partition).0);
+        if missing > 0 && catalog.link_settings(lane.origin.region, region).is_paused(now) {
+            return None;
+        }
+        backlog = backlog.saturating_add(missing);
+    }
+    Some(backlog)
 }

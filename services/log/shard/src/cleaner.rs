@@ -15,7 +15,7 @@ use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion};
-use crate::lane_starts::{OldestEventTimeCache, record_lane_starts, trim_lane_before};
+use crate::lane_starts::{OldestEventTimeCache, record_expiries, record_lane_starts, trim_lane_before};
 use crate::retention_clock::{RetentionClock, add_duration};
 use crate::sparse_files::SparseFiles;
 use crate::{LogReader, ReadError, RetentionLookup};
@@ -300,6 +300,7 @@ impl VolumeCleaner {
             let has_only_age_retention = !is_order_lane
                 && retention.max_retained_bytes.is_none()
                 && retention.trim_cursor.is_none()
+                && self.reader.retention_holds().majority_start(lane) <= state.start_offset
                 && !retention.is_deleted;
             if has_only_age_retention && retention.max_age.is_none() {
                 continue;
@@ -329,6 +330,7 @@ impl VolumeCleaner {
                 self.oldest_event_cache.load_receive_time(&self.reader, lane, retained_start)?;
             }
         }
+        record_expiries(&self.reader, &new_starts)?;
         if !record_lane_starts(&self.reader, &self.writer, new_starts.iter().copied())? {
             return Ok(live_bytes);
         }

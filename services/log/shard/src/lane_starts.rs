@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 
 use meridian_storage::WriterHandle;
-use meridian_storage::index::{IndexError, TrimResult};
+use meridian_storage::index::{IndexError, LaneDeletion, TrimResult};
 use meridian_types::{Lane, Offset, Timestamp};
 
 use crate::LogReader;
@@ -42,6 +42,28 @@ impl OldestEventTimeCache {
         }
         Ok(received_at)
     }
+}
+
+/// Records the starts that retention has chosen. After a failed write, they only do not count for other replicas.
+pub(crate) fn record_expiries(reader: &LogReader, new_starts: &[(Lane, Offset)]) -> Result<(), IndexError> {
+    let mut expiries = Vec::new();
+    for (lane, new_start) in new_starts {
+        expiries.extend(reader.index().plan_deletion(*lane, *new_start)?);
+    }
+    if let Err(error) = reader.index().expiries().record(&expiries) {
+        tracing::debug!(%error, "cannot write the expiry log");
+    }
+    Ok(())
+}
+
+/// Returns the prefixes of lanes that this node's own retention check has deleted.
+pub fn expired_prefixes(reader: &LogReader) -> Vec<LaneDeletion> {
+    let mut expiries = reader.index().expiries().all();
+    for expiry in &mut expiries {
+        expiry.before_offset =
+            expiry.before_offset.min(reader.index().deletions().deleted_before(expiry.lane));
+    }
+    expiries
 }
 
 /// Makes the new starts of lanes durable, which must precede [`trim_lane_before`]. Returns `false` if that is not

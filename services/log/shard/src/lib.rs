@@ -71,6 +71,7 @@ pub use io::{
     ReplicaEffect, ReplicaInput, ReplicationError, RequestId, ShardElectionResult, ShardPublishRequest,
     StoreStateRowsRequest,
 };
+pub use lane_starts::expired_prefixes;
 pub use marks::LogPositions;
 pub use message::{LogPoint, ReplicaMessage};
 pub use open_plan::{ShardOpenPlan, keep_sealed_frames};

@@ -96,6 +96,7 @@ impl LaneRetention {
                 (now, max_age),
             )?;
         }
+        start_offset = start_offset.max(reader.retention_holds().majority_start(lane).min(state.end_offset));
         if start_offset > trim_point && self.restored_at.is_none() {
             let prefix = BarrierRowKind::EraFence.stream_prefix(lane.stream);
             let fences = reader.state_rows(state.shard, &prefix, None, usize::MAX)?;

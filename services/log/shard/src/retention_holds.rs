@@ -31,6 +31,7 @@ pub struct RetentionHolds {
     policy: OnceLock<RetentionHoldPolicy>,
     state: Mutex<RetentionHoldsState>,
     order_lane_trim_limits: Mutex<HashMap<Lane, (Offset, Timestamp)>>,
+    majority_starts: Mutex<BTreeMap<Lane, Offset>>,
 }
 
 struct RetentionHoldPolicy {
@@ -70,6 +71,15 @@ impl RetentionHolds {
     /// Returns the bytes that are retained only because another region has not mirrored them.
     pub fn held_bytes(&self) -> u64 {
         self.state.lock().held_ranges_by_lane.values().map(|held_range| held_range.bytes).sum()
+    }
+
+    /// Sets the offsets before which a majority of each lane's replicas has expired its events. They expire here too.
+    pub fn set_majority_starts(&self, starts: BTreeMap<Lane, Offset>) {
+        *self.majority_starts.lock() = starts;
+    }
+
+    pub(crate) fn majority_start(&self, lane: Lane) -> Offset {
+        self.majority_starts.lock().get(&lane).copied().unwrap_or(Offset::ZERO)
     }
 
     /// Returns the limit on the bytes held for other regions.

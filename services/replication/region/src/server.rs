@@ -21,6 +21,7 @@ use crate::elections;
 use crate::gaps;
 use crate::inputs::AgentEvent;
 use crate::log_copies::{describe_local_logs, read_local_log};
+use crate::majority_starts::list_local_expiries;
 use crate::mirror_rewind::{inspect_local_log, rewind_local_mirrors};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
@@ -106,6 +107,17 @@ impl v1::region_service_server::RegionService for RegionServer {
         let (_, extensions, request) = request.into_parts();
         self.0.validate_region_peer(&request.hello.unwrap_or_default(), &extensions)?;
         read_local_tail(&self.0, &request.file, request.position).await.map(Response::new)
+    }
+
+    async fn list_expiries(
+        &self,
+        request: Request<v1::ListExpiriesRequest>,
+    ) -> Result<Response<v1::ListExpiriesResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.0.validate_region_peer(&request.hello.unwrap_or_default(), &extensions)?;
+        list_local_expiries(&self.0)
+            .map(Response::new)
+            .ok_or_else(|| Status::unavailable("this node is starting"))
     }
 
     async fn seal_logs(

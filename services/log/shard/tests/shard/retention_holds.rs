@@ -79,7 +79,13 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
             Offset(100),
         )
         .await;
+        // The limit is lifted, but the other replicas have applied it already.
+        let lane = Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN };
+        reader.retention_holds().set_majority_starts([(lane, Offset(140))].into());
+        clean_until_lane_start(&process, LaneRetention::default(), Offset(100)).await;
         mirrored_seq.store(u64::MAX, Ordering::Relaxed);
+        clean_until_lane_start(&process, LaneRetention::default(), Offset(140)).await;
+        assert_eq!(meridian_shard::expired_prefixes(&reader)[0].before_offset, Offset(140));
         clean_until_lane_start(&process, zero_retention, Offset(200)).await;
         process
     });

@@ -24,7 +24,7 @@ use crate::{FrameHeader, FrameKind};
 
 /// The number in the name is the format version.
 pub(super) const DELETION_LOG_FILE: &str = "deletions-1";
-const TEMPORARY_FILE: &str = "deletions-1.tmp";
+const EXPIRY_LOG_FILE: &str = "expiries-1";
 const RECORD_BYTES: usize = 36;
 /// The file is rewritten once it exceeds twice the size of its current records by this many bytes.
 const MAX_EXCESS_BYTES: usize = 256 * 1024;
@@ -77,6 +77,7 @@ impl LaneDeletion {
 /// The deletions of all lanes. A deletion becomes visible only once it is synced.
 #[derive(Default)]
 pub struct DeletionLog {
+    is_expiry_log: bool,
     by_lane: RwLock<HashMap<Lane, LaneDeletion>>,
     writer: Mutex<DeletionLogWriter>,
 }
@@ -90,8 +91,22 @@ struct DeletionLogWriter {
 }
 
 impl DeletionLog {
+    pub(super) fn for_expiries() -> Self {
+        Self { is_expiry_log: true, ..Self::default() }
+    }
+
+    fn file_name(&self) -> &'static str {
+        if self.is_expiry_log { EXPIRY_LOG_FILE } else { DELETION_LOG_FILE }
+    }
+
+    pub fn all(&self) -> Vec<LaneDeletion> {
+        let mut deletions: Vec<LaneDeletion> = self.by_lane.read().values().copied().collect();
+        deletions.sort_unstable_by_key(|deletion| deletion.lane);
+        deletions
+    }
+
     pub(super) fn load(&self, disk: Arc<dyn Disk>) -> io::Result<()> {
-        match disk.open(DELETION_LOG_FILE) {
+        match disk.open(self.file_name()) {
             Ok(file) => {
                 // A killed process may have left records only in the page cache.
                 file.sync_data()?;
@@ -170,10 +185,11 @@ impl DeletionLog {
                         .map(|deletion| (deletion.lane, *deletion))
                         .collect();
                     let all: Vec<LaneDeletion> = all.into_values().collect();
-                    let len = append_records(&*disk.create(TEMPORARY_FILE)?, 0, &all)?;
-                    disk.rename(TEMPORARY_FILE, DELETION_LOG_FILE)?;
+                    let temporary_file = format!("{}.tmp", self.file_name());
+                    let len = append_records(&*disk.create(&temporary_file)?, 0, &all)?;
+                    disk.rename(&temporary_file, self.file_name())?;
                     disk.sync_dir()?;
-                    (disk.open(DELETION_LOG_FILE)?, len)
+                    (disk.open(self.file_name())?, len)
                 }
             };
             writer.file_and_len = Some(file_and_len);

@@ -61,6 +61,9 @@ impl Index {
     /// # Errors
     /// Fails if the log cannot be read, or if the index cannot be read or written.
     pub fn open_deletion_log(&self, disk: Arc<dyn Disk>, now: Timestamp) -> Result<(), IndexError> {
+        if let Err(error) = self.expiries.load(disk.clone()) {
+            tracing::warn!(%error, "cannot read volume/expiries-1; delete that file, and restart the node");
+        }
         self.deletions.load(disk).map_err(|error| IndexError::DeletionLog(error.to_string()))?;
         let mut unrecorded = Vec::new();
         for (lane, state) in self.all_lanes()? {
@@ -77,6 +80,11 @@ impl Index {
             tracing::warn!(%error, "failed to add earlier deletions to the deletion log; will retry at the next start");
         }
         Ok(())
+    }
+
+    /// The deletions that this node's own retention check has decided, as opposed to a leader or a full disk.
+    pub fn expiries(&self) -> &DeletionLog {
+        &self.expiries
     }
 
     pub fn deletions(&self) -> &DeletionLog {

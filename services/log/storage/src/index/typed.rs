@@ -54,6 +54,7 @@ pub struct Index {
     lane_changes: LaneChanges,
     barrier_counts: BarrierCounts,
     pub(super) deletions: DeletionLog,
+    pub(super) expiries: DeletionLog,
 }
 
 /// A frame of a lane, with its offsets and location.
@@ -142,6 +143,7 @@ impl Index {
             lane_changes,
             barrier_counts: BarrierCounts::default(),
             deletions: DeletionLog::default(),
+            expiries: DeletionLog::for_expiries(),
         };
         let last_frames = index.last_applied_frames()?;
         for (shard, _) in &last_frames {

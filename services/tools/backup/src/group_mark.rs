@@ -1,11 +1,17 @@
 //! Labels a stream with the group that is being recreated, which takes several calls. After a kill, the next run can
 //! then tell that group from one that a user has configured.
 
-use meridian_sdk::{Admin, SdkError};
+use meridian_sdk::{Admin, SdkError, v1};
 
 use crate::manifest::GroupEntry;
 
 const LABEL: &str = "meridian.restoring-group";
+/// Starts the mark while none of the stream's existing groups can be assumed to have its restored position.
+pub(crate) const ALL_GROUPS_MARK: &str = "all";
+
+pub(crate) fn has_pending_groups(settings: &v1::StreamSettings) -> bool {
+    settings.labels.get(LABEL).is_some_and(|mark| mark.starts_with(ALL_GROUPS_MARK))
+}
 
 /// A hash, because a label cannot hold every name.
 pub(crate) fn mark_of(group: &GroupEntry) -> String {

@@ -30,6 +30,8 @@ use crate::cluster_settings::{ClusterSettings, read_links};
 use crate::create::tenant_client;
 use crate::cut_reader::summarise_cut;
 use crate::exact_restore::ExactRestore;
+use crate::group_mark::has_pending_groups;
+use crate::groups::ExistingGroupPolicy;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::residency::RestoreRegions;
 use crate::schema_restore::SchemaRestorePlan;
@@ -117,6 +119,26 @@ pub struct StreamRestorePlan {
     /// The cursor after the restored events. Set only for a dead-letter stream that has received more dead letters
     /// since it was restored.
     restored_end_cursor: Option<Cursor>,
+}
+
+impl StreamRestorePlan {
+    /// Whether this run or an earlier one supplies the stream's events.
+    pub fn is_filled_from_backup(&self) -> bool {
+        self.state.is_restorable() && (self.exact.is_some() || self.renumbering_reason.is_some())
+    }
+
+    fn existing_group_policy(&self) -> ExistingGroupPolicy {
+        match self.state {
+            StreamRestoreState::Missing => ExistingGroupPolicy::Overwrite,
+            StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_) if self.event_count > 0 => {
+                ExistingGroupPolicy::SetPosition
+            }
+            _ if self.existing_settings.as_ref().is_some_and(has_pending_groups) => {
+                ExistingGroupPolicy::SetPosition
+            }
+            _ => ExistingGroupPolicy::Keep,
+        }
+    }
 }
 
 /// The events that a target stream already has.

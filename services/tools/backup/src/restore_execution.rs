@@ -14,6 +14,7 @@ use crate::create::tenant_client;
 use crate::cut_reader::CutReader;
 use crate::dead_letters::ExactStream;
 use crate::exact_restore::{ExactRestore, PlacedLanes};
+use crate::group_mark::{ALL_GROUPS_MARK, read_mark, write_mark};
 use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups, wait_until_mirrored};
 use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::StreamEntry;
@@ -280,13 +281,6 @@ pub async fn execute_restore(
         for (region, client) in regions {
             clients.insert(region.clone(), to_tenant_client(client)?);
         }
-        let existing_group_policy = match stream.state {
-            StreamRestoreState::Missing => ExistingGroupPolicy::Overwrite,
-            StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_) if stream.event_count > 0 => {
-                ExistingGroupPolicy::SetPosition
-            }
-            _ => ExistingGroupPolicy::Keep,
-        };
         let (archive, stream_name, client) =
             (&plan.archive, stream.name.as_str(), &to_tenant_client(client)?);
         let group_restore = GroupRestore {
@@ -296,7 +290,12 @@ pub async fn execute_restore(
             client,
             region_clients: &clients,
             exact_streams: &exact_streams,
-            existing_group_policy,
+            existing_group_policy: stream.existing_group_policy(),
+            mark_prefix: if stream.existing_group_policy() == ExistingGroupPolicy::Keep {
+                ""
+            } else {
+                ALL_GROUPS_MARK
+            },
             idle_timeout,
         };
         Box::pin(group_restore.run(end, &mut summary.groups)).await?;
@@ -421,18 +420,20 @@ async fn place_missing_events(
         on_progress,
     ))
     .await?;
-    let has_order = !exact.order.is_empty();
-    if has_order {
-        // Only lanes that are in the order can be trimmed.
-        Box::pin(phase_admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
-    }
-    if starts.lanes().next().is_some() {
-        Box::pin(wait_until_mirrored(client, name, &starts, idle_timeout)).await?;
-        Box::pin(admin.trim_stream(name, &starts)).await?;
-    }
-    // The events before a damaged file become readable too. Another backup can still add the rest.
-    if !has_order && (reader.damage.is_some() || !opens_after_groups(stream, stream_entry)) {
-        Box::pin(phase_admin.end_stream_restore(name, &ends, exact.order.clone())).await?;
+    let is_intact = reader.damage.is_none();
+    if is_intact && exact.order.is_empty() && opens_after_groups(stream, stream_entry) {
+        if starts.lanes().next().is_some() {
+            Box::pin(wait_until_mirrored(client, name, &starts, idle_timeout)).await?;
+            Box::pin(admin.trim_stream(name, &starts)).await?;
+        }
+    } else {
+        if is_intact {
+            Box::pin(mark_groups_pending(target, stream)).await?;
+            // The stream must not open without its contract. The caller tries again, and reports a rejection.
+            Box::pin(restore_contract(client, stream_entry, name)).await?;
+        }
+        // The events before a damaged file become readable too. Another backup can still add the rest.
+        Box::pin(phase_admin.trim_and_end_stream_restore(name, &starts, &ends, exact.order.clone())).await?;
     }
     let mut restored_count = progress.processed_events - events_before;
     if let StreamRestoreState::PartlyRestored(count) = stream.state {
@@ -444,6 +445,21 @@ async fn place_missing_events(
             stream.event_count
         ))
     }))
+}
+
+/// Tells the next run that the groups still need their positions, although the stream may be complete by then.
+async fn mark_groups_pending(
+    target: &RestoreTarget<'_>,
+    stream: &StreamRestorePlan,
+) -> Result<(), BackupError> {
+    let (admin, name) = (target.client.admin(), target.stream_name);
+    if !target.stream_entry.groups.is_empty()
+        && stream.existing_group_policy() != ExistingGroupPolicy::Keep
+        && Box::pin(read_mark(&admin, name)).await?.is_none()
+    {
+        Box::pin(write_mark(&admin, name, Some(ALL_GROUPS_MARK.to_owned()))).await?;
+    }
+    Ok(())
 }
 
 /// Returns a client for beginning and ending a restore. In those calls, the node waits for mirrors and for regions
@@ -476,6 +492,7 @@ async fn publish_missing_events(
     if let Some(failure) = Box::pin(create_missing_stream(client, stream, summary)).await? {
         return Ok(Some(failure));
     }
+    Box::pin(mark_groups_pending(target, stream)).await?;
     let home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.as_ref();
     let term = Box::pin(homes::check_home_unchanged(&admin, name, home, None)).await?;
     let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };

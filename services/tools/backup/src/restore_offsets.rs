@@ -14,6 +14,7 @@ use super::{ExistingEvents, RestoreTarget, StreamRestorePlan, StreamRestoreState
 use crate::BackupError;
 use crate::cut_reader::{LaneOffsets, summarise_cut};
 use crate::exact_restore::ExactRestore;
+use crate::group_mark::has_pending_groups;
 use crate::homes::is_ordered_stream;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::origin_map::{OriginMap, OriginMapper};
@@ -257,8 +258,9 @@ impl<'a> ExactPlanner<'a> {
             return Ok(None);
         }
         let is_complete = !stream.restoring && ends.has_reached(&cut_ends);
-        // Restored queues append to their dead-letter streams, which must not block a second run.
-        let may_have_more_events = is_complete && is_dead_letter_stream;
+        // Restored queues append to their dead-letter streams, which must not block a second run. Nor must
+        // publishes to a stream that opened before its groups were restored.
+        let may_have_more_events = is_complete && (is_dead_letter_stream || has_pending_groups(settings));
         if !may_have_more_events && !cut_ends.has_reached(&ends) {
             return conflict("the stream already contains other events");
         }

@@ -12,6 +12,7 @@ use super::lane_ends::settled_ends;
 use super::mirrors::wait_until_mirrored;
 use super::phases::{current_restore, resolve_target};
 use crate::admin::Admin;
+use crate::streams::retention::MAX_LANES_PER_TRIM_COMMAND;
 
 pub(crate) async fn end_restore(
     admin: &Admin,
@@ -41,8 +42,25 @@ pub(crate) async fn end_restore(
         ends: if stream.past_partition_counts.is_empty() { Vec::new() } else { ends.to_bytes() }.into(),
         order: Box::pin(check_restored_order(admin.gateway(), &stream, &ends, request.order)).await?,
     });
+    if !request.starts.is_empty() {
+        let starts = parse_stream_cursor(&admin.catalog().state(), &stream, &request.starts)?;
+        Box::pin(trim_deleted_history(admin, &starts, &ends)).await?;
+    }
     Box::pin(admin.gateway().commit_change(CatalogChange::RestoreStream(command))).await?;
     Ok(v1::EndStreamRestoreResponse {})
+}
+
+/// `TrimStream` cannot do this for a home stream, whose lanes are not in its order until the restore ends.
+async fn trim_deleted_history(admin: &Admin, starts: &Cursor, ends: &Cursor) -> Result<(), ApiError> {
+    let lanes: Vec<_> = starts.lanes().collect();
+    for chunk in lanes.chunks(MAX_LANES_PER_TRIM_COMMAND) {
+        let mut cursor = Cursor::start(starts.stream);
+        for &(lane, start) in chunk {
+            cursor.set(lane.origin, lane.partition, start.min(ends.next(lane.origin, lane.partition)));
+        }
+        admin.gateway().propose_change(CatalogChange::TrimStream(cursor)).await?;
+    }
+    Ok(())
 }
 
 fn check_ends(stream: &StreamRow, stored: &Cursor, expected: &Cursor) -> Result<(), ApiError> {

@@ -47,7 +47,7 @@ pub struct Args {
     /// With --skip-schemas, fail without changing anything unless the cluster has the streams' schemas with the same ids.
     #[arg(long, requires = "skip_schemas")]
     check_schema_ids: bool,
-    /// Fail without changing anything if a stream cannot keep its offsets.
+    /// Keep the offsets of every stream, even of a copy that --as would merge, or fail without changing anything.
     #[arg(long)]
     keep_offsets: bool,
     /// Publish the events of all regions in this region, in order and with new offsets.
@@ -73,6 +73,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         skips_schemas: args.skip_schemas,
         checks_files: args.dry_run,
         merges_lanes: args.merge,
+        keeps_offsets: args.keep_offsets,
     };
     let plan = meridian_backup::plan_restore(
         &backup_location,
@@ -138,6 +139,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         || !summary.oversized_event_streams.is_empty()
         || !summary.rejection_messages.is_empty()
         || !summary.groups.failure_messages.is_empty();
+    let retention_commands = list_retention_commands(&plan, &summary);
     if args.source.json {
         let (service_accounts_text, grants) = (plan.service_account_count, plan.grant_count);
         output::print_json(&json!({
@@ -147,7 +149,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events_by_group, "failed_groups": summary.groups.failure_messages,
             "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
             "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
-            "offsets_not_kept": findings_json(&renumbered_streams),
+            "offsets_not_kept": findings_json(&renumbered_streams), "retention_commands": retention_commands,
         }))?;
     } else {
         output::print_line(format_args!(
@@ -167,22 +169,8 @@ pub async fn run(args: Args) -> CommandOutcome {
             eprintln!("the offsets of {streams} were kept");
         }
     }
-    let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
-    let new_streams = plan.streams.iter().filter(|stream| {
-        stream.state == StreamRestoreState::Missing
-            && stream.renumbering_reason.is_some()
-            && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
-    });
-    for (stream, options) in
-        new_streams.map(|stream| (stream, retention::format_retention_as_flags(&stream.settings)))
-    {
-        if !options.is_empty() {
-            let (name, tenant) = (&stream.name, &stream.tenant);
-            eprintln!(
-                "{tenant}/{name} was restored without retention limits; to reapply them, run: meridian \
-                 stream update {name} --tenant {tenant} {options}"
-            );
-        }
+    for (stream, command) in &retention_commands {
+        eprintln!("{stream} was restored without retention limits; to reapply them, run: {command}");
     }
     for warning in &summary.warnings {
         eprintln!("warning: {}", human::escape_control_chars(warning));
@@ -243,6 +231,25 @@ fn format_group_count_suffix(count: usize) -> String {
         1 => ", 1 group or queue".to_owned(),
         _ => format!(", {} groups and queues", human::format_count(count as u64)),
     }
+}
+
+/// Returns the command that reapplies the backup's retention, for each restored stream that has no limits yet.
+fn list_retention_commands(plan: &RestorePlan, summary: &RestoreSummary) -> BTreeMap<String, String> {
+    let mut commands = BTreeMap::new();
+    for stream in plan.streams.iter().filter(|stream| stream.is_filled_from_backup()) {
+        let (name, tenant) = (&stream.name, &stream.tenant);
+        let (key, options) =
+            (format!("{tenant}/{name}"), retention::format_retention_as_flags(&stream.settings));
+        let current_options =
+            stream.existing_settings.as_ref().map(retention::format_retention_as_flags).unwrap_or_default();
+        if !options.is_empty()
+            && current_options.is_empty()
+            && summary.damaged_streams.iter().all(|finding| finding.stream != key)
+        {
+            commands.insert(key, format!("meridian stream update {name} --tenant {tenant} {options}"));
+        }
+    }
+    commands
 }
 
 fn list_renumbered_streams(plan: &RestorePlan) -> Vec<StreamProblem> {

@@ -29,6 +29,21 @@ pub(crate) async fn read_links(admin: &Admin) -> Result<Option<Vec<v1::LinkSetti
     }
 }
 
+/// Describes a paused link that keeps the events of one of `origins` from reaching `region`.
+pub(crate) fn find_paused_link(
+    links: &[v1::LinkSettings],
+    origins: &[String],
+    region: &str,
+) -> Option<String> {
+    let origin = &links
+        .iter()
+        .find(|link| link.paused && link.region == region && origins.contains(&link.origin))?
+        .origin;
+    Some(format!(
+        "the link from {origin} to {region} is paused; first run `meridian link resume {origin} {region}`"
+    ))
+}
+
 impl ClusterSettings {
     pub fn is_empty(&self) -> bool {
         self.links.is_empty() && self.grown_shard_count.is_none()

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use meridian_batch::Event;
 use meridian_types::Offset;
 
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::manifest::StreamEntry;
+use crate::merge::decode_records;
 use crate::pack::{LaneKey, Pack, PackedBatch};
 
 pub(crate) type LaneOffsets = BTreeMap<LaneKey, Offset>;
@@ -50,6 +52,21 @@ impl<'a> CutReader<'a> {
             }
         }
     }
+}
+
+/// Whether an event of the cut matches. Damage is ignored, because the restore reports it.
+pub(crate) async fn any_event(
+    archive: &Archive,
+    entry: &StreamEntry,
+    matches: impl Fn(&Event) -> bool,
+) -> Result<bool, BackupError> {
+    let mut reader = CutReader::new(archive, entry);
+    while let Some(batches) = reader.next_pack().await? {
+        if batches.into_iter().flat_map(decode_records).flatten().any(|record| matches(&record.event)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Identifies a set of batches of one lane.

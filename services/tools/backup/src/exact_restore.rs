@@ -60,6 +60,20 @@ impl ExactRestore {
         cursor
     }
 
+    /// Returns the regions in which the restore stores batches.
+    pub fn written_regions(&self, entry: &StreamEntry, topology: &v1::GetTopologyResponse) -> Vec<String> {
+        let ends = self.end_cursor(entry.id, entry);
+        let is_written = |id: u32| {
+            ends.lanes().any(|(lane, end)| end > Offset::ZERO && u32::from(lane.origin.region.0) == id)
+        };
+        topology
+            .regions
+            .iter()
+            .filter(|region| is_written(region.id))
+            .map(|region| region.name.clone())
+            .collect()
+    }
+
     /// Chooses an era that no other restore from this location has used. Returns a warning if that is not certain.
     pub async fn claim_era(
         &mut self,

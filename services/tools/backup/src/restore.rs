@@ -56,6 +56,8 @@ pub struct RestoreOptions {
     pub checks_files: bool,
     /// Publish the events of all regions in the restoring region, with new offsets.
     pub merges_lanes: bool,
+    /// Keep the lanes even of a renamed copy that would be merged by default.
+    pub keeps_offsets: bool,
 }
 
 /// The changes that a restore would make.
@@ -106,7 +108,7 @@ pub struct StreamRestorePlan {
     pub name: String,
     /// The number of events in the backup.
     pub event_count: u64,
-    /// The stream's settings in the backup. A merging restore omits the retention settings.
+    /// The stream's settings in the backup. The stream is created without the retention settings.
     pub settings: v1::StreamSettings,
     /// The stream's current state in the cluster.
     pub state: StreamRestoreState,
@@ -265,8 +267,9 @@ pub async fn plan_restore(
     if options.stream.is_some() || options.restores_only_missing_streams {
         skipped_tenant_messages.clear();
     }
+    let own_links = Box::pin(read_links(&client.admin())).await?.unwrap_or_default();
     let exact_planner =
-        Box::pin(ExactPlanner::new(&client.admin(), &manifest, &topology, options.merges_lanes)).await;
+        Box::pin(ExactPlanner::new(&client.admin(), &manifest, &topology, options, &own_links)).await;
     let tenants = Box::pin(client.admin().list_tenants()).await?;
     let stored_packs = archive.list_packs().await?;
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
@@ -468,7 +471,6 @@ pub async fn plan_restore(
     let mut cluster_notes = Vec::new();
     if !manifest.cluster_settings.is_empty() {
         let admin = client.admin();
-        let own_links = Box::pin(read_links(&admin)).await?.unwrap_or_default();
         cluster_notes = manifest.cluster_settings.retain_restorable(&topology, &own_links);
         if !manifest.cluster_settings.is_empty()
             && !Box::pin(admin.check_access(None, "operate", "cluster")).await?.allowed

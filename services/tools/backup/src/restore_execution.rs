@@ -356,11 +356,9 @@ async fn create_missing_stream(
     }
     let (admin, name) = (client.admin(), stream.name.as_str());
     let mut settings = stream.settings.clone();
-    if stream.exact.is_none() {
-        // The cluster suspends retention only for an exact restore. The operator sets the limits afterwards.
-        (settings.retention_ms, settings.retention_bytes) = (None, None);
-        settings.region_retention.clear();
-    }
+    // The restored events are kept until the operator reapplies the limits.
+    (settings.retention_ms, settings.retention_bytes) = (None, None);
+    settings.region_retention.clear();
     loop {
         let rejection =
             match Box::pin(homes::create_stream(&admin, (&stream.tenant, name), settings.clone())).await {

@@ -10,9 +10,12 @@ use meridian_types::{Clock as _, Lane, NodeId, Offset, Origin, StreamId, SystemC
 use meridian_wire::parse_origin;
 use tokio::time::timeout;
 
-use super::{ExistingEvents, RestoreTarget, StreamRestorePlan, StreamRestoreState};
+use super::{
+    ExistingEvents, RestoreOptions, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream,
+};
 use crate::BackupError;
-use crate::cut_reader::{LaneOffsets, summarise_cut};
+use crate::cluster_settings::find_paused_link;
+use crate::cut_reader::{LaneOffsets, any_event, summarise_cut};
 use crate::exact_restore::ExactRestore;
 use crate::group_mark::has_pending_groups;
 use crate::homes::is_ordered_stream;
@@ -28,7 +31,8 @@ pub(super) struct ExactPlanner<'a> {
     manifest: &'a Manifest,
     topology: &'a v1::GetTopologyResponse,
     cluster_time_ms: u64,
-    merges_lanes: bool,
+    options: &'a RestoreOptions,
+    links: &'a [v1::LinkSettings],
     pub unreachable_regions: BTreeSet<String>,
 }
 
@@ -37,7 +41,8 @@ impl<'a> ExactPlanner<'a> {
         admin: &Admin,
         manifest: &'a Manifest,
         topology: &'a v1::GetTopologyResponse,
-        merges_lanes: bool,
+        options: &'a RestoreOptions,
+        links: &'a [v1::LinkSettings],
     ) -> Self {
         let probes: Vec<_> = topology
             .regions
@@ -49,7 +54,7 @@ impl<'a> ExactPlanner<'a> {
         let condition = Box::pin(admin.node()).await.ok().and_then(|node| node.condition);
         let node_time_ms = condition.map(|condition| condition.answered_at_ms).filter(|time| *time > 0);
         let cluster_time_ms = node_time_ms.unwrap_or_else(|| SystemClock.now().0);
-        Self { manifest, topology, cluster_time_ms, merges_lanes, unreachable_regions }
+        Self { manifest, topology, cluster_time_ms, options, links, unreachable_regions }
     }
 
     /// Plans to keep the offsets of a stream that has `settings` and is stored in `regions`. `earlier` is the source
@@ -144,7 +149,7 @@ impl<'a> ExactPlanner<'a> {
         if is_original && (stream.event_count == 0 || stream.state == StreamRestoreState::FullyRestored) {
             return Ok(Ok(None));
         }
-        if self.merges_lanes {
+        if self.options.merges_lanes {
             return Ok(Err("--merge is set".to_owned()));
         }
         if stream.existing_events != ExistingEvents::default() {
@@ -187,7 +192,45 @@ impl<'a> ExactPlanner<'a> {
         {
             return Ok(Err(damage));
         }
+        if let Ok(exact) = &plan {
+            if let Some(reason) = self.find_paused_link_to_local_region(entry, exact) {
+                return Ok(Err(reason));
+            }
+            if !self.options.keeps_offsets
+                && settings.home.is_none()
+                && Box::pin(self.is_topic_merge(target)).await?
+            {
+                return Ok(Err("--as merges the regions of a keyed stream that still exists; add --keep-offsets to keep them apart".to_owned()));
+            }
+        }
         Ok(plan.map(Some))
+    }
+
+    /// Whether the command is the way to merge a keyed stream's regional Kafka topics that release 0.3.0 documents. That
+    /// never gave the right order after partitions were added.
+    async fn is_topic_merge(&self, target: &RestoreTarget<'_>) -> Result<bool, BackupError> {
+        let (entry, Self { manifest, topology, .. }) = (target.stream_entry, self);
+        let has_other_regions = entry.lanes.iter().any(|lane| {
+            lane.end_position.event_count > 0
+                && manifest.regions.get(&lane.lane.region) != Some(&topology.region)
+        });
+        if target.stream_name == entry.name
+            || topology.cluster_uuid != manifest.cluster_id
+            || !has_other_regions
+            || !entry.past_partition_counts.is_empty()
+        {
+            return Ok(false);
+        }
+        // The credentials need no permission on the original.
+        let is_deleted = Box::pin(find_stream(target.client, &entry.name))
+            .await
+            .is_ok_and(|original| original.is_none_or(|original| original.id != entry.id.0));
+        Ok(!is_deleted && any_event(target.archive, entry, |event| event.key.is_some()).await?)
+    }
+
+    /// This region trims the restored lanes and sets positions in them, so it must mirror them.
+    fn find_paused_link_to_local_region(&self, entry: &StreamEntry, exact: &ExactRestore) -> Option<String> {
+        find_paused_link(self.links, &exact.written_regions(entry, self.topology), &self.topology.region)
     }
 
     /// Inspects a stream into which an earlier run placed lanes. Returns `None` for other streams, and for one that has
@@ -263,6 +306,9 @@ impl<'a> ExactPlanner<'a> {
         let may_have_more_events = is_complete && (is_dead_letter_stream || has_pending_groups(settings));
         if !may_have_more_events && !cut_ends.has_reached(&ends) {
             return conflict("the stream already contains other events");
+        }
+        if !is_complete && let Some(reason) = self.find_paused_link_to_local_region(entry, &exact) {
+            return conflict(&reason);
         }
         if earlier.backup != exact.source.backup {
             // A hole cannot be filled later, so both backups must have the same events up to the stored ends.

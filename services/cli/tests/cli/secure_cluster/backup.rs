@@ -162,7 +162,7 @@ fn incremental_backup_verifies_and_restores() {
     let all_events = read_events(&user, "orders", &us_target_args);
     let restore_command =
         format!("backup restore backups --stream orders --as again --json {us_target_args}");
-    let restore_summary = parse_json(&user.run_ok(&format!("{restore_command} --backup 1")));
+    let restore_summary = parse_json(&user.run_ok(&format!("{restore_command} --backup 1 --keep-offsets")));
     assert_eq!(restore_summary["published"], 500);
     assert_restored(&orders, &read_events(&user, "again", &us_target_args));
     let restore_plan = parse_json(&user.run_ok(&format!("{restore_command} --dry-run")));

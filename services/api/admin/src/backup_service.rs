@@ -124,6 +124,14 @@ impl v1::backup_service_server::BackupService for BackupApi {
         self.0.gateway().to_grpc_response(Box::pin(end_restore(&self.0, request.into_inner())).await)
     }
 
+    async fn restore_audit_records(
+        &self,
+        request: Request<v1::RestoreAuditRecordsRequest>,
+    ) -> Result<Response<v1::RestoreAuditRecordsResponse>, Status> {
+        let result = Box::pin(self.0.gateway().restore_audit_records(request.into_inner().records)).await;
+        self.0.gateway().to_grpc_response(result.map(|()| v1::RestoreAuditRecordsResponse {}))
+    }
+
     async fn restore_invoice_numbers(
         &self,
         request: Request<v1::RestoreInvoiceNumbersRequest>,

@@ -74,6 +74,7 @@ impl CallKind {
             | "/meridian.v1.BackupService/EndStreamRestore"
             | "/meridian.v1.BackupService/GetStreamOrder"
             | "/meridian.v1.BackupService/RestoreCuts"
+            | "/meridian.v1.BackupService/RestoreAuditRecords"
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
             | "/meridian.v1.SearchService/SearchEvents"

@@ -75,7 +75,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         merges_lanes: args.merge,
         keeps_offsets: args.keep_offsets,
     };
-    let plan = meridian_backup::plan_restore(
+    let mut plan = meridian_backup::plan_restore(
         &backup_location,
         &client,
         &restore_options,
@@ -110,13 +110,9 @@ pub async fn run(args: Args) -> CommandOutcome {
             human::format_count_with_noun(renumbered_streams.len() as u64, "stream")
         )));
     }
-    if args.dry_run {
-        return print_restore_plan(&plan, args.source.json);
-    }
-    check_retention_not_shorter(&plan)?;
     let mut region_clients = BTreeMap::new();
     let topology = client.admin().topology().await?;
-    for region in &plan.group_regions {
+    for region in &plan.regions_to_connect {
         let nodes = topology.nodes.iter().filter(|node| node.region == *region);
         let endpoints: Vec<String> = nodes.map(|node| node.endpoint.clone()).collect();
         if *region == topology.region {
@@ -126,6 +122,13 @@ pub async fn run(args: Args) -> CommandOutcome {
                 .insert(region.clone(), args.target.cluster.named_region_client(region, endpoints, timeout)?);
         }
     }
+    if args.dry_run {
+        let forecast =
+            Box::pin(meridian_backup::forecast_rejections(&plan, &client, &region_clients, timeout)).await;
+        plan.expected_rejection_messages.extend(forecast.map_err(backup_error_to_failure)?);
+        return print_restore_plan(&plan, args.source.json);
+    }
+    check_retention_not_shorter(&plan)?;
     let summary = meridian_backup::execute_restore(
         &plan,
         &client,

@@ -6,6 +6,9 @@ use serde_json::Value;
 /// Name of the stream in the tenant `system` that holds audit events.
 pub const AUDIT_STREAM_NAME: &str = "audit";
 
+/// Name of the stream in the tenant `system` that holds the audit events of other clusters, from their backups.
+pub const RESTORED_AUDIT_STREAM_NAME: &str = "audit-restored";
+
 /// Name of the stream in the tenant `system` from which invoices are computed.
 pub const USAGE_STREAM_NAME: &str = "usage";
 

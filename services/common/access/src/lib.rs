@@ -18,7 +18,7 @@ mod resource;
 mod scram;
 mod session;
 
-pub use audit::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, USAGE_STREAM_NAME};
+pub use audit::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, RESTORED_AUDIT_STREAM_NAME, USAGE_STREAM_NAME};
 pub use calls::{AccessRequirement, CALLS, PermissionScope, RpcMethod, access_requirement_for};
 pub use denial::AccessDenied;
 pub use grant::{Grant, GrantScopeError, ParseGrantError};

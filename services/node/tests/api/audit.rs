@@ -176,6 +176,8 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let end_request = v1::EndStreamRestoreRequest { stream: stream.clone(), ..Default::default() };
     let _ = owner.call_unary("BackupService/BeginStreamRestore", begin_request).await;
     let _ = owner.call_unary("BackupService/EndStreamRestore", end_request).await;
+    let records_request = v1::RestoreAuditRecordsRequest::default();
+    let _ = owner.call_unary("BackupService/RestoreAuditRecords", records_request).await;
     let restore_numbers_request = v1::RestoreInvoiceNumbersRequest::default();
     let _ = owner.call_unary("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
     let redrive_request =

@@ -1,7 +1,4 @@
 //! Backs up the audit log, and reads it from a backup.
-//!
-//! A restore never writes these records to a cluster. Anyone can write a backup, so they would be a way to forge the
-//! cluster's own records.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

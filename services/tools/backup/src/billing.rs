@@ -152,7 +152,53 @@ async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option
     Ok(settings.and_then(|settings| MeteringWindow::get(&settings.labels)).map(MeteringWindow::as_millis))
 }
 
+/// What a cluster has by the time that its billing configuration is restored.
+pub(crate) struct BillingTarget {
+    pub tenants: BTreeSet<String>,
+    /// `None` if the credentials cannot list them.
+    pub service_accounts: Option<BTreeSet<String>>,
+    pub organisations: Vec<v1::Organisation>,
+}
+
 impl BillingConfig {
+    /// Returns a message for each resource that refers to something that is missing or taken.
+    pub fn expected_rejections(&self, target: &BillingTarget) -> Vec<String> {
+        let check_tenant = |name: &String| {
+            (!name.is_empty() && !target.tenants.contains(name))
+                .then(|| format!("tenant {name} does not exist"))
+        };
+        let check_principal = |name: &String| {
+            let accounts = target.service_accounts.as_ref()?;
+            (name.starts_with("service:") && !accounts.contains(name))
+                .then(|| format!("{name} does not exist"))
+        };
+        let check_member = |v1::OrganisationTenant { name, .. }: &v1::OrganisationTenant| {
+            let other = target
+                .organisations
+                .iter()
+                .find(|other| other.tenants.iter().any(|tenant| tenant.name == *name));
+            other
+                .map(|other| format!("tenant {name} belongs to organisation {}", other.name))
+                .or_else(|| check_tenant(name))
+        };
+        let mut messages = Vec::new();
+        for row in &self.organisations {
+            let reason = row
+                .owners
+                .iter()
+                .find_map(check_principal)
+                .or_else(|| row.tenants.iter().find_map(check_member));
+            messages.extend(
+                reason.map(|reason| format!("cannot restore {} or its budgets: {reason}", row.describe())),
+            );
+        }
+        for row in &self.quotas {
+            let reason = check_tenant(&row.tenant).or_else(|| check_principal(&row.principal));
+            messages.extend(reason.map(|reason| format!("cannot restore {}: {reason}", row.describe())));
+        }
+        messages
+    }
+
     /// Reads the billing configuration for the next backup, or returns `None` if there is none. `previous` is the
     /// previous backup's configuration.
     pub async fn read(
@@ -256,6 +302,20 @@ mod tests {
             quotas: vec![tenant_quota("shop"), tenant_quota("lab")],
             as_of: None,
         }
+    }
+
+    #[test]
+    fn predicts_rejections_for_missing_and_taken_tenants() {
+        let tenants = ["lab", "shop"].map(str::to_owned).into();
+        let mut target = BillingTarget { tenants, service_accounts: None, organisations: Vec::new() };
+        assert!(config("1").expected_rejections(&target).is_empty());
+        target.tenants.remove("shop");
+        target
+            .organisations
+            .push(v1::Organisation { name: "other".into(), ..config("1").organisations[0].clone() });
+        let messages = config("1").expected_rejections(&target);
+        assert!(messages[0].ends_with("tenant lab belongs to organisation other"), "{messages:?}");
+        assert!(messages[1].ends_with("tenant shop does not exist"), "{messages:?}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! left at its default.
 
 use meridian_sdk::{Admin, Reason, SdkError, v1};
+use meridian_types::{Clock as _, SystemClock};
 use serde::{Deserialize, Serialize};
 
 /// The cluster-wide settings that differ from their defaults.
@@ -14,6 +15,10 @@ pub(crate) struct ClusterSettings {
 
 fn has_settings(link: &v1::LinkSettings) -> bool {
     link.max_bytes_per_second.is_some() || link.compression || link.paused
+}
+
+fn is_still_paused(link: &v1::LinkSettings) -> bool {
+    link.paused && link.paused_until_ms.is_none_or(|until| until > SystemClock.now().0)
 }
 
 /// Lists the links that have settings. Returns `None` if the client lacks permission.
@@ -68,15 +73,13 @@ impl ClusterSettings {
                 notes.push(format!("{name} is not in this cluster, so its settings are not restored"));
                 return false;
             }
-            // A pause would keep the restored events from being mirrored.
-            if std::mem::take(&mut link.paused) {
-                notes.push(format!("{name} was paused; to pause it again, run `meridian link pause`"));
-            }
+            link.paused = is_still_paused(link);
             if own_links.iter().any(|own| own.origin == link.origin && own.region == link.region) {
                 notes.push(format!("{name} keeps its current settings"));
                 return false;
             }
-            notes.extend(has_settings(link).then(|| format!("{name} will get the backup's settings")));
+            let pause = if link.paused { ", and be paused once the events are mirrored" } else { "" };
+            notes.extend(has_settings(link).then(|| format!("{name} will get the backup's settings{pause}")));
             has_settings(link)
         });
         notes
@@ -101,9 +104,12 @@ impl ClusterSettings {
             if own_links.iter().any(|own| own.origin == *origin && own.region == *region) {
                 continue;
             }
+            let is_paused = is_still_paused(link);
             let update = v1::LinkUpdate {
                 max_bytes_per_second: link.max_bytes_per_second,
                 compression: Some(link.compression),
+                paused: is_paused.then_some(true),
+                paused_until_ms: link.paused_until_ms.filter(|_| is_paused),
                 ..Default::default()
             };
             let result = admin.update_link(origin, region, update).await.map(drop);
@@ -137,11 +143,12 @@ mod tests {
         let regions =
             ["us", "eu"].map(|name| v1::Region { name: name.into(), shards: 4, ..Default::default() });
         let topology = v1::GetTopologyResponse { regions: regions.into(), ..Default::default() };
-        let links =
-            vec![v1::LinkSettings { paused: true, ..link("us", "eu") }, link("eu", "us"), link("us", "ap")];
+        let paused = v1::LinkSettings { paused: true, ..link("us", "eu") };
+        assert!(!is_still_paused(&v1::LinkSettings { paused_until_ms: Some(1), ..paused.clone() }));
+        let links = vec![paused.clone(), link("eu", "us"), link("us", "ap")];
         let mut saved = ClusterSettings { links, grown_shard_count: Some(8) };
-        assert_eq!(saved.retain_restorable(&topology, &[link("eu", "us")]).len(), 5);
-        assert_eq!(saved, ClusterSettings { links: vec![link("us", "eu")], grown_shard_count: Some(8) });
+        assert_eq!(saved.retain_restorable(&topology, &[link("eu", "us")]).len(), 4);
+        assert_eq!(saved, ClusterSettings { links: vec![paused], grown_shard_count: Some(8) });
 
         let grown = v1::GetTopologyResponse { grown_shard_count: Some(6), ..topology };
         saved.retain_restorable(&grown, &[link("us", "eu")]);

@@ -10,6 +10,8 @@
 mod comparison;
 #[path = "restore_execution.rs"]
 mod execution;
+#[path = "restore_forecast.rs"]
+mod forecast;
 #[path = "restore_limits.rs"]
 mod limits;
 #[path = "restore_offsets.rs"]
@@ -20,9 +22,11 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_sdk::{Client, v1};
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{Cursor, Partition, StreamId};
 
 pub use self::execution::{RestoreSummary, execute_restore};
+pub use self::forecast::forecast_rejections;
 use self::offsets::ExactPlanner;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
@@ -83,14 +87,16 @@ pub struct RestorePlan {
     pub group_count: usize,
     /// Messages that describe which events of the selected streams are missing from the backup, and why.
     pub gap_messages: Vec<String>,
-    /// The regions that the groups belong to.
-    pub group_regions: BTreeSet<String>,
+    /// The regions of the regional groups, and the destinations of the links to pause.
+    pub regions_to_connect: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
     pub skips_conflicting_streams: bool,
     /// A message for each tenant that is skipped because the cluster lacks its regions.
     pub skipped_tenant_messages: Vec<String>,
     /// A message for each group or setting that the cluster will reject because of its regions.
     pub expected_rejection_messages: Vec<String>,
+    /// The links that have settings in the cluster.
+    own_links: Vec<v1::LinkSettings>,
     tenants_to_restrict: TenantRegions,
     archive: Archive,
     /// The manifest, filtered to the selected entries.
@@ -127,6 +133,15 @@ impl StreamRestorePlan {
     /// Whether this run or an earlier one supplies the stream's events.
     pub fn is_filled_from_backup(&self) -> bool {
         self.state.is_restorable() && (self.exact.is_some() || self.renumbering_reason.is_some())
+    }
+
+    /// Returns the regions in which the restore stores the stream's events.
+    fn written_regions(&self, entry: &StreamEntry, topology: &v1::GetTopologyResponse) -> Vec<String> {
+        match &self.exact {
+            Some(exact) => exact.written_regions(entry, topology),
+            None if self.event_count == 0 => Vec::new(),
+            None => vec![topology.region.clone()],
+        }
     }
 
     fn existing_group_policy(&self) -> ExistingGroupPolicy {
@@ -421,6 +436,14 @@ pub async fn plan_restore(
                 Err(reason) => stream.renumbering_reason = Some(reason),
             }
         }
+        if stream.state.needs_events() {
+            let origins = stream.written_regions(stream_entry, &topology);
+            let required = limits::required_region_count(&stream, &tenants, stream_regions.len());
+            if let Some(reason) = limits::find_blocking_pause(&own_links, &origins, &stream_regions, required)
+            {
+                stream.state = StreamRestoreState::Conflict(reason);
+            }
+        }
         if options.checks_files && stream.state.needs_events() {
             let summary = summarise_cut(&archive, stream_entry, None).await?;
             progress.processed_events += summary.event_count;
@@ -435,13 +458,8 @@ pub async fn plan_restore(
         }
         streams.push(stream);
     }
-    let mut expected_rejection_messages = limits::expected_rejections(
-        &manifest,
-        &streams,
-        &tenants,
-        &topology,
-        &exact_planner.unreachable_regions,
-    );
+    let mut expected_rejection_messages =
+        limits::expected_rejections(&manifest, &streams, &tenants, &topology);
     let mut schemas = SchemaRestorePlan::default();
     for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
         let to_restore = streams
@@ -481,8 +499,16 @@ pub async fn plan_restore(
         }
     }
     if manifest.audit.is_some() {
-        cluster_notes
-            .push("the audit log stays in the backup; read it with `meridian backup audit`".to_owned());
+        let note = if topology.active_feature_level >= FeatureLevel::V0_4.number()
+            && Box::pin(client.admin().check_access(None, "manage-access", "cluster")).await?.allowed
+        {
+            "the audit log will be restored; read it with `meridian audit --restored`"
+        } else {
+            manifest.audit = None;
+            "the audit log is not restored, because that needs the owner role and a finalised upgrade to 0.4.0; read it \
+             with `meridian backup audit`"
+        };
+        cluster_notes.push(note.to_owned());
     }
     if let Some(terms) = manifest.billing_config.take() {
         manifest.billing_config = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
@@ -494,11 +520,18 @@ pub async fn plan_restore(
         .collect();
     let access = manifest.access_control.as_ref();
     let iter_groups = || manifest.streams.iter().flat_map(|stream_entry| &stream_entry.groups);
+    let regional_groups = iter_groups().filter(|group| group.settings().scope() != v1::GroupScope::Global);
+    let paused_links = manifest.cluster_settings.links.iter().filter(|link| link.paused);
+    let regions_to_connect = regional_groups
+        .map(|group| group.region.clone())
+        .chain(paused_links.map(|link| link.region.clone()))
+        .collect();
     Ok(RestorePlan {
         streams,
         group_count: iter_groups().count(),
         gap_messages: manifest.gap_messages(),
-        group_regions: iter_groups().map(|group| group.region.clone()).collect(),
+        regions_to_connect,
+        own_links,
         usage_stream: usage_entry.filter(|_| is_full_restore && is_other_cluster),
         backup_number: manifest.backup_number,
         cluster_uuid: manifest.cluster_id.clone(),

@@ -1,13 +1,16 @@
-//! Executes a restore plan: restores tenants, permissions, schemas, events, groups and billing, in that order.
+//! Executes a restore plan: restores tenants, permissions, schemas, events, groups, billing, the audit log and links, in
+//! that order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_batch::Event as BatchEvent;
 use meridian_sdk::{Client, Event, PublisherOptions, v1};
-use meridian_types::{Offset, StreamId};
+use meridian_types::{Cursor, Offset, StreamId};
 
+use super::forecast::reachable_region_clients;
 use super::{RestorePlan, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream_settings};
+use crate::audit_restore::{RESTORED_AUDIT_STREAM, restore_audit_log};
 use crate::billing::BillingConfig;
 use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
@@ -77,7 +80,7 @@ fn conflict_message(conflicts: &[String], has_several_streams: bool, is_name_tak
 }
 
 /// Executes the restore plan. Calling this again resumes an interrupted restore. `regions` must have a client for each
-/// of the [`RestorePlan::group_regions`] that exists in the cluster.
+/// of the [`RestorePlan::regions_to_connect`] that exists in the cluster.
 ///
 /// # Errors
 /// [`BackupError`]. If a stream has a conflict and the plan does not skip conflicts, the call fails without changing
@@ -151,7 +154,7 @@ pub async fn execute_restore(
     rejection_messages.extend(shard_rejection);
     rejection_messages.extend_from_slice(&plan.skipped_tenant_messages);
     let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
-    let mut streams_with_groups = Vec::new();
+    let (mut streams_with_groups, mut restored_ends) = (Vec::new(), Vec::new());
     let (mut exact_streams, mut streams_to_open) = (Vec::new(), Vec::new());
     for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
         let new_finding = |reason: &String| StreamProblem {
@@ -268,17 +271,19 @@ pub async fn execute_restore(
             if let Some(cursor) = &stream.restored_end_cursor {
                 end.cursor = cursor.clone();
             }
+            restored_ends.push((stream.tenant.as_str(), stream.name.as_str(), end.cursor.clone()));
             if !stream_entry.groups.is_empty() {
                 streams_with_groups.push((stream, stream_entry, end));
             }
         }
     }
     summary.exact_stream_count = exact_streams.len();
+    let regions = Box::pin(reachable_region_clients(plan, client, regions)).await;
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
     for (stream, stream_entry, end) in streams_with_groups {
         let to_tenant_client = |client| tenant_client(client, &stream.tenant, idle_timeout);
-        let mut clients = BTreeMap::from([(plan.manifest.region.clone(), to_tenant_client(client)?)]);
-        for (region, client) in regions {
+        let mut clients = BTreeMap::new();
+        for (region, client) in &regions {
             clients.insert(region.clone(), to_tenant_client(client)?);
         }
         let (archive, stream_name, client) =
@@ -307,9 +312,7 @@ pub async fn execute_restore(
     summary
         .rejection_messages
         .extend(Box::pin(survival::restore_survival(client, &plan.manifest, idle_timeout)).await?);
-    // Restore links after the events and groups, so that no bandwidth limit slows the restore.
-    summary.rejection_messages.extend(Box::pin(plan.manifest.cluster_settings.restore_links(&admin)).await?);
-    // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
+    // Restore billing after the events, so that no quota throttles the restore. In a cluster that is not metering yet, this also
     // avoids billing the restored events a second time.
     if let Some(terms) = &plan.manifest.billing_config {
         summary.rejection_messages.extend(Box::pin(terms.put(&admin)).await?);
@@ -330,7 +333,70 @@ pub async fn execute_restore(
         }
         summary.last_invoiced_months = invoice_history.last_invoiced_months;
     }
+    if let Some(entry) = &plan.manifest.audit {
+        let system_client = tenant_client(client, &entry.tenant, idle_timeout)?;
+        match Box::pin(restore_audit_log(
+            &plan.archive,
+            entry,
+            &plan.cluster_uuid,
+            &system_client,
+            idle_timeout,
+        ))
+        .await
+        {
+            Ok(()) if entry.total_events() == 0 => {}
+            Ok(()) => {
+                let end = Box::pin(system_client.latest(RESTORED_AUDIT_STREAM)).await?.cursor;
+                restored_ends.push((entry.tenant.as_str(), RESTORED_AUDIT_STREAM, end));
+            }
+            Err(error) => summary.rejection_messages.push(format!("cannot restore the audit log: {error}")),
+        }
+    }
+    // Restore links last, so that no bandwidth limit or pause holds back the restored events.
+    let mut settings = plan.manifest.cluster_settings.clone();
+    for link in std::mem::take(&mut settings.links) {
+        let (origin, region) = (&link.origin, &link.region);
+        if link.paused
+            && let Err(error) =
+                Box::pin(wait_for_link(client, &regions, &link, &restored_ends, idle_timeout)).await
+        {
+            summary.rejection_messages.push(format!(
+                "cannot restore the paused link from {origin} to {region}: {error}; run the command again"
+            ));
+        } else {
+            settings.links.push(link);
+        }
+    }
+    summary.rejection_messages.extend(Box::pin(settings.restore_links(&admin)).await?);
     Ok(summary)
+}
+
+/// Waits until a link has carried the restored events. `ends` has each stream's tenant, name and end.
+async fn wait_for_link(
+    client: &Client,
+    regions: &BTreeMap<String, Client>,
+    link: &v1::LinkSettings,
+    ends: &[(&str, &str, Cursor)],
+    idle_timeout: Duration,
+) -> Result<(), BackupError> {
+    let destination = regions
+        .get(&link.region)
+        .ok_or_else(|| BackupError::Stalled(format!("region {} is unreachable", link.region)))?;
+    let topology = Box::pin(client.admin().topology()).await?;
+    let origin = topology.regions.iter().find(|region| region.name == link.origin).map(|region| region.id);
+    for (tenant, name, end) in ends {
+        let mut carried = Cursor::start(end.stream);
+        for (lane, next) in end.lanes().filter(|(lane, _)| Some(u32::from(lane.origin.region.0)) == origin) {
+            carried.set(lane.origin, lane.partition, next);
+        }
+        let destination = tenant_client(destination, tenant, idle_timeout)?;
+        match Box::pin(wait_until_mirrored(&destination, name, &carried, idle_timeout)).await {
+            // The region does not store the stream.
+            Err(BackupError::Client(error)) if error.allowed_regions().is_some() => {}
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 /// Whether an exact restore stays unfinished until the stream's groups are restored, so that the next run sets their

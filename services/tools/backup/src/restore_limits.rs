@@ -1,10 +1,9 @@
 //! Finds the parts of a backup that a cluster with other regions cannot hold. Performs no I/O.
 
-use std::collections::BTreeSet;
-
 use meridian_sdk::v1;
 
 use super::{StreamRestorePlan, StreamRestoreState};
+use crate::cluster_settings::find_paused_link;
 use crate::manifest::Manifest;
 use crate::residency::RestoreRegions;
 
@@ -42,7 +41,6 @@ pub(super) fn expected_rejections(
     streams: &[StreamRestorePlan],
     tenants: &[v1::Tenant],
     topology: &v1::GetTopologyResponse,
-    unreachable_regions: &BTreeSet<String>,
 ) -> Vec<String> {
     let (mut messages, mut failover_settings) = (Vec::new(), Vec::new());
     for (stream, entry) in
@@ -55,15 +53,7 @@ pub(super) fn expected_rejections(
             failover_settings.push(format!("automatic failover for {name}"));
         }
         for group in &entry.groups {
-            let (region, settings) = (&group.region, group.settings());
-            let has_region =
-                *region == manifest.region || topology.nodes.iter().any(|node| node.region == *region);
-            if settings.scope() != v1::GroupScope::Global
-                && (!has_region || unreachable_regions.contains(region))
-            {
-                messages.push(format!("cannot restore group {} of {name}: the cluster has no reachable nodes in region {region}", group.name));
-            }
-            if settings.majority_lease && stream.state.needs_events() {
+            if group.settings().majority_lease && stream.state.needs_events() {
                 failover_settings.push(format!("the majority lease of group {} of {name}", group.name));
             }
         }
@@ -87,4 +77,57 @@ pub(super) fn expected_rejections(
         );
     }
     messages
+}
+
+/// Returns how many of a stream's regions must store its events before its restore can finish.
+pub(super) fn required_region_count(
+    stream: &StreamRestorePlan,
+    tenants: &[v1::Tenant],
+    region_count: usize,
+) -> usize {
+    let min_regions = stream.existing_settings.as_ref().unwrap_or(&stream.settings).min_regions as usize;
+    let survival = tenants
+        .iter()
+        .find(|tenant| tenant.name == stream.tenant)
+        .and_then(|tenant| tenant.survival.as_ref());
+    let survives = survival.is_some_and(|survival| !survival.excluded_streams.contains(&stream.name));
+    if stream.exact.is_some() && (survives || min_regions > 1) {
+        min_regions.max(region_count / 2 + 1)
+    } else {
+        min_regions
+    }
+}
+
+/// Describes a paused link, if such links let fewer than `required` of `regions` receive the events of `origins`.
+pub(super) fn find_blocking_pause(
+    links: &[v1::LinkSettings],
+    origins: &[String],
+    regions: &[String],
+    required: usize,
+) -> Option<String> {
+    let pauses: Vec<String> =
+        regions.iter().filter_map(|region| find_paused_link(links, origins, region)).collect();
+    let pause = pauses.first().filter(|_| regions.len() - pauses.len() < required)?;
+    Some(format!("{required} regions must store the stream's events, but {pause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_blocks_only_a_stream_that_needs_its_destination() {
+        let links = [v1::LinkSettings {
+            origin: "us".into(),
+            region: "eu".into(),
+            paused: true,
+            ..Default::default()
+        }];
+        let regions = ["us", "eu"].map(str::to_owned);
+        assert!(
+            find_blocking_pause(&links, &regions[..1], &regions, 2).unwrap().contains("link resume us eu")
+        );
+        assert_eq!(find_blocking_pause(&links, &regions[..1], &regions, 1), None);
+        assert_eq!(find_blocking_pause(&links, &regions[1..], &regions, 2), None);
+    }
 }

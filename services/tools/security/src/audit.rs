@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_access::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, PrincipalName};
+use meridian_access::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, PrincipalName, RESTORED_AUDIT_STREAM_NAME};
 use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
@@ -19,11 +19,15 @@ pub struct Args {
     /// Keep printing new audit events until Ctrl-C.
     #[arg(long)]
     follow: bool,
+    /// Show the log that `backup restore` copied from another cluster, by default from its first record.
+    #[arg(long, conflicts_with = "follow")]
+    restored: bool,
     /// Show only the actions of this principal: user:NAME, service:NAME or node:ID.
     #[arg(long, value_name = "PRINCIPAL")]
     principal: Option<PrincipalName>,
     /// Start time: -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix time in seconds or milliseconds.
     #[arg(long, value_name = "TIME", default_value = "-1d", value_parser = parse_start_time, allow_hyphen_values = true)]
+    #[arg(default_value_if("restored", "true", "2020-01-01"))]
     since: Timestamp,
     /// Print the stored audit events as JSON, one object per line.
     #[arg(long)]
@@ -44,13 +48,16 @@ pub async fn run(args: Args) -> CommandOutcome {
     let start_position = StartFrom::Time(args.since);
     let options =
         ConsumerOptions { from: start_position, timeout: args.timeout, ..ConsumerOptions::default() };
-    let mut consumer = client.consumer(AUDIT_STREAM_NAME, options)?;
+    let stream = if args.restored { RESTORED_AUDIT_STREAM_NAME } else { AUDIT_STREAM_NAME };
+    let mut consumer = client.consumer(stream, options)?;
     let signals = TerminationSignals::listen()?;
     let mut call_tracker = AuditCallTracker::default();
-    let history = tokio::select! {
+    let mut history = tokio::select! {
         history = read_audit_history(&mut consumer, &mut call_tracker, args.timeout) => history?,
         exit = signals.wait() => return Ok(exit),
     };
+    // Restored records are older than the events that hold them.
+    history.retain(|record| !args.restored || record.event.time_ms >= args.since.0);
     if !args.json {
         print_header()?;
     }

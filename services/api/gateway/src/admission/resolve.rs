@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_access::{AUDIT_STREAM_NAME, Resource, USAGE_STREAM_NAME};
+use meridian_access::{AUDIT_STREAM_NAME, RESTORED_AUDIT_STREAM_NAME, Resource, USAGE_STREAM_NAME};
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{Principal, StreamId, StreamName, TenantName};
 use meridian_wire::{ApiError, Reason, v1};
@@ -367,7 +367,10 @@ fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str])
             "the audit stream is created when authentication is enabled (`auth.required`)".to_owned()
         }
         USAGE_STREAM_NAME => "usage is not metered until you run `meridian billing start`".to_owned(),
-        _ => format!("the only system streams are {AUDIT_STREAM_NAME} and {USAGE_STREAM_NAME}"),
+        RESTORED_AUDIT_STREAM_NAME => "no audit log has been restored from a backup".to_owned(),
+        _ => format!(
+            "the only system streams are {AUDIT_STREAM_NAME}, {RESTORED_AUDIT_STREAM_NAME} and {USAGE_STREAM_NAME}"
+        ),
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use meridian_access::{AuditEvent, AuditStage, redact_api_key_secrets};
+use meridian_access::{AuditEvent, AuditStage, RESTORED_AUDIT_STREAM_NAME, redact_api_key_secrets};
 use meridian_batch::Event;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{AuditChange, CatalogChange, CommandOutcome, StreamRow};
@@ -191,6 +191,34 @@ impl Gateway {
             .await
             .map(drop)
         })
+    }
+
+    /// Stores the audit records of a backup, apart from the cluster's own.
+    ///
+    /// # Errors
+    /// Fails if the records are invalid or were not acknowledged.
+    pub async fn restore_audit_records(&self, records: Vec<Bytes>) -> Result<(), ApiError> {
+        if records.is_empty()
+            || records.iter().any(|json| serde_json::from_slice::<AuditEvent>(json).is_err())
+        {
+            return Err(ApiError::new(
+                Reason::InvalidArgument,
+                "invalid `records`: expected one or more audit records in JSON",
+            ));
+        }
+        self.raise_feature_level(FeatureLevel::V0_4).await?;
+        let find_stream = || self.catalog().state().system_stream(RESTORED_AUDIT_STREAM_NAME).cloned();
+        if find_stream().is_none() {
+            Box::pin(self.commit_change(CatalogChange::Audit(AuditChange::CreateRestoredStream))).await?;
+        }
+        let row = find_stream().ok_or_else(|| {
+            ApiError::new(
+                Reason::NotReady,
+                "this node has not learnt of system/audit-restored yet; try again",
+            )
+        })?;
+        let events = records.into_iter().map(audit_record_to_stream_event).collect();
+        Box::pin(publish_system_events(self, &row, events, AUDIT_WRITE_TIMEOUT)).await.map(drop)
     }
 
     /// Returns the audit stream, creating it if necessary.

@@ -81,6 +81,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::RecordDeletionProgress(_) => FeatureLevel::StreamDeletionTracking,
         CatalogChange::ChangeAccess(change) => change.required_feature_level(),
         CatalogChange::RaiseShardEra(_) | CatalogChange::BeginRegionRestore(_) => FeatureLevel::V0_4,
+        CatalogChange::Audit(super::command::AuditChange::CreateRestoredStream) => FeatureLevel::V0_4,
         CatalogChange::Audit(_) => FeatureLevel::Audit,
         CatalogChange::Billing(command) => required_billing_feature_level(command),
     }

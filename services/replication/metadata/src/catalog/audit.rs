@@ -5,7 +5,7 @@
 //! can be changed, the change can therefore be audited, whatever state the region is in.
 
 use bytes::Bytes;
-use meridian_access::AUDIT_STREAM_NAME;
+use meridian_access::{AUDIT_STREAM_NAME, RESTORED_AUDIT_STREAM_NAME};
 use meridian_types::Timestamp;
 
 use super::command::AuditChange;
@@ -20,7 +20,10 @@ const MAX_AUDIT_EVENT_BYTES: usize = 16 * 1024;
 
 pub(super) fn apply_audit_change(catalog: &mut Catalog, change: AuditChange, now: Timestamp) -> Reply {
     match change {
-        AuditChange::CreateStream => return ensure_audit_stream(catalog, now),
+        AuditChange::CreateStream => return ensure_audit_stream(catalog, AUDIT_STREAM_NAME, now),
+        AuditChange::CreateRestoredStream => {
+            return ensure_audit_stream(catalog, RESTORED_AUDIT_STREAM_NAME, now);
+        }
         AuditChange::BufferEvent(event) => {
             check_audit_event_limits(&event, catalog.pending_audit_events.size())?;
             // Key the pending event by the catalog's next revision. The key is unique, because every successful
@@ -36,11 +39,11 @@ pub(super) fn apply_audit_change(catalog: &mut Catalog, change: AuditChange, now
     Ok(CommandOutcome::AuditUpdated)
 }
 
-fn ensure_audit_stream(catalog: &mut Catalog, now: Timestamp) -> Reply {
-    if let Some(stream) = catalog.audit_stream() {
+fn ensure_audit_stream(catalog: &mut Catalog, name: &str, now: Timestamp) -> Reply {
+    if let Some(stream) = catalog.system_stream(name) {
         return Ok(CommandOutcome::StreamCreated { stream: stream.clone(), is_new: false });
     }
-    catalog.create_system_stream(AUDIT_STREAM_NAME, StreamSettings::default(), now)
+    catalog.create_system_stream(name, StreamSettings::default(), now)
 }
 
 fn check_audit_event_limits(event: &Bytes, pending_count: usize) -> Result<(), CatalogError> {

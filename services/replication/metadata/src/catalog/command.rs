@@ -169,6 +169,8 @@ pub enum AccessChange {
 pub enum AuditChange {
     /// Creates the audit stream if it does not exist.
     CreateStream,
+    /// Creates the stream for restored audit events if it does not exist.
+    CreateRestoredStream,
     /// Stores an audit event in the catalog until its region can publish it.
     BufferEvent(Bytes),
     /// Removes the buffered audit events with these numbers, because they are now in the audit stream.

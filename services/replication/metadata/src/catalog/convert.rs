@@ -182,6 +182,7 @@ impl From<&AuditChange> for v1::CatalogAudit {
     fn from(change: &AuditChange) -> Self {
         let change = match change {
             AuditChange::CreateStream => WireAudit::Open(v1::CatalogOpenAudit {}),
+            AuditChange::CreateRestoredStream => WireAudit::OpenRestored(v1::CatalogOpenAudit {}),
             AuditChange::BufferEvent(event) => WireAudit::Keep(event.clone()),
             AuditChange::RemovePublishedEvents(numbers) => {
                 WireAudit::Published(v1::CatalogAuditPublished { numbers: numbers.clone() })
@@ -200,6 +201,7 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
                 malformed_error("internal error: a request to change the audit stream specifies no operation")
             })? {
                 WireAudit::Open(_) => Self::CreateStream,
+                WireAudit::OpenRestored(_) => Self::CreateRestoredStream,
                 WireAudit::Keep(event) => Self::BufferEvent(event),
                 WireAudit::Published(published) => Self::RemovePublishedEvents(published.numbers),
             },

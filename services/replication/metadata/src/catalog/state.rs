@@ -339,7 +339,7 @@ impl Catalog {
     }
 
     /// Looks up a stream of the system tenant by name.
-    fn system_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
+    pub fn system_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
         self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == name)
     }
 

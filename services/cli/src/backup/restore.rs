@@ -47,6 +47,9 @@ pub struct Args {
     /// With --skip-schemas, fail without changing anything unless the cluster has the streams' schemas with the same ids.
     #[arg(long, requires = "skip_schemas")]
     check_schema_ids: bool,
+    /// Add this number to the stream's schema ids, in the registry and in its events. Use it if the ids are taken.
+    #[arg(long, value_name = "NUMBER", requires = "stream", conflicts_with = "skip_schemas")]
+    shift_schema_ids: Option<u32>,
     /// Keep the offsets of every stream, even of a copy that --as would merge, or fail without changing anything.
     #[arg(long)]
     keep_offsets: bool,
@@ -71,6 +74,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         new_stream_name: args.rename.map(|name| name.to_string()),
         restores_only_missing_streams: args.missing_only,
         skips_schemas: args.skip_schemas,
+        schema_id_increment: args.shift_schema_ids,
         checks_files: args.dry_run,
         merges_lanes: args.merge,
         keeps_offsets: args.keep_offsets,
@@ -93,6 +97,11 @@ pub async fn run(args: Args) -> CommandOutcome {
     }
     for risk in &plan.schemas.decoding_risks {
         eprintln!("warning: consumers may use the wrong schema: {}", human::escape_control_chars(risk));
+    }
+    if !plan.schemas.decoding_risks.is_empty() {
+        eprintln!(
+            "to restore a stream's schemas under free ids, use --shift-schema-ids instead of --skip-schemas"
+        );
     }
     if args.check_schema_ids && !plan.schemas.decoding_risks.is_empty() {
         return Err(CommandFailure::bad_input(

@@ -12,6 +12,7 @@ use crate::archive::Archive;
 use crate::manifest::StreamEntry;
 use crate::merge::decode_records;
 use crate::pack::{LaneKey, Pack, PackedBatch};
+use crate::schema_id_shift::SchemaIdShift;
 
 pub(crate) type LaneOffsets = BTreeMap<LaneKey, Offset>;
 
@@ -20,13 +21,21 @@ pub(crate) struct CutReader<'a> {
     entry: &'a StreamEntry,
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     packed_event_count: u64,
+    pub id_shift: Option<&'a SchemaIdShift>,
     /// Why the reader ended early.
     pub damage: Option<String>,
 }
 
 impl<'a> CutReader<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
-        Self { archive, entry, packs: archive.read_packs(entry).boxed(), packed_event_count: 0, damage: None }
+        Self {
+            archive,
+            entry,
+            packs: archive.read_packs(entry).boxed(),
+            packed_event_count: 0,
+            id_shift: None,
+            damage: None,
+        }
     }
 
     /// Returns the batches of the next pack, which share its memory. `None` at the end and at a damaged pack.
@@ -44,6 +53,11 @@ impl<'a> CutReader<'a> {
                 self.packed_event_count +=
                     batches.iter().map(|batch| u64::from(batch.event_count)).sum::<u64>();
                 batches.retain(|batch| self.entry.is_in_cut(batch.lane, &batch.bytes));
+                if let Some(shift) = self.id_shift {
+                    for batch in &mut batches {
+                        batch.bytes = shift.apply_to_batch(std::mem::take(&mut batch.bytes))?;
+                    }
+                }
                 Ok(Some(batches))
             }
             Err(reason) => {

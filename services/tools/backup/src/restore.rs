@@ -38,6 +38,7 @@ use crate::group_mark::has_pending_groups;
 use crate::groups::ExistingGroupPolicy;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::residency::RestoreRegions;
+use crate::schema_id_shift::SchemaIdShift;
 use crate::schema_restore::SchemaRestorePlan;
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback, homes, survival};
 
@@ -56,6 +57,8 @@ pub struct RestoreOptions {
     pub restores_only_missing_streams: bool,
     /// Restore no schemas, schema settings or stream contracts.
     pub skips_schemas: bool,
+    /// Add this to the ids of the selected stream's schemas, in the registry and in its events.
+    pub schema_id_increment: Option<u32>,
     /// Read all backup files, so that the plan shows the damage that its execution would find.
     pub checks_files: bool,
     /// Publish the events of all regions in the restoring region, with new offsets.
@@ -286,6 +289,10 @@ pub async fn plan_restore(
     let exact_planner =
         Box::pin(ExactPlanner::new(&client.admin(), &manifest, &topology, options, &own_links)).await;
     let tenants = Box::pin(client.admin().list_tenants()).await?;
+    let mut schemas = SchemaRestorePlan::default();
+    if let Some(increment) = options.schema_id_increment {
+        Box::pin(schemas.shift_ids(increment, &archive, &manifest)).await?;
+    }
     let stored_packs = archive.list_packs().await?;
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
@@ -302,6 +309,7 @@ pub async fn plan_restore(
             stream_entry,
             client: &client,
             stream_name: &name,
+            id_shift: schemas.id_shift.as_ref(),
             idle_timeout,
         };
         let existing = Box::pin(find_stream(&client, &name)).await?;
@@ -460,7 +468,6 @@ pub async fn plan_restore(
     }
     let mut expected_rejection_messages =
         limits::expected_rejections(&manifest, &streams, &tenants, &topology);
-    let mut schemas = SchemaRestorePlan::default();
     for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
         let to_restore = streams
             .iter()
@@ -634,6 +641,7 @@ struct RestoreTarget<'a> {
     stream_entry: &'a StreamEntry,
     client: &'a Client,
     stream_name: &'a str,
+    id_shift: Option<&'a SchemaIdShift>,
     idle_timeout: Duration,
 }
 

@@ -265,7 +265,10 @@ impl RestoreTarget<'_> {
             && let Some(batch) = batches.next().await?
         {
             let partition = batch.lane.partition;
-            for record in decode_records(batch)? {
+            for mut record in decode_records(batch)? {
+                if let Some(shift) = self.id_shift {
+                    shift.apply(&mut record.event)?;
+                }
                 progress.processed_events +=
                     u64::from(prefix_hasher.hash_if_in_prefix(partition, &record.event));
             }

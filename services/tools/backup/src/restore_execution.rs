@@ -191,6 +191,7 @@ pub async fn execute_restore(
                     stream_entry,
                     client: &client,
                     stream_name: &stream.name,
+                    id_shift: plan.schemas.id_shift.as_ref(),
                     idle_timeout,
                 };
                 let mut size_limit_override =
@@ -459,8 +460,9 @@ async fn place_missing_events(
     progress: &mut BackupProgress,
     on_progress: ProgressCallback<'_>,
 ) -> Result<Option<StreamFailure>, BackupError> {
-    let RestoreTarget { archive, stream_entry, client, stream_name: name, idle_timeout } = *target;
+    let RestoreTarget { archive, stream_entry, client, stream_name: name, idle_timeout, id_shift } = *target;
     let mut reader = CutReader::new(archive, stream_entry);
+    reader.id_shift = id_shift;
     let first_pack = reader.next_pack().await?;
     if let Some(reason) = &reader.damage {
         // Fail before creating the stream, because an empty stream would look as if it had been restored.
@@ -577,10 +579,13 @@ async fn publish_missing_events(
             Err(BackupError::Damaged(reason)) => break Some(reason),
             Err(error) => return Err(error),
         };
-        for event in events {
+        for mut event in events {
             if let Some(remaining) = events_to_skip.get_mut(&partition).filter(|remaining| **remaining > 0) {
                 *remaining -= 1;
                 continue;
+            }
+            if let Some(shift) = target.id_shift {
+                shift.apply(&mut event)?;
             }
             let event_bytes = event.payload_bytes();
             progress.processed_bytes += event_bytes as u64;

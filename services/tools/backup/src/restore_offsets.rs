@@ -129,7 +129,11 @@ impl<'a> ExactPlanner<'a> {
                 .collect(),
             era: earlier.map_or(0, |earlier| earlier.era).max(last_era + 1),
             past_partition_counts: entry.past_partition_counts.clone(),
-            backup: backup_id(manifest),
+            // A run with other ids must not continue this one.
+            backup: match self.options.schema_id_increment {
+                Some(increment) => format!("{}+{increment}", backup_id(manifest)),
+                None => backup_id(manifest),
+            },
             earlier: earlier_sources,
         };
         Ok(ExactRestore { source, origins, order, stored_ends: LaneOffsets::new() })
@@ -311,6 +315,11 @@ impl<'a> ExactPlanner<'a> {
             return conflict(&reason);
         }
         if earlier.backup != exact.source.backup {
+            if target.id_shift.is_some() || earlier.backup.contains('+') {
+                return conflict(
+                    "the stream was restored from another backup, or with another --shift-schema-ids",
+                );
+            }
             // A hole cannot be filled later, so both backups must have the same events up to the stored ends.
             let is_prefix = match find_entry(target, &earlier.backup).await? {
                 Some(other) => {

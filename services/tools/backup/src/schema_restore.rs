@@ -8,7 +8,8 @@ use std::time::Duration;
 use meridian_batch::{BatchLimits, decode_batch};
 use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, SchemaId, VALUE_SCHEMA_ID_HEADER};
 use meridian_schema_store::{
-    SchemaTransferPlan, select_with_references, split_context_and_name, split_into_import_batches,
+    SchemaTransferPlan, referenced_versions, select_with_references, split_context_and_name,
+    split_into_import_batches,
 };
 use meridian_sdk::{Client, SdkError, v1};
 use uuid::Uuid;
@@ -16,9 +17,11 @@ use uuid::Uuid;
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::create::tenant_client;
-use crate::manifest::{Base64Protobuf, SchemaRegistry, StreamEntry};
+use crate::cut_reader::CutReader;
+use crate::manifest::{Base64Protobuf, Manifest, SchemaRegistry, StreamEntry};
 use crate::merge::MergedBatches;
 use crate::schema_conflicts::subject_deletion_commands;
+use crate::schema_id_shift::{SchemaIdShift, shift_error};
 use crate::schemas::{read_contract, read_schema_registry};
 
 /// Maximum number of conflicting ids that are listed for a tenant.
@@ -33,6 +36,7 @@ pub struct SchemaRestorePlan {
     pub decoding_risks: Vec<String>,
     /// The commands that free the conflicting ids.
     subject_deletion_commands: Vec<String>,
+    pub(crate) id_shift: Option<SchemaIdShift>,
     missing_by_tenant: BTreeMap<String, SchemaRegistry>,
 }
 
@@ -53,13 +57,32 @@ impl SchemaRestorePlan {
             format!(
                 "If the cluster's schemas were only registered again, for example by `meridian apply`: stop the Kubernetes \
                  operator and all clients, which cache ids; run these commands; restore; and apply the files again.\n\
-                 {}\nOtherwise restore into another cluster. With --skip-schemas, consumers would decode the restored \
-                 events with the wrong schemas",
+                 {}\nOtherwise restore each stream with --stream and --shift-schema-ids, by a number that gives free ids. With \
+                 --skip-schemas, consumers would decode the restored events with the wrong schemas",
                 self.subject_deletion_commands.join("\n")
             )
         };
         let conflicts = self.conflicts.join("\n");
         Some(format!("cannot restore the backup's schemas; nothing was changed.\n{conflicts}\n{remedy}"))
+    }
+
+    /// Plans to add `increment` to the ids, after checking that every event of the selected stream can be rewritten.
+    pub(crate) async fn shift_ids(
+        &mut self,
+        increment: u32,
+        archive: &Archive,
+        manifest: &Manifest,
+    ) -> Result<(), BackupError> {
+        let [entry] = &manifest.streams[..] else { return Err(shift_error("no single stream is selected")) };
+        let versions = manifest.schemas.get(&entry.tenant).into_iter().flat_map(|saved| &saved.versions);
+        let shift = SchemaIdShift { increment, saved_ids: versions.map(|version| version.id).collect() };
+        if shift.saved_ids.last().is_some_and(|id| i32::try_from(id.saturating_add(increment)).is_err()) {
+            return Err(shift_error(format!("an id would exceed {}", i32::MAX)));
+        }
+        let mut reader = CutReader::new(archive, entry);
+        reader.id_shift = Some(&*self.id_shift.insert(shift));
+        while reader.next_pack().await?.is_some() {}
+        Ok(())
     }
 
     pub(crate) fn changes_tenant(&self, tenant: &str) -> bool {
@@ -87,13 +110,27 @@ impl SchemaRestorePlan {
         let mut transfer = SchemaTransferPlan::plan(&saved.versions, &existing.versions);
         if let Some(streams) = only_for {
             // Scan the backed-up events for schema ids only if the cluster lacks some of the tenant's schemas.
-            if transfer != SchemaTransferPlan::default() {
-                let selected = schema_versions_for_streams(&saved.versions, archive, &streams).await?;
+            if transfer != SchemaTransferPlan::default() || self.id_shift.is_some() {
+                let mut selected = schema_versions_for_streams(&saved.versions, archive, &streams).await?;
+                if let Some(shift) = &self.id_shift {
+                    selected.iter_mut().for_each(|version| version.id += shift.increment);
+                }
                 transfer = SchemaTransferPlan::plan(&selected, &existing.versions);
             }
             let subjects: BTreeSet<&String> =
                 transfer.versions_to_import.iter().map(|version| &version.subject).collect();
             saved.settings.retain(|level, _| subjects.contains(level));
+        }
+        // The registry rejects a schema whose references were redirected, if it has the original under that GUID.
+        for version in transfer.versions_to_import.iter().filter(|_| self.id_shift.is_some()) {
+            if existing.versions.iter().any(|other| {
+                other.guid == version.guid && referenced_versions(other) != referenced_versions(version)
+            }) {
+                return Err(shift_error(format!(
+                    "the cluster has the schema of subject {} with other references",
+                    version.subject
+                )));
+            }
         }
         self.conflicts.extend(transfer.mismatched_versions.iter().take(MAX_LISTED_CONFLICTS).map(
             |version| {

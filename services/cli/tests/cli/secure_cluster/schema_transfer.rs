@@ -106,6 +106,26 @@ fn restore_keeps_schemas_ids_and_contracts() {
 }
 
 #[test]
+fn restore_shifts_schema_ids_that_are_taken() {
+    let (user, old_cluster) = start_old_cluster("");
+    user.run_ok(&format!("backup create backups {OLD}"));
+    old_cluster.stop();
+
+    let _new_cluster = user.start_cluster(&user.0.path().join("new"), "");
+    user.run_ok(&format!("schema register other text.avsc {NEW}"));
+    for (name, flag) in [("exact", "--keep-offsets"), ("merged", "--merge")] {
+        let restore = format!(
+            "backup restore backups --stream orders --as {name} {flag} --json {NEW} --shift-schema-ids"
+        );
+        for published in [1, 0] {
+            assert_eq!(parse_json(&user.run_ok(&format!("{restore} 100")))["published"], published);
+        }
+        assert_eq!(consume(&user, name), [FIRST_ORDER]);
+        assert!(user.run_err(&format!("{restore} 200")).contains("nothing was changed"));
+    }
+}
+
+#[test]
 fn restore_follows_apply() {
     let (user, old_cluster) = start_old_cluster("");
     user.run_ok(&format!("schema contract orders --value-enforcement payload {OLD}"));

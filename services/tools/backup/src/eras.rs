@@ -63,9 +63,37 @@ pub(crate) async fn claim_eras(
     Ok(Some(shared_offsets_message(&name, &reason)))
 }
 
+/// Whether a merge renumbers a lane's events. The new stream then needs another id, so that it rejects old cursors.
+pub(crate) fn merge_changes_lane_offsets(entry: &StreamEntry) -> bool {
+    let lanes: Vec<_> =
+        entry.lanes.iter().filter(|lane| lane.end_position.next_offset > Offset::ZERO).collect();
+    lanes.iter().any(|lane| {
+        lane.lane.origin() != lanes[0].lane.origin()
+            || lane.end_position.next_offset.0 != lane.end_position.event_count
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use meridian_types::{Incarnation, Partition, RegionId};
+
     use super::*;
+    use crate::manifest::LaneEntry;
+    use crate::pack::{LaneKey, LanePosition};
+
+    #[test]
+    fn merge_keeps_only_the_dense_offsets_of_one_origin() {
+        let lane = |region, event_count| LaneEntry {
+            lane: LaneKey { partition: Partition(0), region: RegionId(region), incarnation: Incarnation(1) },
+            end_position: LanePosition { next_offset: Offset(5), event_count },
+            first_offset: None,
+        };
+        let changes = |lanes| merge_changes_lane_offsets(&StreamEntry { lanes, ..Default::default() });
+        assert_eq!(
+            [vec![lane(1, 5)], vec![lane(1, 3)], vec![lane(1, 5), lane(2, 5)]].map(changes),
+            [false, true, true]
+        );
+    }
 
     #[test]
     fn repeated_restores_start_above_summed_offsets_or_warn() {

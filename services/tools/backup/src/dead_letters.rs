@@ -14,6 +14,7 @@ use crate::exact_restore::ExactRestore;
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::decode_records;
 use crate::pack::LaneKey;
+use crate::schema_id_shift::SchemaIdShift;
 
 const ORIGINAL_LANE_HEADER: &str = "meridian-dead-lane";
 const MAX_JOBS_PER_CALL: usize = 1000;
@@ -80,6 +81,7 @@ pub(crate) async fn restore_jobs_from_letters(
     (client, name): (&Client, &str),
     (stream, queue): (ExactStream<'_>, &GroupEntry),
     exact_streams: &[ExactStream<'_>],
+    id_shift: Option<&SchemaIdShift>,
     mut jobs: BTreeMap<SavedPosition, v1::StoredJob>,
 ) -> Result<usize, BackupError> {
     // The plan's manifest has only the selected streams.
@@ -113,11 +115,11 @@ pub(crate) async fn restore_jobs_from_letters(
             for batch in batches {
                 let (lane, base_offset) = (batch.lane, batch.base_offset.0);
                 for (offset, record) in (base_offset..).zip(decode_records(batch)?) {
-                    let meridian_batch::Event { key, value, mut headers, timestamp } = record.event;
+                    let mut letter = record.event;
                     // Backups of release 0.3.0 do not record the positions of dead letters.
                     let event =
                         events_by_letter.get(&(lane.to_lane(entry.id), offset)).copied().or_else(|| {
-                            original_event(&headers, stream.entry.id, &queue.name)
+                            original_event(&letter.headers, stream.entry.id, &queue.name)
                                 .filter(|event| jobs.get(event).is_some_and(|job| job.letter_lane.is_none()))
                         });
                     let Some(job) = event.and_then(|event| jobs.remove(&event)) else { continue };
@@ -125,6 +127,10 @@ pub(crate) async fn restore_jobs_from_letters(
                         restored.push(with_letter(job, lane, offset));
                         continue;
                     }
+                    if let Some(shift) = id_shift {
+                        shift.apply(&mut letter)?;
+                    }
+                    let meridian_batch::Event { key, value, mut headers, timestamp } = letter;
                     // Without this header, the copy is not redriven as a second dead letter.
                     headers.retain(|header| header.key != ORIGINAL_LANE_HEADER);
                     let copy = Event {

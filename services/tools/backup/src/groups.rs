@@ -15,6 +15,7 @@ use crate::group_mark::{mark_of, read_mark, write_mark};
 use crate::group_progress::{GroupProgressTranslator, RestoredProgress};
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
+use crate::schema_id_shift::SchemaIdShift;
 
 const MAX_CONCURRENT_GROUP_READS: usize = 16;
 const MIRRORING_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -100,6 +101,7 @@ pub(crate) struct GroupRestore<'a> {
     pub region_clients: &'a BTreeMap<String, Client>,
     /// The streams of this restore that have kept their offsets.
     pub exact_streams: &'a [ExactStream<'a>],
+    pub id_shift: Option<&'a SchemaIdShift>,
     pub existing_group_policy: ExistingGroupPolicy,
     pub idle_timeout: Duration,
 }
@@ -305,7 +307,15 @@ impl GroupRestore<'_> {
         let exact = self.exact_streams.iter().find(|exact| exact.id == end.stream);
         if let Some(&exact) = exact.filter(|_| !progress.jobs_without_events.is_empty()) {
             let jobs = progress.jobs_without_events.clone();
-            match Box::pin(restore_jobs_from_letters(self.archive, (client, stream), (exact, group), self.exact_streams, jobs)).await {
+            let restore = restore_jobs_from_letters(
+                self.archive,
+                (client, stream),
+                (exact, group),
+                self.exact_streams,
+                self.id_shift,
+                jobs,
+            );
+            match Box::pin(restore).await {
                 Ok(count) => orphaned_count -= count,
                 Err(error) => outcome.failure_messages.push(format!(
                     "restored queue {name} of stream {stream} without some dead letters: {error}. Fix the cause, \

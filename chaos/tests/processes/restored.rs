@@ -123,6 +123,39 @@ fn restore_with_unapplied_events(skips_node: bool) {
     }
 }
 
+#[test]
+fn salvage_recovers_events_that_only_a_lost_disk_has() {
+    let runtime = new_runtime();
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
+    let mut cluster = TestCluster::start_with_node_count(setup, 3);
+    cluster.create_stream(STREAM, 1);
+    let _ = cluster.wait_for_stable_shards("us");
+    let _ = cluster.run_cli(&["link", "pause", "us", "eu"]).assert_success();
+    cluster.terminate("us-3");
+    cluster.publish("us", STREAM, &["lost".to_owned()], &[]);
+    cluster.kill_with_sigkill("us-1");
+    cluster.kill_with_sigkill("us-2");
+    cluster.spawn_node("us-3");
+    wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
+        incarnation(&cluster, &runtime, "us-3").map(drop).ok_or_else(|| cluster.log_tail("us-3"))
+    });
+    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
+    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    cluster.publish("us", STREAM, &["new".to_owned()], &[]);
+    assert!(!count_values(&cluster, "us").contains_key("lost"));
+
+    let [from, into] = ["us-1", "us-3"].map(|name| cluster.node_dir(name).display().to_string());
+    let salvage = ["disk", "salvage", "--from", from.as_str(), "--into", into.as_str()];
+    let _ = cluster.run_cli(&salvage).assert_failed_with(&["the node is running"]);
+    cluster.terminate("us-3");
+    let _ = cluster.run_cli(&salvage).assert_success();
+    cluster.start_node("us-3");
+    wait_until("the salvaged event is readable", WAIT_TIMEOUT, || {
+        let counts = count_values(&cluster, "us");
+        (counts.get("lost") == Some(&1)).then_some(()).ok_or_else(|| cluster.log_tail("us-3"))
+    });
+}
+
 /// Adds a replacement for each lost node, and returns their names.
 fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
     let survivor_id = cluster.node_id("us-3").to_string();

@@ -92,7 +92,7 @@ pub enum Command {
     /// Manage nodes: list, add, drain and remove.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Node(node::Command),
-    /// Inspect a node's data directory and check it for corruption, for example if the node does not start. Read-only.
+    /// Inspect a node's data directory, check it for corruption, or salvage the events of a removed node.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Disk(meridian_disk::Command),
     /// List shards with their leaders, replicas and progress, move a replica, or add shards.

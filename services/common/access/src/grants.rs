@@ -11,7 +11,10 @@ use crate::denial::{AccessDenied, effective_required_permission};
 use crate::grant::{Grant, applies_to_consumer_groups};
 use crate::name_tree::NameRadixTree;
 use crate::permission::{Permission, RoleSet};
-use crate::{AuthorizationSubject, HomeTenant, PrincipalKind, PrincipalName, Resource, USAGE_STREAM_NAME};
+use crate::{
+    AUDIT_STREAM_NAME, AuthorizationSubject, HomeTenant, PrincipalKind, PrincipalName,
+    RESTORED_AUDIT_STREAM_NAME, Resource, USAGE_STREAM_NAME,
+};
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
 fn is_usage_stream(resource: &Resource) -> bool {
@@ -223,6 +226,14 @@ impl Grants {
         };
         if self.applicable_grants(subject).any(allows) {
             return Ok(());
+        }
+        // The readers of the audit log also read the restored ones.
+        if let Resource::Stream(tenant, stream) = resource
+            && tenant.is_system()
+            && stream.as_str() == RESTORED_AUDIT_STREAM_NAME
+            && let Ok(audit) = StreamName::new(AUDIT_STREAM_NAME)
+        {
+            return self.authorize(subject, permission, &Resource::Stream(tenant.clone(), audit));
         }
         let permission = needed_permission.unwrap_or(permission);
         let resource = match resource {

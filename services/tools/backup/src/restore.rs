@@ -505,6 +505,15 @@ pub async fn plan_restore(
             );
         }
     }
+    if let (Some(name), [stream], [entry]) = (&options.new_stream_name, &streams[..], &manifest.streams[..])
+        && !options.keeps_offsets
+        && stream.state.needs_events()
+        && stream.settings.home.is_none()
+        && stream.written_regions(entry, &topology).iter().any(|region| *region != topology.region)
+    {
+        cluster_notes
+            .push(format!("{name} keeps one Kafka topic for each region; --merge would combine them"));
+    }
     if manifest.audit.is_some() {
         let note = if topology.active_feature_level >= FeatureLevel::V0_4.number()
             && Box::pin(client.admin().check_access(None, "manage-access", "cluster")).await?.allowed

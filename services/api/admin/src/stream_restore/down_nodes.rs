@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use meridian_gateway::Gateway;
 use meridian_gateway::catalog_changes::DEFAULT_NODE_CONFIRMATION_TIMEOUT;
-use meridian_gateway::gateway::Gateway;
 use meridian_types::{NodeId, RegionId};
 use tokio::time::{Instant, sleep};
 

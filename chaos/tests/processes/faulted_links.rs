@@ -14,6 +14,7 @@ use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 use meridian_types::{Partition, StreamId, shard_of};
 use serde_json::Value;
 
+use crate::support::kafka::{Transaction, commit_empty_transaction, enable_kafka_listener, kafka_address};
 use crate::support::tolerate_long_pauses;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -196,6 +197,92 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
         );
     }
     repair_and_check_both_histories(&mut cluster, &affected_stream);
+}
+
+/// Returns the contents of a node's files of withheld events.
+fn withheld_events(cluster: &TestCluster, node: &str) -> String {
+    let files = std::fs::read_dir(cluster.node_dir(node).join("volume")).expect("the node has a volume");
+    let files = files.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("withheld-"));
+    files.map(|file| std::fs::read_to_string(file.path()).expect("the file is readable")).collect()
+}
+
+#[test]
+fn repair_keeps_transactions_and_home_ordered_and_grown_streams() {
+    fn edit_settings(config: &mut toml::Table) {
+        tolerate_long_pauses(config);
+        enable_kafka_listener(config);
+    }
+    let mut cluster =
+        TestCluster::start(ClusterSetup { edit_settings: Some(edit_settings), ..ClusterSetup::default() });
+    let run = |cluster: &TestCluster, command: &str| {
+        let output = cluster.run_cli(&command.split(' ').collect::<Vec<_>>()).assert_success();
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let streams = ["home", "moved", "ordered", "grown"];
+    let publish_to_all = |cluster: &TestCluster, name: &str| {
+        for stream in streams {
+            cluster.publish("us", stream, &json_lines(name, 3), &[]);
+            cluster.wait_converged(stream, WAIT_TIMEOUT);
+        }
+    };
+    for options in ["home --home us", "moved --home us", "ordered --order global --region us", "grown"] {
+        run(&cluster, &format!("stream create {options} --partitions 1"));
+    }
+    cluster.create_stream("payments", 1);
+    publish_to_all(&cluster, "before");
+    run(&cluster, "stream update grown --partitions 2");
+    let kafka = kafka_address(&cluster, "us");
+    let begin = |value: &'static str| {
+        let transaction = Transaction::begin(&kafka, "payments");
+        transaction.produce("payments", value);
+        transaction
+    };
+    let spanning = begin(r#"{"spanning":0}"#);
+
+    let (dir, snapshot_dir) = (cluster.node_dir("us").to_owned(), cluster.test_file_path("us-old"));
+    cluster.pause("us");
+    copy_dir(&dir, &snapshot_dir);
+    cluster.resume("us");
+    spanning.end(true);
+    begin(r#"{"aborted":0}"#).end(false);
+    begin(r#"{"committed":0}"#).end(true);
+    begin("open");
+    cluster.wait_converged("payments", WAIT_TIMEOUT);
+    publish_to_all(&cluster, "lost");
+    run(&cluster, "stream move moved --to eu --yes");
+
+    for region in ["us", "eu", "ap"] {
+        cluster.kill_with_sigkill(region);
+    }
+    std::fs::rename(&dir, cluster.test_file_path("us-new")).expect("the directory can be renamed");
+    copy_dir(&snapshot_dir, &dir);
+    cluster.start_node("us");
+    cluster.publish("us", "payments", &json_lines("alone", 1), &[]);
+    for region in ["eu", "ap"] {
+        cluster.start_node(region);
+    }
+    // The origin has forgotten that the spanning transaction committed, so the next producer aborts it.
+    commit_empty_transaction(&kafka, "payments");
+
+    let report = run(&cluster, "shard repair us");
+    for expected in ["1 event not known to be committed", "appended in the stream's home, eu", "are fenced"] {
+        assert!(report.contains(expected), "{report}");
+    }
+    publish_to_all(&cluster, "after");
+    let payments = ["alone", "spanning", "committed", "alone"].map(|name| json_lines(name, 1)).concat();
+    let expected = ["before", "lost", "after"].map(|name| json_lines(name, 3)).concat();
+    for region in ["us", "eu", "ap"] {
+        assert_eq!(read_values(&cluster, region, "payments", &["--until-caught-up"]), payments, "{region}");
+        for stream in streams {
+            wait_until(&format!("{region} has all events of {stream}"), WAIT_TIMEOUT, || {
+                let values = read_values(&cluster, region, stream, &["--until-caught-up"]);
+                let is_complete = expected.iter().all(|value| values.contains(value));
+                if is_complete { Ok(()) } else { Err(format!("{values:?}")) }
+            });
+        }
+    }
+    let withheld: Value = serde_json::from_str(&withheld_events(&cluster, "eu")).expect("one event");
+    assert_eq!(withheld["value_base64"], "b3Blbg==", "the value of the open transaction");
 }
 
 fn read_values(cluster: &TestCluster, region: &str, stream: &str, options: &[&str]) -> Vec<String> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use meridian_batch::{
     BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence, set_transactional_flag,
 };
-use meridian_chaos::wait_until;
+use meridian_chaos::{TestCluster, reserve_free_ports, wait_until};
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,6 +19,18 @@ const INIT_PRODUCER_ID_API: (i16, i16) = (22, 0);
 const ADD_PARTITIONS_TO_TXN: (i16, i16) = (24, 0);
 const END_TXN_API: (i16, i16) = (26, 0);
 const TRANSACTIONAL_ID: &str = "stored";
+
+pub fn enable_kafka_listener(config: &mut toml::Table) {
+    let listen_section = config["listen"].as_table_mut().expect("a section");
+    listen_section.insert("kafka".to_owned(), format!("127.0.0.1:{}", reserve_free_ports(1)[0]).into());
+}
+
+pub fn kafka_address(cluster: &TestCluster, region: &str) -> String {
+    let text =
+        std::fs::read_to_string(cluster.config_path(&cluster.nodes_of(region)[0])).expect("a node.toml");
+    let config: toml::Table = text.parse().expect("TOML");
+    config["listen"]["kafka"].as_str().expect("an address").to_owned()
+}
 
 /// Commits an empty transaction in partition 0 of a topic, which writes a marker.
 pub fn commit_empty_transaction(address: &str, topic: &str) {

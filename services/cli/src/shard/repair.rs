@@ -46,7 +46,7 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
         )));
     }
     let admin = args.connection.named_region_client(region, endpoints.clone(), args.timeout)?.admin();
-    let mut plan = find_diverged_shards(&admin, region).await?;
+    let plan = find_diverged_shards(&admin, region).await?;
     if plan.is_empty() {
         if args.json {
             output::print_json(&repair_json(&args, &[]))?;
@@ -54,80 +54,67 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
         eprintln!("no mirror of region {region} has diverged; nothing was changed");
         return Ok(CommandExitCode::Ok);
     }
-    // A dry run finds the obstacles before anything is published.
-    let mut shards = run_steps(&admin, region, plan.clone(), true).await?;
-    let is_refused = |shard: &v1::MirrorRepair| shard.phase() == Phase::Refused;
-    plan.retain(|planned| !shards.iter().any(|shard| shard.number == planned.number && is_refused(shard)));
-    let changes_mirrors = !args.dry_run && !plan.is_empty();
-    if changes_mirrors {
-        shards.retain(is_refused);
-        shards.extend(run_steps(&admin, region, plan, false).await?);
-    }
+    let shards = run_steps(&admin, region, plan, args.dry_run, Phase::Published).await?;
+    // Report before the rewind, after which a repeated command would find nothing to report.
     if args.json {
         output::print_json(&repair_json(&args, &shards))?;
-    }
-    let (refused, repaired): (Vec<_>, Vec<_>) = shards.into_iter().partition(is_refused);
-    if !args.json {
-        for shard in &repaired {
+    } else {
+        for shard in &shards {
             let nodes = diverged_nodes(shard);
             output::print_line(format!("{}: diverged on {}", shard.name, names.format_node_list(&nodes)))?;
-            for row in &shard.lanes {
-                output::print_line(format!(
-                    "  {} partition {}: {} of the mirrors, then {} of the origin{}",
-                    row.stream,
-                    row.lane.unwrap_or_default().partition,
-                    human::format_count_with_noun(row.mirror_events, "event"),
-                    human::format_count(row.origin_events),
-                    if row.has_deleted_events {
-                        "; others were already deleted, and consumers may have missed them"
-                    } else {
-                        ""
-                    }
-                ))?;
+            for line in shard.lanes.iter().map(describe_lane).chain(shard.effects.iter().cloned()) {
+                output::print_line(format!("  {line}"))?;
             }
         }
-        for shard in &refused {
-            output::print_line(format!(
-                "{}: cannot be repaired, because it stores {}",
-                shard.name, shard.obstacle
-            ))?;
-        }
     }
-    if changes_mirrors {
-        eprintln!(
-            "published these events again, so consumers can receive them twice; waiting for the nodes to restart and mirror them"
-        );
-        let admin = args.connection.named_region_client(region, endpoints, RESTART_TIMEOUT)?.admin();
-        let remaining = find_diverged_shards(&admin, region).await?;
-        if let Some(shard) =
-            remaining.iter().find(|shard| refused.iter().all(|other| other.number != shard.number))
-        {
-            return Err(rejection(format!(
-                "a mirror of shard {} still differs; check its nodes' logs for errors, and run the command again",
-                shard.name
-            )));
-        }
-        // A dry run of a finished repair succeeds once the origin and the mirrors have the published events.
-        run_steps(&admin, region, repaired.clone(), true).await?;
-        eprintln!(
-            "repaired the mirrors of {}",
-            human::format_count_with_noun(repaired.len() as u64, "shard")
-        );
-    } else if !repaired.is_empty() {
+    eprintln!(
+        "consumers can receive these events twice, outside their transactions, and after newer events of their keys"
+    );
+    if args.dry_run {
         eprintln!("the repair would publish these events again, and restart these nodes at the same time");
-    }
-    if refused.is_empty() {
         return Ok(CommandExitCode::Ok);
     }
-    Err(rejection(format!(
-        "cannot repair the mirrors of {}; see docs/operate/disks.md#repair-a-diverged-mirror",
-        human::format_count_with_noun(refused.len() as u64, "shard")
-    )))
+    eprintln!("published the events again; waiting for the nodes to restart and mirror them");
+    let admin = args.connection.named_region_client(region, endpoints, RESTART_TIMEOUT)?.admin();
+    let shards = run_steps(&admin, region, shards, false, Phase::Done).await?;
+    if let Some(shard) = find_diverged_shards(&admin, region).await?.first() {
+        return Err(rejection(format!(
+            "a mirror of shard {} differs too; run the command again",
+            shard.name
+        )));
+    }
+    eprintln!("repaired the mirrors of {}", human::format_count_with_noun(shards.len() as u64, "shard"));
+    Ok(CommandExitCode::Ok)
+}
+
+fn describe_lane(row: &v1::RepairedLane) -> String {
+    let events = |count: u64| human::format_count_with_noun(count, "event");
+    let mut parts = vec![format!(
+        "{} partition {}: {} of the mirrors, then {} of the origin",
+        row.stream,
+        row.lane.unwrap_or_default().partition,
+        events(row.mirror_events),
+        human::format_count(row.origin_events),
+    )];
+    if !row.home_region.is_empty() {
+        parts.push(format!("appended in the stream's home, {}", row.home_region));
+    }
+    for (count, place) in [
+        (row.withheld_mirror_events, "volume/withheld-*.jsonl on the diverged nodes"),
+        (row.withheld_origin_events, "the origin's log"),
+    ] {
+        if count > 0 {
+            parts.push(format!("{} not known to be committed, kept only in {place}", events(count)));
+        }
+    }
+    if row.has_deleted_events {
+        parts.push("others were already deleted, and consumers may have missed them".to_owned());
+    }
+    parts.join("; ")
 }
 
 fn diverged_nodes(shard: &v1::MirrorRepair) -> Vec<u32> {
-    // The entry without a node is the last frame that the repair has published.
-    shard.copies.iter().map(|copy| copy.node).filter(|node| *node != 0).collect()
+    shard.copies.iter().map(|copy| copy.node).collect()
 }
 
 fn repair_json(args: &RepairMirrorsArgs, shards: &[v1::MirrorRepair]) -> Value {
@@ -136,14 +123,16 @@ fn repair_json(args: &RepairMirrorsArgs, shards: &[v1::MirrorRepair]) -> Value {
             "stream": row.stream, "partition": row.lane.unwrap_or_default().partition,
             "mirror_events": row.mirror_events, "origin_events": row.origin_events,
             "has_deleted_events": row.has_deleted_events,
+            "withheld_mirror_events": row.withheld_mirror_events,
+            "withheld_origin_events": row.withheld_origin_events,
+            "home_region": (!row.home_region.is_empty()).then_some(&row.home_region),
         })
     };
     let shard_json = |shard: &v1::MirrorRepair| {
         let lanes: Vec<Value> = shard.lanes.iter().map(lane_json).collect();
-        let obstacle = (shard.phase() == Phase::Refused).then_some(&shard.obstacle);
         json!({
             "name": shard.name, "number": shard.number, "nodes": diverged_nodes(shard),
-            "lanes": lanes, "obstacle": obstacle,
+            "lanes": lanes, "effects": shard.effects,
         })
     };
     let shards: Vec<Value> = shards.iter().map(shard_json).collect();
@@ -165,11 +154,12 @@ async fn run_steps(
     region: &str,
     mut shards: Vec<v1::MirrorRepair>,
     dry_run: bool,
+    last_phase: Phase,
 ) -> Result<Vec<v1::MirrorRepair>, SdkError> {
     loop {
         let request = v1::RepairMirrorsRequest { region: region.to_owned(), dry_run, shards };
         let response = Box::pin(admin.repair_mirrors(request)).await?;
-        if response.is_done {
+        if response.shards.iter().all(|shard| shard.phase() == last_phase) {
             return Ok(response.shards);
         }
         shards = response.shards;

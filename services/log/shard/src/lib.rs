@@ -23,6 +23,7 @@ mod disk_pressure;
 mod effects;
 mod erase;
 mod handle;
+pub mod histories;
 mod host;
 mod invariants;
 mod io;

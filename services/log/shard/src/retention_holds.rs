@@ -253,7 +253,7 @@ fn fair_byte_limit_per_lane(held_bytes_per_lane: &mut [u64], max_bytes: u64) -> 
 
 /// Returns the first offset in `range` whose frame comes after `seq`, or the end of the range. Uses binary search,
 /// because a lane's frames are in seq order.
-fn first_offset_after_seq(
+pub(crate) fn first_offset_after_seq(
     index: &Index,
     lane: Lane,
     range: Range<Offset>,

@@ -1,7 +1,7 @@
 //! Restarts the node to rewind diverged mirrors (docs/internals/mirroring.md#diverged-mirrors).
 //!
 //! The discarded events are first saved as input for `meridian publish`. The files stay until this node has mirrored the
-//! events again, so the origin never has the only copy.
+//! events again, so the origin never has the only copy. Withheld events stay until an operator removes their file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,10 +11,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use meridian_batch::{BatchLimits, Event, decode_batch};
-use meridian_region::{RewindRequest, wait_for_rewind_request};
+use meridian_region::{BatchOutcome, RewindRequest, batch_outcome, wait_for_rewind_request};
 use meridian_shard::LogReader;
+use meridian_shard::histories::marked_status;
+use meridian_storage::index::TransactionStatus;
 use meridian_storage::volume::request_rewinds;
 use meridian_storage::{ChainHash, Disk, FrameKind};
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Origin, Seq, ShardId, ShardNo, StreamId};
 use serde_json::{Value, json};
 
@@ -31,18 +34,23 @@ struct DiscardedEventsFile {
     shard: ShardId,
     /// The seq and chain hash of the last frame that the repair has published.
     published_end: (Seq, ChainHash),
+    /// Whether the repair may not have published the events.
+    is_withheld: bool,
 }
 
 impl DiscardedEventsFile {
     fn name(&self) -> String {
         let (stream, origin, number) = (self.stream.0, self.shard.origin.to_u32(), self.shard.no.0);
         let (Seq(seq), ChainHash(hash)) = self.published_end;
-        format!("discarded-{stream}-{origin}-{number}-{seq}-{:032x}.jsonl", u128::from_be_bytes(hash))
+        let kind = if self.is_withheld { "withheld" } else { "discarded" };
+        format!("{kind}-{stream}-{origin}-{number}-{seq}-{:032x}.jsonl", u128::from_be_bytes(hash))
     }
 
     fn from_name(name: &str) -> Option<Self> {
-        let fields: Vec<&str> = name.strip_prefix("discarded-")?.strip_suffix(".jsonl")?.split('-').collect();
-        let [stream, origin, number, seq, hash] = fields[..] else { return None };
+        let fields: Vec<&str> = name.strip_suffix(".jsonl")?.split('-').collect();
+        let [kind @ ("discarded" | "withheld"), stream, origin, number, seq, hash] = fields[..] else {
+            return None;
+        };
         let hash = ChainHash(u128::from_str_radix(hash, 16).ok()?.to_be_bytes());
         Some(Self {
             stream: StreamId(stream.parse().ok()?),
@@ -51,6 +59,7 @@ impl DiscardedEventsFile {
                 no: ShardNo(number.parse().ok()?),
             },
             published_end: (Seq(seq.parse().ok()?), hash),
+            is_withheld: kind == "withheld",
         })
     }
 }
@@ -102,10 +111,18 @@ fn save_events(
         saved_seq = last.header.last_seq();
         for frame in frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events) {
             let stream = frame.header.stream;
-            if catalog.is_stream_deleted(stream) || reader.deletion_of(&frame.header).is_some() {
+            let outcome = batch_outcome(&catalog, reader, &frame).map_err(io::Error::other)?;
+            if outcome == BatchOutcome::Aborted
+                || frame.header.partition == ORDER_PARTITION
+                || catalog.is_stream_deleted(stream)
+                || reader.deletion_of(&frame.header).is_some()
+            {
                 continue;
             }
-            let name = DiscardedEventsFile { stream, shard, published_end }.name();
+            // A cut may have committed an open transaction only after the repair read it.
+            let is_withheld = outcome == BatchOutcome::Withheld
+                || marked_status(reader, &frame).map_err(io::Error::other)? != TransactionStatus::Committed;
+            let name = DiscardedEventsFile { stream, shard, published_end, is_withheld }.name();
             let len = file_lens.entry(name.clone()).or_default();
             let file = if *len == 0 { disk.create(&name)? } else { disk.open(&name)? };
             let lines = batch_to_json_lines(frame.payload)?;
@@ -148,6 +165,10 @@ async fn remove_files_once_mirrored(node: &Node, disk: &dyn Disk, reader: &LogRe
     for file in &files {
         let stream =
             node.catalog.state().stream(file.stream).map(|row| row.name.to_string()).unwrap_or_default();
+        if file.is_withheld {
+            tracing::warn!(file = %file.name(), %stream, "a mirror repair has withheld events that may not be committed; publish those that are needed, and delete this file");
+            continue;
+        }
         tracing::warn!(file = %file.name(), %stream, "keeping discarded events until they are mirrored again; if the origin has lost them, publish this file");
     }
     while !files.is_empty() {
@@ -157,7 +178,8 @@ async fn remove_files_once_mirrored(node: &Node, disk: &dyn Disk, reader: &LogRe
             let (seq, hash) = file.published_end;
             let is_obsolete = catalog.is_stream_deleted(file.stream)
                 || catalog.must_erase_shard(node.local_origin.region, file.shard.no)
-                || reader.chain_hash_at(file.shard, seq).is_ok_and(|found| found == Some(hash));
+                || (!file.is_withheld
+                    && reader.chain_hash_at(file.shard, seq).is_ok_and(|found| found == Some(hash)));
             !is_obsolete
                 || disk.remove(&file.name()).is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
         });
@@ -174,10 +196,19 @@ mod tests {
     #[test]
     fn file_name_is_stable() {
         let shard = ShardId { origin: Origin::from_u32(0x1_0001), no: ShardNo(3) };
-        let file =
-            DiscardedEventsFile { stream: StreamId(7), shard, published_end: (Seq(9), ChainHash([1; 16])) };
+        let file = DiscardedEventsFile {
+            stream: StreamId(7),
+            shard,
+            published_end: (Seq(9), ChainHash([1; 16])),
+            is_withheld: false,
+        };
         assert_eq!(file.name(), format!("discarded-7-65537-3-9-{}.jsonl", "01".repeat(16)));
         assert_eq!(DiscardedEventsFile::from_name(&file.name()), Some(file));
+        let name = file.name().replace("discarded", "withheld");
+        assert_eq!(
+            DiscardedEventsFile::from_name(&name),
+            Some(DiscardedEventsFile { is_withheld: true, ..file })
+        );
         assert_eq!(DiscardedEventsFile::from_name("deletions-1"), None);
     }
 

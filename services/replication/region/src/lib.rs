@@ -7,6 +7,7 @@
 mod adopted_deletions;
 mod agent;
 mod auto_restore;
+mod batch_outcome;
 mod blocked_drains;
 mod boot_record;
 mod bootstrap;
@@ -60,6 +61,7 @@ pub use agent::RegionAgent;
 pub use auto_restore::{
     AutoRestoreConfig, find_live_suspect_and_witness, run_auto_restore, survey_surviving_data,
 };
+pub use batch_outcome::{BatchOutcome, batch_outcome};
 pub use blocked_drains::{shards_blocking_drains, watch_draining_nodes};
 pub use boot_record::{check_for_disk_rollback, record_boot};
 pub use bootstrap::{
@@ -80,7 +82,7 @@ pub use link_policy::CatalogLinkPolicy;
 pub use majority_starts::adopt_majority_starts;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;
-pub use mirror_repair::repair_mirrors;
+pub use mirror_repair::{HomePublisher, repair_mirrors};
 pub use mirror_rewind::wait_for_rewind_request;
 pub use operator_changes::PlacementChangeError;
 pub use presence::NodeLiveness;

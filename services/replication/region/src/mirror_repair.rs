@@ -3,37 +3,51 @@
 //! The caller holds the progress. No frame is discarded before all events are published again, so a repair can be
 //! abandoned or started afresh at any point.
 
+mod effects;
 mod selection;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
-use meridian_batch::{BatchView, rewrite_batch_producer};
-use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, lanes_in_shard};
+use futures::future::{BoxFuture, join_all, try_join_all};
+use meridian_batch::rewrite_batch_producer;
+use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, HomeChange};
+use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::split_frames;
 use meridian_shard::{LogCopy, PublishAck, RequestId, ShardPublishRequest};
-use meridian_storage::Frame;
-use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Lane, LeaderEpoch, NodeId, Origin, Seq, ShardId, listed};
+use meridian_storage::{Frame, FrameHeader, FrameKind};
+use meridian_types::{Lane, LeaderEpoch, NodeId, Origin, Seq, ShardId, StreamId, listed};
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 use v1::mirror_repair::Phase;
 
-use self::selection::select_batches;
+use self::effects::describe_effects;
+use self::selection::{is_committed_in_one_history, select_batches};
+use crate::batch_outcome::BatchOutcome;
 use crate::divergence::compare_logs;
 use crate::inputs::ClusterAccess;
 use crate::log_copies::{client, survey_logs};
-use crate::mirror_rewind::is_published_end;
 use crate::region::Region;
 
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A call reads no further frames after this time.
 const STEP_DURATION: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_COMPARISONS: usize = 16;
 
 type Copies = BTreeMap<NodeId, LogCopy>;
+
+/// Publishes batches in order in their streams' homes, and waits until a second region stores them.
+pub type HomePublisher =
+    dyn Fn(Vec<ShardPublishRequest>) -> BoxFuture<'static, Result<(), ApiError>> + Send + Sync;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Inspection {
+    OneFrame,
+    Frames,
+    Transactions,
+}
 
 fn unavailable(problem: &str) -> ApiError {
     ApiError::new(Reason::NotReady, format!("cannot repair mirrors now: {problem}"))
@@ -59,6 +73,7 @@ async fn peer_response<T>(
 pub async fn repair_mirrors(
     region: &Region,
     request: v1::RepairMirrorsRequest,
+    home_publisher: &HomePublisher,
 ) -> Result<v1::RepairMirrorsResponse, ApiError> {
     if request.region != region.0.identity.region.as_str() {
         let message = format!(
@@ -83,37 +98,34 @@ pub async fn repair_mirrors(
             "a repair cannot continue a dry run, which has published nothing; start without `shards`";
         return Err(ApiError::new(Reason::InvalidArgument, message));
     }
-    let repairer = MirrorRepairer { region, cluster, origin, is_dry_run: request.dry_run };
-    let (mut shards, mut is_done) = (request.shards, false);
+    let repairer = MirrorRepairer { region, cluster, home_publisher, origin, is_dry_run: request.dry_run };
+    let mut shards = request.shards;
     let is_copying = |repair: &v1::MirrorRepair| matches!(repair.phase(), Phase::Mirrors | Phase::Origin);
     if shards.is_empty() {
         shards = Box::pin(repairer.plan()).await?;
-        is_done = shards.is_empty();
-    } else if shards.iter().any(is_copying) {
-        let deadline = Instant::now() + STEP_DURATION;
-        for repair in &mut shards {
-            repair.is_simulated = repairer.is_dry_run;
-            while is_copying(repair) && Instant::now() < deadline {
-                Box::pin(repairer.advance(repair)).await?;
-            }
+    } else if let Some(repair) = shards.iter_mut().find(|repair| is_copying(repair)) {
+        let (deadline, had_started_era) = (Instant::now() + STEP_DURATION, repair.starts_era);
+        repair.is_simulated = repairer.is_dry_run;
+        // Return as soon as a restore has begun, so that a retry after a later error does not repeat it.
+        while is_copying(repair) && repair.starts_era == had_started_era && Instant::now() < deadline {
+            Box::pin(repairer.advance(repair)).await?;
         }
-    } else {
-        for repair in &shards {
-            Box::pin(repairer.check_origin(repair)).await?;
-        }
-        if repairer.is_dry_run {
-            Box::pin(repairer.check_mirrored(&shards)).await?;
-        } else {
-            Box::pin(repairer.rewind(&shards)).await?;
-        }
-        is_done = true;
+    } else if repairer.is_dry_run {
+        shards.iter_mut().for_each(|repair| repair.set_phase(Phase::Done));
+    } else if shards.iter().all(|repair| repair.phase() == Phase::Published) {
+        Box::pin(repairer.rewind(&shards)).await?;
+        shards.iter_mut().for_each(|repair| repair.set_phase(Phase::Rewound));
+    } else if let Some(repair) = shards.iter_mut().find(|repair| repair.phase() != Phase::Done) {
+        Box::pin(repairer.finish(repair)).await?;
     }
+    let is_done = shards.iter().all(|repair| repair.phase() == Phase::Done);
     Ok(v1::RepairMirrorsResponse { shards, is_done })
 }
 
 struct MirrorRepairer<'a> {
     region: &'a Region,
     cluster: &'a ClusterAccess,
+    home_publisher: &'a HomePublisher,
     origin: Origin,
     is_dry_run: bool,
 }
@@ -155,22 +167,30 @@ impl MirrorRepairer<'_> {
         Err(unavailable(&format!("these nodes did not respond: {nodes}; start or remove them")))
     }
 
-    /// Returns the frames that the node has from `from` on, and whether its link reports a divergence.
+    /// Returns the frames that the node has from `from` on, and its whole response.
     async fn inspect(
         &self,
         node: NodeId,
         shard: ShardId,
         from: Seq,
-        is_single_frame: bool,
-    ) -> Result<(Vec<Frame>, bool), ApiError> {
-        let hello = Some(self.region.0.identity.to_hello());
-        let request =
-            v1::InspectLogRequest { hello, shard: Some(shard.into()), from_seq: from.0, is_single_frame };
+        inspection: Inspection,
+    ) -> Result<(Vec<Frame>, v1::InspectLogResponse), ApiError> {
+        let request = v1::InspectLogRequest {
+            hello: Some(self.region.0.identity.to_hello()),
+            shard: Some(shard.into()),
+            from_seq: from.0,
+            is_single_frame: inspection != Inspection::Frames,
+            finds_transactions: inspection == Inspection::Transactions,
+        };
         let mut client = client(self.cluster, node).ok_or_else(|| node_error(node, "no address"))?;
         let response = peer_response(node, Box::pin(client.inspect_log(request))).await?;
-        let frames = split_frames(response.frames, response.count)
+        let frames = split_frames(response.frames.clone(), response.count)
             .map_err(|_| node_error(node, "damaged response"))?;
-        Ok((frames, response.is_faulted))
+        Ok((frames, response))
+    }
+
+    async fn header_at(&self, node: NodeId, shard: ShardId, seq: Seq) -> Result<FrameHeader, ApiError> {
+        Ok(self.read(node, shard, seq, Inspection::OneFrame).await?.0[0].header)
     }
 
     /// Like [`Self::inspect`], but returns at least the frame that covers `from`.
@@ -179,11 +199,11 @@ impl MirrorRepairer<'_> {
         node: NodeId,
         shard: ShardId,
         from: Seq,
-        is_single_frame: bool,
-    ) -> Result<(Vec<Frame>, bool), ApiError> {
-        let (frames, is_faulted) = self.inspect(node, shard, from, is_single_frame).await?;
+        inspection: Inspection,
+    ) -> Result<(Vec<Frame>, v1::InspectLogResponse), ApiError> {
+        let (frames, response) = self.inspect(node, shard, from, inspection).await?;
         if frames.first().is_some_and(|first| (first.header.seq..=first.header.last_seq()).contains(&from)) {
-            return Ok((frames, is_faulted));
+            return Ok((frames, response));
         }
         Err(unavailable(&format!(
             "node {node} no longer has frame {from} of shard {shard}; start the repair again"
@@ -216,10 +236,10 @@ impl MirrorRepairer<'_> {
         });
         let (mut diverged, mut undecided) = (Vec::new(), Vec::new());
         for (node, LogCopy { end, .. }) in copies {
-            let (last_frames, is_faulted) = self.read(node, shard, end.seq, true).await?;
+            let (last_frames, log) = self.read(node, shard, end.seq, Inspection::OneFrame).await?;
             let read_both = move |seq: Seq| async move {
-                let ours = self.read(leader, shard, seq, true).await?.0[0].header;
-                Ok::<_, ApiError>([ours, self.read(node, shard, seq, true).await?.0[0].header])
+                let ours = self.header_at(leader, shard, seq).await?;
+                Ok::<_, ApiError>([ours, self.header_at(node, shard, seq).await?])
             };
             let comparison = compare_logs(end.seq.min(committed_seq), read_both).await?;
             let copy = v1::DivergedCopy {
@@ -227,8 +247,9 @@ impl MirrorRepairer<'_> {
                 common_seq: comparison.common_seq.0,
                 end_seq: end.seq.0,
                 end_chain: last_frames[0].header.chain_hash.0.to_vec().into(),
+                applied_seq: log.applied_seq,
             };
-            if comparison.has_difference || is_faulted {
+            if comparison.has_difference || log.is_faulted {
                 diverged.push(copy);
             } else if comparison.common_seq < end.seq {
                 undecided.push(copy);
@@ -237,12 +258,21 @@ impl MirrorRepairer<'_> {
         // Checkpoints can hide the difference, and only a mirror's leader has a link that reports it.
         undecided.retain(|copy| diverged.iter().any(|other| other.end_chain == copy.end_chain));
         diverged.append(&mut undecided);
+        // A transaction that began before the divergence can have committed in only one history.
+        let mut copied_seq = last_common_seq(&diverged);
+        for copy in &diverged {
+            for node in [leader, NodeId(copy.node)] {
+                let (_, log) =
+                    self.inspect(node, shard, Seq(copy.common_seq + 1), Inspection::Transactions).await?;
+                copied_seq = copied_seq.min(log.first_uncommitted_seq.saturating_sub(1));
+            }
+        }
         Ok(v1::MirrorRepair {
             origin: Some(shard.origin.into()),
             number: shard.no.0.into(),
             name: catalog.shard_name(shard),
             phase: Phase::Mirrors.into(),
-            copied_seq: last_common_seq(&diverged),
+            copied_seq,
             copies: diverged,
             ..Default::default()
         })
@@ -251,7 +281,10 @@ impl MirrorRepairer<'_> {
     /// Publishes the events of the next frames, or starts the next phase.
     async fn advance(&self, repair: &mut v1::MirrorRepair) -> Result<(), ApiError> {
         let shard = self.shard_of(repair)?;
-        let leader = self.leader_of(shard)?;
+        if repair.starts_era && repair.published_end.is_none() && !self.is_dry_run {
+            repair.published_end = Some(self.wait_for_restore(shard).await?);
+        }
+        let (leader, catalog) = (self.leader_of(shard)?, self.cluster.catalog.state());
         let mut sources = if repair.phase() == Phase::Mirrors {
             repair.copies.clone()
         } else {
@@ -260,6 +293,7 @@ impl MirrorRepairer<'_> {
         sources.retain(|source| source.end_seq > repair.copied_seq.max(source.common_seq));
         if sources.is_empty() {
             if repair.phase() == Phase::Origin || repair.lanes.is_empty() {
+                repair.effects = describe_effects(&catalog, shard, repair);
                 repair.set_phase(Phase::Published);
                 return Ok(());
             }
@@ -271,92 +305,215 @@ impl MirrorRepairer<'_> {
             repair.set_phase(Phase::Origin);
             return Ok(());
         }
-        // The copies can have deleted different frames, and can even have different histories.
-        let (mut frames, mut last_seq) = (BTreeMap::new(), u64::MAX);
-        for source in sources {
-            let from = Seq(repair.copied_seq.max(source.common_seq) + 1);
-            let (read, _) = self.read(NodeId(source.node), shard, from, false).await?;
-            last_seq = last_seq.min(read[read.len() - 1].header.last_seq().0);
-            for frame in read {
-                frames.insert((frame.header.seq, frame.header.kind, frame.header.chain_hash.0), frame);
-            }
+        let (frames, last_seq) = self.read_sources(shard, &sources, repair.copied_seq).await?;
+        if !repair.starts_era
+            && frames
+                .iter()
+                .any(|(frame, _)| !matches!(frame.header.kind, FrameKind::Tick | FrameKind::EpochStart))
+        {
+            repair.starts_era = true;
+            return if self.is_dry_run { Ok(()) } else { self.begin_restore(shard).await };
         }
-        let frames: Vec<Frame> =
-            frames.into_values().filter(|frame| frame.header.seq.0 <= last_seq).collect();
-        let (catalog, previous_lane_count) = (self.cluster.catalog.state(), repair.lanes.len());
-        let frames = select_batches(repair, frames, |id| catalog.stream(id).map(|row| row.name.to_string()));
-        let mut used_eras = BTreeMap::new();
-        for row in &repair.lanes {
-            used_eras.insert(Lane::try_from(&row.lane.unwrap_or_default())?, row.era);
-        }
-        if let Some(obstacle) = find_obstacle(&catalog, shard, &used_eras, &frames) {
-            repair.obstacle = obstacle;
-            repair.set_phase(Phase::Refused);
-            return Ok(());
-        }
+        let frames = select_batches(repair, frames, |id| {
+            let (stream, home_region) =
+                (catalog.stream(id)?.name.to_string(), self.remote_home(&catalog, id).unwrap_or_default());
+            Some(v1::RepairedLane { stream, home_region, ..Default::default() })
+        });
         if !self.is_dry_run {
-            used_eras.retain(|lane, _| catalog.stream(lane.stream).is_some());
-            let needs_new_era = used_eras.iter().any(|(lane, era)| catalog.era_of(*lane) <= *era);
-            if needs_new_era {
-                let command = Command::new(self.cluster.clock.now(), CatalogChange::RaiseShardEra(shard));
-                let reply = self.cluster.catalog.propose(command, RESPONSE_TIMEOUT).await?;
-                reply.map_err(|error| ApiError::new(Reason::PlacementRefused, error.to_string()))?;
-                self.cluster.catalog.read_barrier(RESPONSE_TIMEOUT).await?;
+            let mut used_eras = BTreeMap::new();
+            for row in &repair.lanes {
+                used_eras.insert(Lane::try_from(&row.lane.unwrap_or_default())?, row.era);
             }
-            // An interrupted call may have raised the era without waiting for the other nodes.
-            if needs_new_era || repair.lanes.len() > previous_lane_count {
-                self.survey(&[shard]).await?;
-            }
-            let last_ack =
-                timeout(RESPONSE_TIMEOUT, self.publish(shard, leader, frames, &used_eras)).await.map_err(
-                    |_| unavailable(&format!("shard {shard} does not commit; see `meridian check`")),
-                )??;
+            let last_ack = timeout(RESPONSE_TIMEOUT, self.publish(shard, leader, frames, &used_eras))
+                .await
+                .map_err(|_| {
+                    unavailable(&format!(
+                        "the events of shard {shard} were not stored in time; see `meridian check`"
+                    ))
+                })??;
             if let Some(ack) = last_ack {
-                let header = self.read(leader, shard, ack.seq, true).await?.0[0].header;
+                let header = self.header_at(leader, shard, ack.seq).await?;
                 if header.hlc != ack.hlc {
                     return Err(origin_loss_error(repair));
                 }
                 // The new end stands for the earlier steps only if the log still has them.
                 self.check_origin(repair).await?;
-                repair.copies.retain(|copy| !is_published_end(copy));
-                let (end_seq, end_chain) = (ack.seq.0, header.chain_hash.0.to_vec().into());
-                repair.copies.push(v1::DivergedCopy { node: 0, common_seq: end_seq, end_seq, end_chain });
+                repair.published_end = Some(frame_identity(&header));
             }
         }
         repair.copied_seq = last_seq;
         Ok(())
     }
 
+    /// Returns the next diverged frames after `copied_seq`, and the seq up to which all sources were read.
+    async fn read_sources(
+        &self,
+        shard: ShardId,
+        sources: &[v1::DivergedCopy],
+        copied_seq: u64,
+    ) -> Result<(Vec<(Frame, BatchOutcome)>, u64), ApiError> {
+        let (from, mut last_seq) = (Seq(copied_seq + 1), u64::MAX);
+        let mut origin_outcomes: BTreeMap<Seq, BatchOutcome> = BTreeMap::new();
+        if sources.iter().any(|source| copied_seq < source.common_seq) {
+            let (read, log) = self.read(self.leader_of(shard)?, shard, from, Inspection::Frames).await?;
+            last_seq = read[read.len() - 1].header.last_seq().0;
+            for frame in read.iter().filter(|frame| frame.header.kind == FrameKind::Events) {
+                origin_outcomes.insert(frame.header.seq, outcome_at(&log, frame.header.seq));
+            }
+        }
+        // The copies can have deleted different frames, and can even have different histories.
+        let mut frames: BTreeMap<_, (Frame, BatchOutcome)> = BTreeMap::new();
+        for source in sources {
+            let (read, log) = self.read(NodeId(source.node), shard, from, Inspection::Frames).await?;
+            last_seq = last_seq.min(read[read.len() - 1].header.last_seq().0);
+            for frame in read {
+                let (header, mut outcome) = (frame.header, outcome_at(&log, frame.header.seq));
+                if header.last_seq().0 <= source.common_seq {
+                    let in_origin =
+                        origin_outcomes.get(&header.seq).filter(|_| header.kind == FrameKind::Events);
+                    if !in_origin.is_some_and(|in_origin| is_committed_in_one_history(outcome, *in_origin)) {
+                        continue;
+                    }
+                    outcome = BatchOutcome::Committed;
+                }
+                let known =
+                    frames.entry((header.seq, header.kind, header.chain_hash.0)).or_insert((frame, outcome));
+                known.1 = known.1.max(outcome);
+            }
+        }
+        Ok((frames.into_values().filter(|(frame, _)| frame.header.seq.0 <= last_seq).collect(), last_seq))
+    }
+
+    /// Returns the name of the stream's home region, unless this origin accepts the stream's events.
+    fn remote_home(&self, catalog: &Catalog, stream: StreamId) -> Option<String> {
+        let home = catalog.homes().get(stream).filter(|home| home.origin != self.origin)?;
+        Some(catalog.region(home.origin.region)?.name.to_string())
+    }
+
+    /// Restores the shard on its present replicas. To the origin, the mirrors' frames are lost frames like any others.
+    async fn begin_restore(&self, shard: ShardId) -> Result<(), ApiError> {
+        let (restorer, placement) = (self.leader_of(shard)?, self.region.placement());
+        let row = placement.shard(shard).ok_or_else(|| node_error(restorer, "no replica"))?;
+        let (latest_epoch, members) = (row.latest_epoch, row.members.clone());
+        let change = PlacementChange::RestoreShard { shard, latest_epoch, members, restorer };
+        self.region
+            .request_placement_changes(vec![change])
+            .await
+            .map_err(|error| unavailable(&error.to_string()))
+    }
+
+    /// Returns the last committed frame of the restored shard.
+    async fn wait_for_restore(&self, shard: ShardId) -> Result<v1::FrameIdentity, ApiError> {
+        self.region.0.placement.read_barrier(RESPONSE_TIMEOUT).await?;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        loop {
+            let restorer = self.region.placement().shard(shard).and_then(|row| row.restorer);
+            let Some(node) = restorer else { break };
+            if Instant::now() >= deadline {
+                return Err(unavailable(&format!(
+                    "node {node} is still restoring shard {shard}; see its log"
+                )));
+            }
+            sleep(RESTORE_POLL_INTERVAL).await;
+        }
+        let leader = self.leader_of(shard)?;
+        let copies = self.survey(&[shard]).await?.remove(&shard).unwrap_or_default();
+        let seq = copies.get(&leader).ok_or_else(|| node_error(leader, "no replica"))?.committed_seq;
+        Ok(frame_identity(&self.header_at(leader, shard, seq).await?))
+    }
+
+    /// Takes the next step after the rewind.
+    async fn finish(&self, repair: &mut v1::MirrorRepair) -> Result<(), ApiError> {
+        let shard = self.shard_of(repair)?;
+        if repair.phase() == Phase::OrderReset {
+            self.wait_for_restore(shard).await?;
+            for stream in &repair.reordered_streams {
+                self.begin_order_term(StreamId(*stream)).await?;
+            }
+        } else {
+            self.check_origin(repair).await?;
+            self.check_mirrored(repair).await?;
+            if !repair.reordered_streams.is_empty() {
+                // Nodes without a replica have not restarted. Another era makes them discard their cached records.
+                repair.set_phase(Phase::OrderReset);
+                return self.begin_restore(shard).await;
+            }
+        }
+        repair.set_phase(Phase::Done);
+        Ok(())
+    }
+
+    /// Moves an ordered stream's home to itself, so that the votes for discarded cuts do not count for new ones.
+    async fn begin_order_term(&self, stream: StreamId) -> Result<(), ApiError> {
+        let catalog = self.cluster.catalog.state();
+        let home = catalog.homes().home_of_ordered_stream(stream);
+        let Some(home) = home.filter(|home| home.accepts_events_from(self.origin)) else { return Ok(()) };
+        let change = CatalogChange::from_home_change(HomeChange::BeginMove(v1::CatalogBeginMove {
+            stream_id: stream.0,
+            region: self.origin.region.0.into(),
+            revision: Some(home.revision),
+            ..Default::default()
+        }));
+        let reply = self
+            .cluster
+            .catalog
+            .propose(Command::new(self.cluster.clock.now(), change), RESPONSE_TIMEOUT)
+            .await?;
+        reply.map(drop).map_err(|error| unavailable(&error.to_string()))
+    }
+
     /// Fails if the origin has lost any frame that the repair has published.
     async fn check_origin(&self, repair: &v1::MirrorRepair) -> Result<(), ApiError> {
-        let Some(end) = published_end(repair) else { return Ok(()) };
+        let Some(end) = &repair.published_end else { return Ok(()) };
         let shard = self.shard_of(repair)?;
-        let (frames, _) = self.inspect(self.leader_of(shard)?, shard, Seq(end.end_seq), true).await?;
-        if frames.first().is_some_and(|frame| frame.header.chain_hash.0[..] == end.end_chain[..]) {
+        let (frames, _) =
+            self.inspect(self.leader_of(shard)?, shard, Seq(end.seq), Inspection::OneFrame).await?;
+        if frames.first().is_some_and(|frame| frame_identity(&frame.header) == *end) {
             Ok(())
         } else {
             Err(origin_loss_error(repair))
         }
     }
 
-    /// Fails with NOT_READY until the rewound replicas have the frames that the repairs have published.
-    async fn check_mirrored(&self, repairs: &[v1::MirrorRepair]) -> Result<(), ApiError> {
-        for repair in repairs.iter().filter(|repair| repair.phase() == Phase::Published) {
-            let Some(end) = published_end(repair) else { continue };
-            let shard = self.shard_of(repair)?;
-            for (node, log) in self.survey(&[shard]).await?.remove(&shard).unwrap_or_default() {
-                if log.committed_seq.0 < end.end_seq && repair.copies.iter().any(|copy| copy.node == node.0) {
-                    return Err(unavailable(&format!(
-                        "node {node} is still mirroring shard {}; see `meridian lag`",
-                        repair.name
-                    )));
-                }
+    /// Fails if a home has left this region during the repair, because its cut can hide the published events.
+    fn check_homes(&self, repair: &v1::MirrorRepair) -> Result<(), ApiError> {
+        let catalog = self.cluster.catalog.state();
+        for row in repair.lanes.iter().filter(|row| row.home_region.is_empty()) {
+            if let Some(home) =
+                self.remote_home(&catalog, Lane::try_from(&row.lane.unwrap_or_default())?.stream)
+            {
+                let message =
+                    format!("stream {} has moved to region {home}; run the repair again", row.stream);
+                return Err(ApiError::new(Reason::PlacementRefused, message));
             }
         }
         Ok(())
     }
 
-    /// Returns the acknowledgement with the highest seq.
+    /// Fails if a mirror still differs, and with NOT_READY until the rewound replicas have the published frames.
+    async fn check_mirrored(&self, repair: &v1::MirrorRepair) -> Result<(), ApiError> {
+        let shard = self.shard_of(repair)?;
+        let copies = self.survey(&[shard]).await?.remove(&shard).unwrap_or_default();
+        if let Some(copy) = self.plan_shard(shard, copies.clone()).await?.copies.first() {
+            let message = format!(
+                "shard {} still differs on node {}; check that node's log for errors, and run the repair again",
+                repair.name, copy.node
+            );
+            return Err(ApiError::new(Reason::PlacementRefused, message));
+        }
+        let end_seq = repair.published_end.as_ref().map_or(0, |end| end.seq);
+        for (node, log) in copies {
+            if log.committed_seq.0 < end_seq && repair.copies.iter().any(|copy| copy.node == node.0) {
+                return Err(unavailable(&format!(
+                    "node {node} is still mirroring shard {}; see `meridian lag`",
+                    repair.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the shard's acknowledgement with the highest seq.
     async fn publish(
         &self,
         shard: ShardId,
@@ -364,6 +521,7 @@ impl MirrorRepairer<'_> {
         frames: Vec<Frame>,
         used_eras: &BTreeMap<Lane, u32>,
     ) -> Result<Option<PublishAck>, ApiError> {
+        let (catalog, mut forwarded) = (self.cluster.catalog.state(), Vec::new());
         let failure =
             |problem: String| unavailable(&format!("publishing to shard {shard} failed: {problem}"));
         let host = self.region.0.shard_host.get().filter(|_| leader == self.region.0.identity.node);
@@ -382,6 +540,10 @@ impl MirrorRepairer<'_> {
                 partitioning: None,
                 position: None,
             };
+            if self.remote_home(&catalog, header.stream).is_some() {
+                forwarded.push(publish);
+                continue;
+            }
             let response = match &local_leader {
                 Some(replica) => replica.begin_publish(publish).await,
                 None => self.region.forward_publish(leader, shard, publish).await,
@@ -397,19 +559,22 @@ impl MirrorRepairer<'_> {
             }
             acks.push(ack);
         }
+        (self.home_publisher)(forwarded).await.map_err(|error| unavailable(&error.message))?;
         Ok(acks.into_iter().max_by_key(|ack| ack.seq))
     }
 
     /// Calls all nodes at once, because a rewound replica would copy the frames back from one that still runs.
     async fn rewind(&self, repairs: &[v1::MirrorRepair]) -> Result<(), ApiError> {
         let mut by_node: BTreeMap<NodeId, Vec<v1::MirrorRewind>> = BTreeMap::new();
-        for repair in repairs.iter().filter(|repair| repair.phase() == Phase::Published) {
-            let shard = self.shard_of(repair)?;
-            for copy in repair.copies.iter().filter(|copy| !is_published_end(copy)) {
-                let entries = published_end(repair).into_iter().chain([copy]);
-                let rewinds = entries
-                    .map(|entry| v1::MirrorRewind { shard: Some(shard.into()), copy: Some(entry.clone()) });
-                by_node.entry(NodeId(copy.node)).or_default().extend(rewinds);
+        for repair in repairs {
+            self.check_origin(repair).await?;
+            self.check_homes(repair)?;
+            for copy in &repair.copies {
+                by_node.entry(NodeId(copy.node)).or_default().push(v1::MirrorRewind {
+                    shard: Some(self.shard_of(repair)?.into()),
+                    copy: Some(copy.clone()),
+                    published_end: repair.published_end.clone(),
+                });
             }
         }
         let calls: Vec<_> =
@@ -425,8 +590,18 @@ impl MirrorRepairer<'_> {
     }
 }
 
-fn published_end(repair: &v1::MirrorRepair) -> Option<&v1::DivergedCopy> {
-    repair.copies.iter().find(|copy| is_published_end(copy))
+fn frame_identity(header: &FrameHeader) -> v1::FrameIdentity {
+    v1::FrameIdentity { seq: header.last_seq().0, chain_hash: header.chain_hash.0.to_vec().into() }
+}
+
+fn outcome_at(log: &v1::InspectLogResponse, seq: Seq) -> BatchOutcome {
+    if log.withheld_seqs.binary_search(&seq.0).is_ok() {
+        BatchOutcome::Withheld
+    } else if log.aborted_seqs.binary_search(&seq.0).is_ok() {
+        BatchOutcome::Aborted
+    } else {
+        BatchOutcome::Committed
+    }
 }
 
 fn origin_loss_error(repair: &v1::MirrorRepair) -> ApiError {
@@ -441,61 +616,4 @@ fn origin_loss_error(repair: &v1::MirrorRepair) -> ApiError {
 
 fn last_common_seq(copies: &[v1::DivergedCopy]) -> u64 {
     copies.iter().filter(|copy| copy.common_seq < copy.end_seq).map(|copy| copy.common_seq).min().unwrap_or(0)
-}
-
-/// Describes data whose guarantees a second publish or a new era would break.
-fn find_obstacle(
-    catalog: &Catalog,
-    shard: ShardId,
-    used_eras: &BTreeMap<Lane, u32>,
-    frames: &[Frame],
-) -> Option<String> {
-    if used_eras.is_empty() {
-        return None;
-    }
-    let is_transactional = |frame: &&Frame| {
-        BatchView::new(&frame.payload).is_ok_and(|batch| batch.is_transactional() || batch.is_control())
-    };
-    let transactional_stream = frames.iter().find(is_transactional).map(|frame| frame.header.stream);
-    let obstacle = used_eras.keys().filter_map(|lane| catalog.stream(lane.stream)).find_map(|stream| {
-        let reason = if transactional_stream == Some(stream.id) {
-            "has transactions after the divergence"
-        } else if catalog.homes().get(stream.id).is_some()
-            || catalog.homes().home_of_cuts(stream.id).is_some()
-        {
-            "has a home or is ordered"
-        } else if catalog.is_restoring(stream.id) {
-            "is being restored"
-        } else {
-            return None;
-        };
-        Some(format!("stream {}, which {reason}", stream.name))
-    });
-    obstacle.or_else(|| obstacle_to_new_era(catalog, shard))
-}
-
-/// Describes data whose segments, cuts or barriers can refer to the offsets of either history.
-fn obstacle_to_new_era(catalog: &Catalog, shard: ShardId) -> Option<String> {
-    let homes = catalog.homes();
-    if homes.domains().any(|domain| catalog.shards_of_domain(domain.tenant, shard.origin).contains(&shard)) {
-        return Some("a tenant with `--survive region`".to_owned());
-    }
-    catalog.streams().find_map(|stream| {
-        let has_events = !lanes_in_shard(catalog, stream, shard).is_empty();
-        let order_lane = Lane { stream: stream.id, partition: ORDER_PARTITION, origin: shard.origin };
-        let reason = if homes.home_of_cuts(stream.id).is_some()
-            && (has_events || catalog.shard_of(order_lane) == Some(shard))
-        {
-            "is ordered"
-        } else if has_events
-            && homes.get(stream.id).is_some_and(|home| home.origins().contains(&shard.origin))
-        {
-            "has or had its home in this region"
-        } else if has_events && !stream.past_partition_counts.is_empty() {
-            "has added partitions"
-        } else {
-            return None;
-        };
-        Some(format!("stream {}, which {reason}", stream.name))
-    })
 }

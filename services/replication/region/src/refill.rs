@@ -15,6 +15,7 @@ use crate::inputs::ClusterAccess;
 use crate::log_copies::{read_remote_log, survey_logs};
 use crate::region::Region;
 
+const MAX_PADDING_FRAMES_PER_STEP: u64 = 4096;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a sole replica waits for the other regions. A region that is cut off must still restart by itself.
 const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,6 +102,16 @@ impl Refill<'_> {
         let last_seq = frames.last().map_or(Seq::ZERO, |frame| frame.header.last_seq());
         self.replica.append_mirrored(self.epoch, frames).await;
         self.wait_until_applied(last_seq).await
+    }
+
+    /// Uses up the seqs of a diverged mirror, so that its receipts and durable positions cover no new frame.
+    pub async fn pad_to(&self, used_seq: Seq) -> Result<(), RefillFailure> {
+        let mut last_seq = self.local_log().await?.end.seq;
+        while last_seq < used_seq {
+            last_seq = used_seq.min(Seq(last_seq.0 + MAX_PADDING_FRAMES_PER_STEP));
+            self.apply(RefillStep::Pad { last_seq, now: self.cluster.clock.now() }).await?;
+        }
+        Ok(())
     }
 
     async fn local_log(&self) -> Result<LogCopy, RefillError> {

@@ -279,7 +279,11 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         request: Request<v1::RepairMirrorsRequest>,
     ) -> Result<Response<v1::RepairMirrorsResponse>, Status> {
-        let step = Box::pin(meridian_region::repair_mirrors(self.0.region(), request.into_inner()));
+        let (gateway, request) = (self.0.gateway().clone(), request.into_inner());
+        let publisher: Box<meridian_region::HomePublisher> = Box::new(move |batches| {
+            Box::pin(meridian_gateway::publish::repaired::publish_at_homes(gateway.clone(), batches))
+        });
+        let step = Box::pin(meridian_region::repair_mirrors(self.0.region(), request, &*publisher));
         self.0.gateway().to_grpc_response(step.await)
     }
 

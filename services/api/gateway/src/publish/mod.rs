@@ -14,6 +14,7 @@ pub(crate) mod idempotent;
 pub mod limits;
 pub(crate) mod pending_responses;
 pub mod placed;
+pub mod repaired;
 mod route;
 pub mod saved_order;
 pub(crate) mod sent_batch;

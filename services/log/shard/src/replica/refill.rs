@@ -36,6 +36,8 @@ pub enum RefillStep {
     SettleTail { is_kept: bool },
     /// Appends and commits the first frames of the refill's epoch, so that they precede every leader's.
     OpenEra { fences: Vec<StateRow>, markers: Vec<LaneMarker>, now: Timestamp },
+    /// Appends and commits empty frames up to `last_seq`.
+    Pad { last_seq: Seq, now: Timestamp },
     /// Accepts the log as complete, which ends the replica's doubt.
     Finish,
 }
@@ -108,6 +110,14 @@ impl Replica {
             }
             RefillStep::OpenEra { fences, markers, now } => {
                 result = self.open_era(epoch, &fences, markers, now, out).map(|()| None);
+            }
+            RefillStep::Pad { last_seq, now } => {
+                while result.is_ok() && self.log_end().seq < last_seq {
+                    let header =
+                        FrameHeader { log_epoch: epoch.in_origin(), ..self.frame_header_template(now) };
+                    let frame = Frame::build(header, self.log_end().chain_hash, Bytes::new());
+                    result = self.refill_frame(frame, out);
+                }
             }
             RefillStep::Finish => self.discard_frames_in_doubt(out),
         }
@@ -244,6 +254,15 @@ mod tests {
         replica.step(ReplicaInput::Fence { epoch: EPOCH.next() }, Timestamp(0), &mut Vec::new());
         assert_eq!(send(&mut replica, &log(&[1, 2, 2])[2..]), Err(RefillError::Interrupted));
         assert_eq!(replica.log_end().seq, Seq(2));
+    }
+
+    #[test]
+    fn pads_the_log_once() {
+        let mut replica = refilling_replica(&[1, 1], true);
+        for last_seq in [Seq(5), Seq(4)] {
+            replica.refill(EPOCH, RefillStep::Pad { last_seq, now: Timestamp(9) }, &mut Vec::new()).unwrap();
+            assert_eq!(replica.log_positions().committed_seq, Seq(5));
+        }
     }
 
     #[test]

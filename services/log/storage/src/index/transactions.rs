@@ -229,6 +229,12 @@ pub struct TransactionStatuses {
 }
 
 impl TransactionStatuses {
+    /// Returns the first offset of any of these transactions.
+    pub fn first_offset(&self) -> Option<Offset> {
+        let aborted = self.aborted_transactions.iter().map(|(.., row)| row.first_offset);
+        self.open_transactions.iter().map(|open| open.first_offset).chain(aborted).min()
+    }
+
     /// Returns the status of the producer's transactional batch at `base_offset`.
     pub fn status(&self, producer: ProducerId, base_offset: Offset) -> TransactionStatus {
         let covers_batch = |(aborted_producer, end, row): &&(ProducerId, Offset, AbortedTransactionRow)| {

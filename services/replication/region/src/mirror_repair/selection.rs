@@ -1,47 +1,78 @@
 //! Chooses the batches that a mirror repair publishes again, and counts them.
 
 use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, StreamId};
 use meridian_wire::v1;
 use v1::mirror_repair::Phase;
 
-/// Returns the frames to publish, and updates `repair.lanes`. `stream_name` is `None` for a deleted stream.
+use crate::batch_outcome::BatchOutcome;
+
+/// Whether a batch from before the divergence must be published again, because only one history has committed it. The
+/// readers of a mirror have not passed a transaction that is still open there.
+pub(super) fn is_committed_in_one_history(mirror: BatchOutcome, origin: BatchOutcome) -> bool {
+    match mirror {
+        BatchOutcome::Committed => origin != BatchOutcome::Committed,
+        BatchOutcome::Aborted => origin == BatchOutcome::Committed,
+        BatchOutcome::Withheld => false,
+    }
+}
+
+/// Returns the frames to publish, and updates `repair`. `new_row` starts a lane's row, unless its stream is deleted.
 ///
-/// All events of the mirrors are published. Those of the origin are published if the mirrors used their lane and era,
-/// because a reader of a mirror may be past them.
+/// All committed events of the mirrors are published. Those of the origin are published if the mirrors used their lane
+/// and era, because a reader of a mirror may be past them.
 pub(super) fn select_batches(
     repair: &mut v1::MirrorRepair,
-    mut frames: Vec<Frame>,
-    stream_name: impl Fn(StreamId) -> Option<String>,
+    frames: Vec<(Frame, BatchOutcome)>,
+    new_row: impl Fn(StreamId) -> Option<v1::RepairedLane>,
 ) -> Vec<Frame> {
     let is_mirror = repair.phase() == Phase::Mirrors;
-    let lanes = &mut repair.lanes;
-    // `event_count` is `None` for deleted events.
-    let mut record = |lane: Lane, end: Offset, event_count: Option<u32>| -> Option<()> {
-        let (stream, lane) = (stream_name(lane.stream)?, Some(v1::Lane::from(lane)));
+    let (lanes, reordered_streams) = (&mut repair.lanes, &mut repair.reordered_streams);
+    // `events` is `None` if they are deleted.
+    let mut record = |lane: Lane, end: Offset, events: Option<(u32, BatchOutcome)>| -> Option<()> {
+        let empty_row = new_row(lane.stream)?;
+        if lane.partition == ORDER_PARTITION {
+            if is_mirror && !reordered_streams.contains(&lane.stream.0) {
+                reordered_streams.push(lane.stream.0);
+            }
+            return None;
+        }
+        let lane = Some(v1::Lane::from(lane));
         if is_mirror && lanes.iter().all(|row| row.lane != lane) {
-            lanes.push(v1::RepairedLane { lane, stream, ..Default::default() });
+            lanes.push(v1::RepairedLane { lane, ..empty_row });
         }
         let row = lanes.iter_mut().find(|row| row.lane == lane)?;
-        row.has_deleted_events |= event_count.is_none();
+        row.has_deleted_events |= events.is_none();
         if is_mirror {
             row.era = row.era.max(end.era());
         }
-        let total = if is_mirror { &mut row.mirror_events } else { &mut row.origin_events };
-        *total = total.saturating_add(u64::from(event_count.filter(|_| end.era() <= row.era)?));
-        Some(())
+        let (event_count, outcome) = events.filter(|_| end.era() <= row.era)?;
+        let total = match (outcome, is_mirror) {
+            (BatchOutcome::Aborted, _) => return None,
+            (BatchOutcome::Committed, true) => &mut row.mirror_events,
+            (BatchOutcome::Committed, false) => &mut row.origin_events,
+            (BatchOutcome::Withheld, true) => &mut row.withheld_mirror_events,
+            (BatchOutcome::Withheld, false) => &mut row.withheld_origin_events,
+        };
+        *total = total.saturating_add(u64::from(event_count));
+        (outcome == BatchOutcome::Committed).then_some(())
     };
-    frames.retain(|frame| {
-        let header = &frame.header;
-        if let Ok(run) = DroppedFrameRun::from_checkpoint(frame) {
+    let mut selected = Vec::new();
+    for (frame, outcome) in frames {
+        let header = frame.header;
+        if let Ok(run) = DroppedFrameRun::from_checkpoint(&frame) {
             for (stream, partition, summary) in run.lanes() {
                 record(Lane { stream, partition, origin: header.origin }, summary.end_offset, None);
             }
         }
-        header.kind == FrameKind::Events
-            && record(header.lane(), header.next_offset(), Some(header.event_count)).is_some()
-    });
-    frames
+        if header.kind == FrameKind::Events
+            && record(header.lane(), header.next_offset(), Some((header.event_count, outcome))).is_some()
+        {
+            selected.push(frame);
+        }
+    }
+    selected
 }
 
 #[cfg(test)]
@@ -49,19 +80,37 @@ mod tests {
     use super::*;
     use crate::divergence::tests::{checkpoint, history};
 
+    fn committed(frames: &[Frame]) -> Vec<(Frame, BatchOutcome)> {
+        frames.iter().map(|frame| (frame.clone(), BatchOutcome::Committed)).collect()
+    }
+
+    #[test]
+    fn publishes_only_committed_events_and_no_order_records() {
+        let (mut repair, frames) = (v1::MirrorRepair::default(), history(3));
+        repair.set_phase(Phase::Mirrors);
+        let mut mirrored = committed(&frames[..4]);
+        mirrored[1].1 = BatchOutcome::Aborted;
+        mirrored[2].1 = BatchOutcome::Withheld;
+        mirrored[3].0.header.partition = ORDER_PARTITION;
+        assert_eq!(select_batches(&mut repair, mirrored, |_| Some(Default::default())), frames[..1]);
+        let [row] = &repair.lanes[..] else { panic!("{repair:?}") };
+        assert_eq!((row.mirror_events, row.withheld_mirror_events), (1, 1));
+        assert_eq!(repair.reordered_streams, [1_u64]);
+    }
+
     #[test]
     fn repeats_only_the_origin_events_that_a_reader_can_have_skipped() {
         let (mut repair, mut frames) = (v1::MirrorRepair::default(), history(3));
-        let name = |stream: StreamId| (stream != StreamId(9)).then(String::new);
+        let name = |stream: StreamId| (stream != StreamId(9)).then(v1::RepairedLane::default);
         frames[1].header.stream = StreamId(9);
         repair.set_phase(Phase::Mirrors);
-        let mirrored = vec![frames[0].clone(), frames[1].clone(), checkpoint(&frames[2..])];
-        assert_eq!(select_batches(&mut repair, mirrored, name), frames[..1]);
+        let mirrored = [frames[0].clone(), frames[1].clone(), checkpoint(&frames[2..])];
+        assert_eq!(select_batches(&mut repair, committed(&mirrored), name), frames[..1]);
 
         frames[4].header.stream = StreamId(2);
         frames[5].header.base_offset = Offset::ZERO.advanced_to_era(1);
         repair.set_phase(Phase::Origin);
-        assert_eq!(select_batches(&mut repair, frames[2..6].to_vec(), name), frames[2..4]);
+        assert_eq!(select_batches(&mut repair, committed(&frames[2..6]), name), frames[2..4]);
         let [row] = &repair.lanes[..] else { panic!("{repair:?}") };
         assert_eq!((row.mirror_events, row.origin_events, row.has_deleted_events), (1, 2, true));
     }

@@ -6,6 +6,7 @@
 //!
 //! The settings do not apply to an ordered stream's order records, which are kept until their events are deleted.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use meridian_storage::FRAME_HEADER_BYTES;
 use meridian_storage::index::{Index, LaneState};
 use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
+use meridian_types::{Cursor, Hlc, Lane, Offset, StreamId, Timestamp};
 
 use crate::{LogReader, ReadError};
 
@@ -26,6 +27,8 @@ pub struct LaneRetention {
     pub max_retained_bytes: Option<u64>,
     /// The cursor up to which the stream was explicitly trimmed.
     pub trim_cursor: Option<Cursor>,
+    /// The offset and HLC of a batch that a lane must have before the trim deletes its events.
+    pub trim_anchors: BTreeMap<Lane, (Offset, Hlc)>,
     /// Whether the stream is deleted, so that nothing is retained.
     pub is_deleted: bool,
     /// When the stream's restore ended. The age of the restored events counts from then.
@@ -41,6 +44,22 @@ pub type RetentionLookup = Arc<dyn Fn(StreamId) -> Option<LaneRetention> + Send 
 const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 impl LaneRetention {
+    /// False if the replica has diverged from the history that was trimmed, or is too far behind to tell.
+    fn has_trimmed_history(
+        &self,
+        reader: &LogReader,
+        lane: Lane,
+        state: &LaneState,
+    ) -> Result<bool, ReadError> {
+        let Some(&(offset, hlc)) = self.trim_anchors.get(&lane) else { return Ok(true) };
+        let Some(frame) = reader.index().read_lane(lane, offset, 1)?.pop() else {
+            return Ok(offset < state.end_offset);
+        };
+        // An anchor that this replica has deleted or skipped cannot be compared.
+        let header = reader.frame_header(frame.shard, frame.seq)?;
+        Ok(header.is_some_and(|header| offset < header.previous_end() || header.event_hlc() == hlc))
+    }
+
     /// Returns the first offset of `lane` that the retention settings keep.
     ///
     /// # Errors
@@ -65,7 +84,10 @@ impl LaneRetention {
             let released = start_offset..needed_from.min(older_end).max(start_offset);
             return Ok(holds.first_offset_held_for_mirrors(reader.index(), (lane, state.shard), released)?);
         }
-        if let Some(trim_cursor) = &self.trim_cursor {
+        if let Some(trim_cursor) = &self.trim_cursor
+            && trim_cursor.next(lane.origin, lane.partition) > start_offset
+            && self.has_trimmed_history(reader, lane, state)?
+        {
             start_offset =
                 trim_cursor.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
         }

@@ -78,9 +78,8 @@ pub async fn record_newest_trimmed_hlcs(
         keep_lanes_with_newer_dropped_events(gateway, stream_row, &extents, newest_dropped_hlcs).await?;
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
     if !hlc_by_lane.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
-        gateway
-            .propose_change(CatalogChange::RecordTrimTimes(TrimTimes { stream: stream_row.id, hlc_by_lane }))
-            .await?;
+        let times = TrimTimes { stream: stream_row.id, hlc_by_lane, ..TrimTimes::default() };
+        gateway.propose_change(CatalogChange::RecordTrimTimes(times)).await?;
     }
     Ok(())
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_shard::ReplicaProgress;
+use meridian_shard::{LaneRetention, ReplicaProgress};
 use meridian_storage::index::MemoryKeyValueStore;
 use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind};
-use meridian_types::{Lane, Offset, Partition, Seq, StreamId, Timestamp};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, Seq, StreamId, Timestamp};
 
 use crate::node::{MIRROR_SHARD, NodeProcess, SimNode, origin_frames, runtime};
 
@@ -78,6 +78,31 @@ fn installs_alternating_checkpoints_and_frames() {
         node.shut_down(process);
         node.kv = Arc::new(MemoryKeyValueStore::new());
     }
+}
+
+#[test]
+fn trim_deletes_only_the_history_of_its_anchor() {
+    let mut node = SimNode::new(3);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        mirror(&process, log_with_checkpoints(), |progress| progress.applied_seq == Seq(FRAME_COUNT)).await;
+        let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: MIRROR_SHARD.origin };
+        let reader = process.host.reader();
+        let state = reader.lane_state(lane).expect("an index").expect("a lane");
+        // The anchor matches, differs, was skipped, and is past the end.
+        for (offset, hlc, expected_start) in [(9, 19, 10), (9, 20, 0), (50, 101, 51), (100, 201, 0)] {
+            let mut cursor = Cursor::start(lane.stream);
+            cursor.set(lane.origin, lane.partition, Offset(offset + 1));
+            let trim_anchors = [(lane, (Offset(offset), Hlc(hlc)))].into();
+            let retention = LaneRetention { trim_cursor: Some(cursor), trim_anchors, ..Default::default() };
+            let start = retention.retained_start_offset(&reader, lane, &state, Timestamp(0));
+            assert_eq!(start.expect("readable"), Offset(expected_start));
+        }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! Events published after a stream's deletion are kept until an operator discards or republishes them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +112,13 @@ impl Catalog {
         self.trim_times.get(&lane.stream)?.hlc_by_lane.get(&lane).copied()
     }
 
+    /// Returns [`TrimTimes::anchors`], except for ended origins, whose mirrors cannot be repaired.
+    pub fn trim_anchors(&self, stream: StreamId) -> BTreeMap<Lane, (Offset, Hlc)> {
+        let mut anchors = self.trim_times.get(&stream).map(|times| times.anchors.clone()).unwrap_or_default();
+        anchors.retain(|lane, _| !self.origin_has_ended(lane.origin));
+        anchors
+    }
+
     pub(super) fn record_trim_times(&mut self, mut trim_times: TrimTimes) -> Reply {
         let stream = self.require_non_system_stream(trim_times.stream)?.id;
         for (lane, existing) in
@@ -118,6 +126,10 @@ impl Catalog {
         {
             let hlc = trim_times.hlc_by_lane.entry(*lane).or_insert(*existing);
             *hlc = (*hlc).max(*existing);
+        }
+        for (lane, existing) in self.trim_anchors(stream) {
+            let anchor = trim_times.anchors.entry(lane).or_insert(existing);
+            *anchor = (*anchor).max(existing);
         }
         self.trim_times.insert_mut(stream, Arc::new(trim_times));
         Ok(CommandOutcome::StreamTrimmed(stream))

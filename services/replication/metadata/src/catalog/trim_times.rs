@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_types::{Hlc, Lane, StreamId};
+use meridian_types::{Hlc, Lane, Offset, StreamId};
 use meridian_wire::v1;
 
 use super::error::{CatalogError, malformed_error};
@@ -16,15 +16,23 @@ pub struct TrimTimes {
     /// The HLC of the newest trimmed event in each lane. A lane is listed only if another lane still has events older
     /// than that HLC after the trim.
     pub hlc_by_lane: BTreeMap<Lane, Hlc>,
+    /// The offset and HLC of a batch at or after each lane's last trimmed event, which identify the trimmed history.
+    pub anchors: BTreeMap<Lane, (Offset, Hlc)>,
 }
 
 impl From<&TrimTimes> for v1::CatalogTrimTimes {
     fn from(trim_times: &TrimTimes) -> Self {
         let to_wire_entry =
             |(lane, hlc): (&Lane, &Hlc)| v1::CatalogTrimTime { lane: Some((*lane).into()), hlc: hlc.0 };
+        let to_wire_anchor = |(lane, (offset, hlc)): (&Lane, &(Offset, Hlc))| v1::CatalogTrimAnchor {
+            lane: Some((*lane).into()),
+            offset: offset.0,
+            hlc: hlc.0,
+        };
         Self {
             stream_id: trim_times.stream.0,
             lanes: trim_times.hlc_by_lane.iter().map(to_wire_entry).collect(),
+            anchors: trim_times.anchors.iter().map(to_wire_anchor).collect(),
         }
     }
 }
@@ -33,12 +41,17 @@ impl TryFrom<v1::CatalogTrimTimes> for TrimTimes {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogTrimTimes) -> Result<Self, CatalogError> {
-        let mut trim_times = Self { stream: StreamId(wire.stream_id), hlc_by_lane: BTreeMap::new() };
+        let mut trim_times = Self { stream: StreamId(wire.stream_id), ..Self::default() };
         for time in wire.lanes {
             let lane = Lane::try_from(&time.lane.unwrap_or_default());
             trim_times
                 .hlc_by_lane
                 .insert(lane.map_err(|error| malformed_error(error.to_string()))?, Hlc(time.hlc));
+        }
+        for anchor in wire.anchors {
+            let lane = Lane::try_from(&anchor.lane.unwrap_or_default())
+                .map_err(|error| malformed_error(error.to_string()))?;
+            trim_times.anchors.insert(lane, (Offset(anchor.offset), Hlc(anchor.hlc)));
         }
         Ok(trim_times)
     }

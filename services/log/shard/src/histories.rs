@@ -1,13 +1,61 @@
 //! Queries a replica whose log may have diverged from another copy (docs/internals/mirroring.md#diverged-mirrors).
 //! All functions block, and fail if the index or a frame header cannot be read.
 
+use std::collections::BTreeMap;
+
 use meridian_batch::BatchView;
 use meridian_storage::index::TransactionStatus;
-use meridian_storage::{Frame, FrameKind};
-use meridian_types::{Seq, ShardId};
+use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameKind};
+use meridian_types::{Hlc, Offset, Seq, ShardId};
 
 use crate::retention_holds::first_offset_after_seq;
 use crate::{LogReader, ReadError};
+
+/// Returns the hash with which a mirror's chain hash at `seq` must be compared, or `None` if this log ends earlier.
+///
+/// A checkpoint keeps only its last hash. The mirror's own hash then stands in, unless the HLC of its last applied frame
+/// is impossible in this log.
+pub fn expected_chain_hash(
+    reader: &LogReader,
+    shard: ShardId,
+    seq: Seq,
+    mirror_hash: Option<ChainHash>,
+    mirror_applied: Option<(Seq, Hlc)>,
+) -> Result<Option<ChainHash>, ReadError> {
+    let hash = reader.chain_hash_at(shard, seq)?;
+    if hash.is_some() || !reader.is_frame_dropped(shard, seq)? {
+        return Ok(hash);
+    }
+    if let Some((applied_seq, hlc)) = mirror_applied.filter(|(_, hlc)| *hlc > Hlc::ZERO)
+        && let Some(covering) = reader.frame_header(shard, applied_seq)?
+    {
+        let previous =
+            if covering.seq.0 > 1 { reader.frame_header(shard, covering.seq.prev())? } else { None };
+        if hlc > covering.hlc
+            || previous.is_some_and(|previous| previous.last_seq() < applied_seq && hlc <= previous.hlc)
+        {
+            return Ok(Some(ChainHash::GENESIS));
+        }
+    }
+    Ok(mirror_hash)
+}
+
+/// Whether the replica has events, at the seqs of a checkpoint that extends its log, that the checkpoint does not list.
+pub(crate) fn contradicts_checkpoint(reader: &LogReader, checkpoint: &Frame) -> Result<bool, ReadError> {
+    let Ok(run) = DroppedFrameRun::from_checkpoint(checkpoint) else { return Ok(false) };
+    let ends: BTreeMap<_, Offset> =
+        run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end_offset)).collect();
+    for (lane, state) in reader.index().all_lanes()? {
+        if state.shard == checkpoint.header.shard_id()
+            && ends.get(&(lane.stream, lane.partition)).copied().unwrap_or_default() < state.end_offset
+            && let Some(last) = reader.index().read_lane(lane, Offset(state.end_offset.0 - 1), 1)?.pop()
+            && (run.first_seq()..=run.last_seq()).contains(&last.seq)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
 
 /// Returns the status that the applied markers give to a frame's events. A marker itself counts as aborted.
 pub fn marked_status(reader: &LogReader, frame: &Frame) -> Result<TransactionStatus, ReadError> {

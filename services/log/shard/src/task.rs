@@ -20,6 +20,7 @@ use crate::barrier_requests::BarrierRequestQueue;
 use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{ShardHandle, ShardRequest};
+use crate::histories::contradicts_checkpoint;
 use crate::message::LogPoint;
 use crate::pending_requests::{PendingRequests, PublishReply, ReplyChannel};
 use crate::producer_lookups::ProducerLookupQueue;
@@ -246,7 +247,7 @@ impl ShardTaskState {
                     let message = ReplicaMessage::Frames { epoch, frames, committed_seq };
                     self.step(ReplicaInput::PeerMessage { node, message, applied_point: None });
                 }
-                CheckpointQueueItem::Checkpoint(epoch, frame) => {
+                CheckpointQueueItem::Checkpoint(epoch, mut frame) => {
                     let next_seq = self.task.replica.log_end().seq.next();
                     if self.task.replica.contains_leader_frame(frame.header.last_seq()) {
                         self.checkpoint_queue.pop_checkpoint();
@@ -261,6 +262,15 @@ impl ShardTaskState {
                             self.checkpoint_queue.clear();
                             return self.step(ReplicaInput::ReconnectedToLeader);
                         }
+                    }
+                    if frame.header.seq < next_seq
+                        && self.task.replica.leader_epoch().is_some()
+                        && contradicts_checkpoint(&self.task.reader, &frame).unwrap_or(false)
+                    {
+                        // As the next frame, the checkpoint fails the chain check, which faults the mirror.
+                        frame.header.seq = next_seq;
+                        self.checkpoint_queue.clear();
+                        return self.step(ReplicaInput::AppendMirrored { epoch, frame });
                     }
                     if !self.install_checkpoints(next_seq).await {
                         return;

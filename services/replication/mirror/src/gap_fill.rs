@@ -331,6 +331,7 @@ async fn fetch_and_append_missing_frames(
         from_seq: first_seq.0,
         chain_before: progress.chain_hash.0.to_vec().into(),
         through_seq: last_seq.0,
+        ..Default::default()
     }));
     let (mut next_seq, mut end_seq) = (first_seq, last_seq);
     let outcome = loop {

@@ -221,6 +221,7 @@ impl FrameRepairer {
             from_seq: range.first_seq.0,
             chain_before: range.previous_chain_hash.0.to_vec().into(),
             through_seq: through_seq.0,
+            ..Default::default()
         }));
         Ok(session)
     }

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, future, stream};
+use meridian_shard::histories::expected_chain_hash;
 use meridian_shard::{LogReader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
 use meridian_storage::{ChainHash, Frame};
-use meridian_types::{LeaderEpoch, NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
+use meridian_types::{Hlc, LeaderEpoch, NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -150,6 +151,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
             in_flight_read_counter: Arc::new(()),
             is_compression_requested: false,
             peer_schema_revision: None,
+            peer_applied_frames: HashMap::new(),
             seqs_below_volume_mark: HashMap::new(),
         };
         let outcome = stream::once(tokio::spawn(session.run(requests, inbox, responses)));
@@ -190,6 +192,8 @@ struct FeedSession {
     is_compression_requested: bool,
     /// The newest schema revision that the mirror has or has been sent. `None` if it has not asked for schemas.
     peer_schema_revision: Option<u64>,
+    /// The seq and HLC of the mirror's last applied frame, as of each shard's last fetch.
+    peer_applied_frames: HashMap<ShardId, (Seq, Hlc)>,
     /// Each shard's applied seq from before this session last stored the volume's high-water mark.
     seqs_below_volume_mark: HashMap<ShardId, Seq>,
 }
@@ -345,6 +349,7 @@ impl FeedSession {
                     .map(|shard_handle| current_source_position(shard_handle, &self.shard_host));
                 if let Some(shard_handle) = &shard_handle {
                     self.watch_shard(shard_handle.clone());
+                    self.peer_applied_frames.insert(shard, (Seq(fetch.applied_seq), Hlc(fetch.applied_hlc)));
                 }
                 let to_fetch_input = move |mark| FeedInput::Fetch {
                     shard,
@@ -509,15 +514,9 @@ impl FeedSession {
         match effect {
             FeedEffect::LookUpChainHash { shard, fetch_id, seq } => {
                 let mirror_chain_hash = self.feed.prev_chain_hash(shard);
+                let applied = self.peer_applied_frames.get(&shard).copied();
                 self.spawn_read(move |reader| {
-                    let chain_hash = match reader.chain_hash_at(shard, seq) {
-                        // If this node has dropped the frame, trust the mirror's chain hash, because a mirror stores
-                        // only committed frames.
-                        Ok(None) => reader
-                            .is_frame_dropped(shard, seq)
-                            .map(|is_dropped| mirror_chain_hash.filter(|_| is_dropped)),
-                        chain_hash => chain_hash,
-                    };
+                    let chain_hash = expected_chain_hash(reader, shard, seq, mirror_chain_hash, applied);
                     let chain_hash = chain_hash.map_err(|error| error.to_string());
                     FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash }
                 });

@@ -671,12 +671,17 @@ impl LinkTask {
                     );
                     continue;
                 }
-                LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => Out::Fetch(v1::FetchShard {
-                    shard: Some(shard.into()),
-                    from_seq: from_seq.0,
-                    chain_before: prev_chain_hash.0.to_vec().into(),
-                    through_seq: 0,
-                }),
+                LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => {
+                    let progress = self.mirrors.get(&shard).map(|mirror| mirror.progress());
+                    Out::Fetch(v1::FetchShard {
+                        shard: Some(shard.into()),
+                        from_seq: from_seq.0,
+                        chain_before: prev_chain_hash.0.to_vec().into(),
+                        through_seq: 0,
+                        applied_seq: progress.as_ref().map_or(0, |progress| progress.applied_seq.0),
+                        applied_hlc: progress.map_or(0, |progress| progress.applied_hlc.0),
+                    })
+                }
                 LinkEffect::GrantCredit(bytes) => Out::Credit(v1::LinkCredit { bytes }),
                 LinkEffect::WithdrawCredit(bytes) => Out::Withdraw(v1::LinkCredit { bytes }),
                 // Only the origin tracks how far mirrors are durable, so do not report to a relay.

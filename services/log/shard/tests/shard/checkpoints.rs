@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use meridian_shard::histories::expected_chain_hash;
 use meridian_shard::{LaneRetention, ReplicaProgress};
 use meridian_storage::index::MemoryKeyValueStore;
 use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind};
@@ -98,6 +99,49 @@ fn trim_deletes_only_the_history_of_its_anchor() {
             let retention = LaneRetention { trim_cursor: Some(cursor), trim_anchors, ..Default::default() };
             let start = retention.retained_start_offset(&reader, lane, &state, Timestamp(0));
             assert_eq!(start.expect("readable"), Offset(expected_start));
+        }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+/// Returns a checkpoint for the frames 3 to 6, without events.
+fn empty_checkpoint() -> Frame {
+    let ticks = origin_frames(6);
+    let mut run = DroppedFrameRun::new(&ticks[2].header, Timestamp(0));
+    ticks[3..].iter().for_each(|tick| run.add(&tick.header, Timestamp(0)));
+    run.to_checkpoint()
+}
+
+#[test]
+fn rejects_a_checkpoint_that_lacks_the_events_of_the_mirror() {
+    let mut node = SimNode::new(3);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        mirror(&process, log_with_checkpoints()[..3].to_vec(), |progress| progress.applied_seq == Seq(3))
+            .await;
+        let progress = mirror(&process, vec![empty_checkpoint()], |progress| progress.fault.is_some()).await;
+        assert_eq!(progress.appended_seq, Seq(3));
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
+fn source_accepts_a_compacted_frame_only_with_a_possible_hlc() {
+    let mut node = SimNode::new(3);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        let frames = [origin_frames(2), vec![empty_checkpoint()]].concat();
+        mirror(&process, frames, |progress| progress.applied_seq == Seq(6)).await;
+        let (reader, hash) = (process.host.reader(), Some(ChainHash([1; 16])));
+        for (hlc, is_accepted) in [(0, true), (2, false), (4, true), (7, false)] {
+            let expected = expected_chain_hash(&reader, MIRROR_SHARD, Seq(4), hash, Some((Seq(4), Hlc(hlc))));
+            assert_eq!(expected.expect("readable") == hash, is_accepted, "{hlc}");
         }
         process
     });

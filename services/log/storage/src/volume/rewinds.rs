@@ -192,10 +192,11 @@ mod tests {
     fn encoding_is_stable_and_survives_one_damaged_half() {
         let shard = ShardId { origin: Origin::from_u32(0x2_0001), no: ShardNo(3) };
         let rewinds = Rewinds(vec![Rewind { shard, last_kept_seq: Seq(4), first_new_file: 5 }]);
-        let expected = [0, 0, 0, 1, 0, 2, 0, 1, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5_u8];
-        assert_eq!(rewinds.encode()[4..30], expected);
+        let fixture: &[u8] = include_bytes!("../../golden/rewinds-1");
         let disk = SimDisk::new(1);
         rewinds.store(&disk).unwrap();
+        assert_eq!(&disk.contents(REWINDS_FILE).unwrap()[..], fixture);
+        disk.open(REWINDS_FILE).unwrap().write_at(fixture, 0).unwrap();
         assert!(disk.flip_bits(REWINDS_FILE, 9, 1));
         assert_eq!(Rewinds::read(&disk).unwrap(), rewinds);
         assert!(disk.flip_bits(REWINDS_FILE, BLOCK_BYTES as u64 + 9, 1));

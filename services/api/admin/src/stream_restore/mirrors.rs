@@ -75,7 +75,7 @@ async fn unmirrored_offsets(
         responses.iter().flat_map(|response| extents_from_wire(response).unwrap_or_default()).collect()
     };
     let mirrored = ends_of(stream.id, &extents);
-    let (catalog, now) = (admin.catalog().state(), admin.gateway().clock().now());
+    let (catalog, now) = (admin.catalog().state(), admin.clock().now());
     let mut backlog = 0u64;
     for (lane, end) in ends.lanes() {
         let missing = end.0.saturating_sub(mirrored.next(lane.origin, lane.partition).0);

@@ -205,7 +205,9 @@ impl RoundBuilder {
     /// Creates an empty round with space for `capacity` bytes of entries. The buffer grows as needed.
     pub fn new(capacity: usize) -> Self {
         let mut builder = Self {
-            buf: AlignedBuf::with_capacity(round_up_to_block((ROUND_HEADER_BYTES + capacity) as u64) as usize),
+            buf: AlignedBuf::with_capacity(round_up_to_block(
+                (ROUND_HEADER_BYTES + capacity + BLOCK_BYTES) as u64,
+            ) as usize),
             body_len: 0,
             entry_count: 0,
             last_payload_end: ROUND_HEADER_BYTES,
@@ -321,7 +323,12 @@ impl RoundBuilder {
         self.buf.bytes()
     }
 
-    /// Returns the bytes that [`RoundBuilder::finalise`] last returned.
+    /// Appends a block that is written together with the finalised round, but is not part of it.
+    pub(crate) fn append_trailer(&mut self, block: &[u8; BLOCK_BYTES]) {
+        self.buf.extend(block);
+    }
+
+    /// Returns the bytes that [`RoundBuilder::finalise`] last returned, and any trailer.
     pub(crate) fn finalised_bytes(&self) -> &[u8] {
         self.buf.bytes()
     }

@@ -147,7 +147,13 @@ impl Storage {
         });
         log_recovery(&recovered);
         let damage = recovered.damage.clone();
+        volume.enable_end_markers()?;
         let mark_file = volume.mark_file();
+        if catalog_state.has_feature_level(FeatureLevel::V0_4) {
+            mark_file.require_end_marker();
+        }
+        // The mark's background task repeats and logs a failed write.
+        let _ = mark_file.store();
         let reader: VolumeReader = volume.reader();
         let (writer, writer_thread) = VolumeWriter::spawn(
             volume,

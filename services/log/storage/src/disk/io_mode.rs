@@ -84,6 +84,10 @@ impl IoModeSelector {
         self.comparison_for_write_size(bytes).choose_mode()
     }
 
+    pub fn preferred_mode_for_large_writes(&self) -> IoMode {
+        self.large_write_comparison.preferred_mode
+    }
+
     /// Records how long a write and its fsync took. Returns a change of I/O mode to log, if any.
     pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<IoModeChange> {
         let weighted_bytes = bytes as f64 + FSYNC_COST_AS_BYTES;

@@ -132,6 +132,15 @@ pub trait DiskFile: Send + Sync {
         write_zeros(byte_offset, len, |zero_buffer, byte_offset| self.write_at(zero_buffer, byte_offset))
     }
 
+    /// Like [`DiskFile::write_at`], for a small write between large ones. It uses their I/O mode, because writes in
+    /// different modes cannot overlap, and does not influence the choice of mode.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn write_untimed_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
+        self.write_at(bytes, byte_offset)
+    }
+
     /// Makes the written data durable (fdatasync).
     ///
     /// # Errors

@@ -384,6 +384,21 @@ impl DiskFile for RealFile {
         usable_direct_writer.unwrap_or_else(|| self.file.write_all_at(bytes, byte_offset))
     }
 
+    fn write_untimed_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
+        let (Some(writer), Some(timer)) = (&self.direct_writer, &self.write_timer) else {
+            return self.write_at(bytes, byte_offset);
+        };
+        let io_mode = timer.io_mode_state.selector.lock().preferred_mode_for_large_writes();
+        if io_mode == IoMode::Direct {
+            let _guard = timer.io_mode_state.write_lock.read();
+            if let Some(result) = writer.write(bytes, byte_offset) {
+                return result;
+            }
+        }
+        let _guard = timer.io_mode_state.write_lock.write();
+        self.file.write_all_at(bytes, byte_offset)
+    }
+
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.preallocate(FallocateFlags::empty(), 0, len)
     }

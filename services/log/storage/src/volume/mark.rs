@@ -5,8 +5,8 @@
 //!
 //! | offset | bytes | field |
 //! | --- | --- | --- |
-//! | 0 | 8 | `MRDNMRK1` |
-//! | 8 | 8 each | the fields of [`VolumeMark`], in order |
+//! | 0 | 8 | `MRDNMRK1`, or `MRDNMRK2` if an end marker is required |
+//! | 8 | 8 each | the numbers in [`VolumeMark`], in order |
 //! | 48 | 4 | crc32c of bytes 0..48 |
 //!
 //! The file is overwritten in place. Each copy fits in one sector, so a torn write leaves it either old or new.
@@ -25,6 +25,7 @@ use crate::disk::Disk;
 pub(super) const MARK_FILE: &str = "volume.mark";
 const PARTIAL_MARK_FILE: &str = "volume.mark.part";
 const MARK_MAGIC: &[u8; 8] = b"MRDNMRK1";
+const MARK_MAGIC_WITH_END_MARKER: &[u8; 8] = b"MRDNMRK2";
 const MARK_CRC_POSITION: usize = 48;
 
 /// The contents of `volume.mark`. Zero means "none" in every field.
@@ -32,14 +33,16 @@ const MARK_CRC_POSITION: usize = 48;
 pub(super) struct VolumeMark {
     /// The high-water mark: a non-empty round that was synced.
     pub synced_round_number: u64,
-    /// A file with a synced round.
+    /// A file whose header and name are synced.
     pub file_number: u64,
-    /// A file whose unused space is all zeros.
+    /// A file whose unused space has only zeros and end markers.
     pub zeroed_file_number: u64,
     /// See [`RecoveredVolume::min_sure_boot`](super::RecoveredVolume::min_sure_boot).
     pub min_sure_boot: u64,
     /// The highest boot number that the node may have reported to its placement group.
     pub reported_boot: u64,
+    /// Whether a volume that does not end with an end marker may have lost its last writes.
+    pub requires_end_marker: bool,
 }
 
 impl VolumeMark {
@@ -57,19 +60,23 @@ impl VolumeMark {
     }
 
     fn decode(block: &[u8; BLOCK_BYTES]) -> Option<Self> {
-        let mut fields = block.strip_prefix(MARK_MAGIC.as_slice())?;
+        let mut fields = block
+            .strip_prefix(MARK_MAGIC.as_slice())
+            .or_else(|| block.strip_prefix(MARK_MAGIC_WITH_END_MARKER.as_slice()))?;
         let mark = Self {
             synced_round_number: fields.get_u64_le(),
             file_number: fields.get_u64_le(),
             zeroed_file_number: fields.get_u64_le(),
             min_sure_boot: fields.get_u64_le(),
             reported_boot: fields.get_u64_le(),
+            requires_end_marker: block.starts_with(MARK_MAGIC_WITH_END_MARKER),
         };
         (fields.get_u32_le() == crc32c(&block[..MARK_CRC_POSITION])).then_some(mark)
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut block = MARK_MAGIC.to_vec();
+        let mut block =
+            if self.requires_end_marker { MARK_MAGIC_WITH_END_MARKER } else { MARK_MAGIC }.to_vec();
         block.put_u64_le(self.synced_round_number);
         block.put_u64_le(self.file_number);
         block.put_u64_le(self.zeroed_file_number);
@@ -82,7 +89,7 @@ impl VolumeMark {
     }
 }
 
-/// Writes `volume.mark` from any thread. The volume's writer never waits for these writes.
+/// Writes `volume.mark` from any thread. The volume's writer waits for such a write only when it starts a file.
 pub struct VolumeMarkFile {
     disk: Arc<dyn Disk>,
     latest: Mutex<VolumeMark>,
@@ -99,6 +106,24 @@ impl std::fmt::Debug for VolumeMarkFile {
 impl VolumeMarkFile {
     pub(super) fn new(disk: Arc<dyn Disk>, mark: VolumeMark) -> Self {
         Self { disk, latest: Mutex::new(mark), synced: Mutex::new(None) }
+    }
+
+    /// Opens the mark of a volume that is closed.
+    pub fn open(disk: Arc<dyn Disk>) -> Self {
+        let mark = VolumeMark::read(&*disk).unwrap_or_default();
+        Self::new(disk, mark)
+    }
+
+    /// Notes in memory that the volume always has an end marker from now on. Requires
+    /// [`Volume::enable_end_markers`](super::Volume::enable_end_markers), and feature level 14, because release 0.3.0
+    /// writes none.
+    pub fn require_end_marker(&self) {
+        self.latest.lock().requires_end_marker = true;
+    }
+
+    /// Returns the number of the last non-empty round that is known to be synced.
+    pub fn synced_round_number(&self) -> u64 {
+        self.latest.lock().synced_round_number
     }
 
     /// Notes a synced round in memory. `round_number` is `None` for an empty round, whose loss is harmless.
@@ -171,6 +196,7 @@ mod tests {
             zeroed_file_number: 3,
             min_sure_boot: 4,
             reported_boot: 5,
+            requires_end_marker: false,
         };
         let mut block = b"MRDNMRK1".to_vec();
         block.extend((1..=5u64).flat_map(u64::to_le_bytes));

@@ -6,6 +6,7 @@
 
 mod buffer_pool;
 mod density;
+mod end_marker;
 mod error;
 mod extent;
 mod file_cache;
@@ -41,6 +42,7 @@ use std::io;
 use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
+use parking_lot::Mutex;
 
 pub use density::FileDensity;
 pub use error::{ReadError, VolumeError, WriteError};
@@ -72,7 +74,8 @@ use crate::disk::{Disk, is_disk_full_error};
 use crate::identity::DiskIdentity;
 use crate::location::FrameLocation;
 use crate::record::EpochPromise;
-use crate::round::RoundBuilder;
+use crate::round::{CrcSeed, RoundBuilder};
+use end_marker::clear_durably;
 use file_cache::VolumeFiles;
 use reader::ReadCaches;
 use recovery::{VolumeRecovery, WritePosition, max_round_len, padded_round_len};
@@ -170,6 +173,9 @@ pub struct Volume {
     read_caches: Arc<ReadCaches>,
     /// The rounds that have begun and are not yet reported as synced, oldest first. At most two.
     rounds_in_flight: VecDeque<RoundInFlight>,
+    writes_end_markers: bool,
+    /// Shared with each [`RoundWrite`].
+    last_started_round: Arc<Mutex<u64>>,
     /// Round buffers that are not in use.
     spare_round_builders: Vec<RoundBuilder>,
     /// Called with the timing of each non-empty round.
@@ -313,6 +319,8 @@ impl Volume {
             mark_file,
             read_caches: Arc::new(ReadCaches::new(config.file_bytes)),
             rounds_in_flight: VecDeque::new(),
+            writes_end_markers: recovery_outcome.mark.requires_end_marker,
+            last_started_round: Arc::default(),
             spare_round_builders: Vec::new(),
             round_observer: None,
             fatal_error: None,
@@ -362,6 +370,29 @@ impl Volume {
         }
         self.write_empty_round().map_err(to_volume_error)?;
         Ok(())
+    }
+
+    /// Writes an end marker now and after every later round. No round may be in flight. Recovery relies on the markers
+    /// only after [`VolumeMarkFile::require_end_marker`].
+    ///
+    /// # Errors
+    /// [`VolumeError::Io`] if the disk fails.
+    pub fn enable_end_markers(&mut self) -> Result<(), VolumeError> {
+        assert!(!self.has_round_in_flight(), "a round is in flight");
+        let was_enabled = std::mem::replace(&mut self.writes_end_markers, true);
+        let Some(position) = self.write_position.as_ref().filter(|_| !was_enabled) else { return Ok(()) };
+        let len = position.file_len.saturating_sub(position.byte_offset).min(BLOCK_BYTES as u64);
+        match clear_durably(&*position.file, self.end_marker_seed(), position.byte_offset, len) {
+            Err(source) if !is_disk_full_error(&source) => {
+                Err(VolumeError::Io { action: "write to", file_name: "the volume".into(), source })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn end_marker_seed(&self) -> Option<CrcSeed> {
+        let position = self.write_position.as_ref().filter(|_| self.writes_end_markers)?;
+        Some(CrcSeed::new(&self.identity.crc_secret, position.file_generation))
     }
 
     pub fn identity(&self) -> &DiskIdentity {
@@ -439,14 +470,13 @@ impl Volume {
     }
 
     fn zero_unused_space(&mut self) -> Result<(), WriteError> {
+        let marker_seed = self.end_marker_seed();
         let Some(position) = self.write_position.as_mut().filter(|position| position.may_have_stale_data)
         else {
             return Ok(());
         };
-        let zeroing_result = position
-            .file
-            .zero_range(position.byte_offset, position.file_len.saturating_sub(position.byte_offset));
-        match zeroing_result.and_then(|()| position.file.sync_data()) {
+        let unused_bytes = position.file_len.saturating_sub(position.byte_offset);
+        match clear_durably(&*position.file, marker_seed, position.byte_offset, unused_bytes) {
             Ok(()) => position.may_have_stale_data = false,
             // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
             Err(error) if is_disk_full_error(&error) => {}

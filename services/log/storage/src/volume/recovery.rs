@@ -7,7 +7,8 @@
 //!
 //! The high-water mark in `volume.mark` is the same kind of proof. A bad round without proof is discarded whole,
 //! together with an overlapping round that follows it. It is probably a torn write, but may have been acknowledged and
-//! damaged later, so the volume's replicas become *unsure* (docs/internals/replication.md).
+//! damaged later, so the volume's replicas become *unsure* (docs/internals/replication.md). So they do if no end marker
+//! follows the last round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use meridian_types::checksum::crc32c;
 use meridian_types::{Boot, Seq, ShardId, counted};
 
+use super::end_marker::starts_with_end_marker;
 use super::error::VolumeError;
 use super::file_cache::VolumeFiles;
 use super::file_header::{FileHeader, FileHeaderError, volume_file_name};
@@ -356,13 +358,19 @@ impl<'a> VolumeRecovery<'a> {
             None => buf.len() as u64,
         };
         let (file_generation, file_len) = (header.generation, header.file_len_bytes);
-        let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
-        let has_leftover_data = is_last && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
+        let seed = CrcSeed::new(self.crc_secret, file_generation);
+        let tail = &buf.bytes()[byte_offset as usize..];
+        let has_leftover_data = is_last
+            && tail.chunks(BLOCK_BYTES).zip((byte_offset..).step_by(BLOCK_BYTES)).any(|(block, offset)| {
+                *block != [0; BLOCK_BYTES] && !starts_with_end_marker(block, seed, offset)
+            });
         if has_leftover_data {
             let was_zeroed = self.released_files.is_empty() || self.mark.zeroed_file_number == file_number;
-            let tail = &buf.bytes()[byte_offset as usize..];
             self.recovered_volume.has_discarded_tail = was_zeroed
                 || RoundHeader::resembles(tail, file_generation, self.expected_round_number, byte_offset);
+        }
+        if is_last && self.mark.requires_end_marker && !tail.is_empty() {
+            self.recovered_volume.has_discarded_tail |= !starts_with_end_marker(tail, seed, byte_offset);
         }
         Ok(has_full_length.then_some(WritePosition {
             file_number,

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use meridian_types::{Seq, ShardId};
 
+use super::end_marker::encode_end_marker;
 use super::error::WriteError;
 use super::file_cache::is_out_of_descriptors;
 use super::file_header::{FileHeader, volume_file_name};
@@ -17,6 +18,7 @@ use super::{MAX_METADATA_RECORDS_PER_ROUND, ShardLogEnd, Volume};
 use crate::disk::is_disk_full_error;
 use crate::invariants;
 use crate::record::VolumeEntry;
+use crate::round::CrcSeed;
 
 impl Volume {
     /// Switches to a new volume file: syncs its header, renames the file, and syncs the rename before any entries are
@@ -43,9 +45,14 @@ impl Volume {
             released_files: self.released_files.clone(),
         };
         let name = volume_file_name(header.file_number);
+        let mut blocks = header.to_blocks(&self.identity.crc_secret);
+        if self.writes_end_markers {
+            let seed = CrcSeed::new(&self.identity.crc_secret, header.generation);
+            blocks.extend(encode_end_marker(seed, header.data_start_byte()));
+        }
         let open_result = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
         let result = open_result.and_then(|file| {
-            file.write_at(&header.to_blocks(&self.identity.crc_secret), 0)?;
+            file.write_at(&blocks, 0)?;
             file.sync_data()?;
             self.disk.rename(&spare_name, &name)
         });
@@ -82,6 +89,13 @@ impl Volume {
             second_descriptor: None,
             discarded_round_byte_offsets: Vec::new(),
         });
+        if self.writes_end_markers {
+            // If the new file were lost, the previous one would look like the end of the volume.
+            self.mark_file.note_round(None, file_number, may_have_stale_data);
+            if let Err(error) = self.mark_file.store() {
+                tracing::warn!(%error, "cannot record the new volume file in volume.mark; will retry");
+            }
+        }
         Ok(())
     }
 

@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
 
+use super::end_marker::{clear_durably, encode_end_marker};
 use super::error::WriteError;
 use super::file_header::volume_file_name;
 use super::recovery::{WritePosition, max_round_len, padded_round_len};
-use super::round_write::{RoundWrite, zero_durably};
+use super::round_write::{RoundWrite, classify_write_error};
 use super::{ShardLogEnd, Volume};
 use crate::aligned::BLOCK_BYTES;
 use crate::invariants;
@@ -155,7 +156,7 @@ impl Volume {
             return Err(error);
         }
         let round_number = self.next_round_number + self.rounds_in_flight.len() as u64;
-        let bytes_in_flight = self.bytes_in_flight();
+        let (bytes_in_flight, marker_seed) = (self.bytes_in_flight(), self.end_marker_seed());
         let position = self.write_position.as_mut().expect("the volume has room for the round");
         if let Some(previous) = self.rounds_in_flight.back_mut() {
             let other_descriptor =
@@ -163,12 +164,27 @@ impl Volume {
             std::mem::swap(&mut position.file, other_descriptor);
             (previous.overlapped_another_round, round.overlapped_another_round) = (true, true);
             builder.set_overlaps_previous_round(true);
+        } else {
+            // The numbers of discarded rounds are used again.
+            *self.last_started_round.lock() = 0;
         }
         let byte_offset = position.byte_offset + bytes_in_flight;
         builder.finalise(&self.identity.crc_secret, position.file_generation, round_number, byte_offset);
         round.padded_len = builder.padded_len();
+        let end_byte = byte_offset + round.padded_len;
+        if let Some(seed) = marker_seed.filter(|_| end_byte < position.file_len) {
+            builder.append_trailer(&encode_end_marker(seed, end_byte));
+        }
         self.rounds_in_flight.push_back(round);
-        Ok(RoundWrite { file: Arc::clone(&position.file), builder, round_number, byte_offset, result: None })
+        Ok(RoundWrite {
+            file: Arc::clone(&position.file),
+            builder,
+            round_number,
+            byte_offset,
+            marker_seed,
+            last_started_round: Arc::clone(&self.last_started_round),
+            result: None,
+        })
     }
 
     fn add_entry_to_round(
@@ -251,9 +267,11 @@ impl Volume {
     /// Erases the headers of discarded rounds. Must precede any other write, because new rounds reuse their numbers,
     /// and recovery could then accept a discarded round as part of the log.
     pub(super) fn erase_discarded_rounds(&mut self) -> Result<(), WriteError> {
+        let marker_seed = self.end_marker_seed();
         let Some(position) = &mut self.write_position else { return Ok(()) };
         while let Some(&byte_offset) = position.discarded_round_byte_offsets.last() {
-            zero_durably(&*position.file, byte_offset, BLOCK_BYTES as u64)?;
+            clear_durably(&*position.file, marker_seed, byte_offset, BLOCK_BYTES as u64)
+                .map_err(classify_write_error)?;
             position.discarded_round_byte_offsets.pop();
         }
         Ok(())

@@ -164,3 +164,57 @@ fn last_round_is_not_taken_for_torn_once_a_reader_has_stored_the_mark() {
     disk.zero_range(&volume_file_name(1), SECOND_PROMISE_BYTE, 4096);
     assert!(restart(&disk).1.has_unidentified_damage);
 }
+
+fn volume_with_end_markers(config: VolumeConfig) -> (Arc<SimDisk>, Volume) {
+    let disk = formatted_disk(1);
+    let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
+    volume.enable_end_markers().unwrap();
+    volume.mark_file().require_end_marker();
+    volume.mark_file().store().unwrap();
+    (disk, volume)
+}
+
+#[test]
+fn zeroed_rounds_after_the_mark_make_replicas_unsure() {
+    for count in 1..30 {
+        for zeroed_bytes in [0, 4096, CONFIG.file_bytes] {
+            let (disk, mut volume) = volume_with_end_markers(CONFIG);
+            (0..count).for_each(|_| write_promise(&mut volume, 1));
+            let (file, end_byte) = volume.reader().write_position();
+            disk.zero_range(&volume_file_name(file), end_byte - 4096, zeroed_bytes);
+            let (_, recovered) = restart(&disk);
+            assert_eq!(recovered.unsure_shards().contains(shard(0)), zeroed_bytes > 0, "{count} rounds");
+            assert!(recovered.damage.is_empty() && !restart(&disk).1.has_discarded_tail, "{count} rounds");
+        }
+    }
+}
+
+#[test]
+fn new_file_has_an_end_marker_and_is_missed_at_once() {
+    for is_lost in [false, true] {
+        let (disk, mut volume) = volume_with_end_markers(CONFIG);
+        write_promise(&mut volume, 1);
+        volume.release_files(&[], &[]).unwrap();
+        assert!(!is_lost || disk.lose_file(&volume_file_name(2)));
+        assert_eq!(restart(&disk).1.has_discarded_tail, is_lost);
+    }
+}
+
+#[test]
+fn end_marker_never_overwrites_an_overlapping_round() {
+    let config = VolumeConfig { file_bytes: 2 << 20, max_round_bytes: 1 << 20, ..CONFIG };
+    let promise = EpochPromise { shard: shard(0), epoch: LeaderEpoch(1), boot_count: Boot(1) };
+    for entry_count in [1, 10_000] {
+        for order in [vec![0], vec![0, 1], vec![1, 0]] {
+            let (disk, mut volume) = volume_with_end_markers(config);
+            let entries: Vec<_> = (0..entry_count).map(|_| VolumeEntry::EpochPromise(promise)).collect();
+            let first = volume.begin_round(&entries).unwrap();
+            assert!(volume.can_start_overlapping_round(entry_count * entries[0].encoded_len()));
+            let mut rounds = [first, volume.begin_round(&entries).unwrap()];
+            order.iter().for_each(|&index: &usize| rounds[index].run());
+            let (_, recovered) = restart(&disk);
+            assert!(!recovered.has_discarded_tail && recovered.damage.is_empty(), "{entry_count} {order:?}");
+            assert_eq!(recovered.intact_round_count, 1 + order.len() as u64);
+        }
+    }
+}

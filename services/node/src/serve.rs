@@ -5,6 +5,7 @@
 mod admin;
 mod console;
 mod console_login;
+mod disk_progress;
 mod error;
 mod gaps;
 mod gateway;
@@ -34,14 +35,14 @@ use futures::future::OptionFuture;
 use meridian_admin::admin::Admin;
 use meridian_batch::OptionalBatchStageTracer;
 use meridian_gateway::grpc_web::GrpcWebHandler;
-use meridian_metadata::CatalogHandle;
+use meridian_metadata::{CatalogHandle, DiskProgress};
 use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
 use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_region_restored};
 use meridian_shard::ShardHost;
 use meridian_stats::StatsCollector;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
-use meridian_storage::volume::release_reserve_for_startup;
+use meridian_storage::volume::{VolumeMarkFile, release_reserve_for_startup};
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 use meridian_transport::metrics::Metrics;
 use meridian_types::{Clock, Incarnation, Origin, SystemClock, Timestamp};
@@ -51,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::ServeError;
 
+use self::disk_progress::{record_detected_rollback, track_disk_progress, wait_for_rollback_restart};
 use self::gateway::{ClientServers, build_api_services};
 use self::listeners::{ClientListeners, Listeners, wait_for_listener_failure};
 use self::mirror::MirrorTasks;
@@ -91,6 +93,7 @@ struct Node {
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
     disk_sync_latencies: Arc<DiskSyncLatencies>,
+    disk_progress: Arc<DiskProgress>,
     /// Receives the batches to inspect for OpenTelemetry spans. `None` if tracing is disabled.
     step_tracer: OptionalBatchStageTracer,
 }
@@ -102,6 +105,7 @@ type ApiServicesSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 #[derive(Default)]
 struct LateInitialisedServices {
     shard_host: Arc<OnceLock<Arc<ShardHost>>>,
+    mark_file: OnceLock<Arc<VolumeMarkFile>>,
     admin_api: Arc<OnceLock<Admin>>,
     stats: Arc<OnceLock<StatsCollector>>,
     api_services_slot: ApiServicesSlot,
@@ -209,11 +213,13 @@ async fn run_components(
     );
     let mut admin_server = admin::serve(listeners.admin, &node, &services, close_listeners_token.clone());
     let (tls, metrics) = (node.tls.client_listener_tls.clone(), node.metrics.clone());
+    let (placement, disk) = (raft_groups.placement(), &data_dir.volume_disk);
     let join_result = tokio::select! {
         join_result = raft_groups.join(&node, &services.join_wait_reason) => Some(join_result.map_err(ServeError::from)),
         never = Box::pin(services.join_wait_reason.reject_clients(&listeners.clients.grpc_listeners, &node.config, tls, metrics)) => match never {},
         never = release_reserve_while_joining(&*data_dir.volume_disk) => match never {},
         cause = wait_for_region_restore(&node) => Some(Err(cause)),
+        cause = wait_for_rollback_restart(&node, &placement, &**disk) => Some(Err(cause)),
         () = stop_token.cancelled() => None,
     };
     if let Some(region) = node.catalog.state().region_by_name(&node.local_node.region) {
@@ -230,6 +236,7 @@ async fn run_components(
                     cause = wait_for_listener_failure("admin", &mut admin_server) => cause,
                     cause = wait_until_excluded_from_cluster(&node) => cause.into(),
                     cause = wait_for_region_restore(&node) => cause,
+                    cause = Box::pin(track_disk_progress(&node, &placement, disk, &services.mark_file)) => cause,
                 }
             };
             if witness::is_witness(&node.catalog) {
@@ -250,6 +257,7 @@ async fn run_components(
         Some(Err(error)) => Err(error),
         None => Ok(()),
     };
+    let serve_result = record_detected_rollback(&node, &placement, disk).and(serve_result);
     telemetry.stop().await;
     raft_groups.stop_tasks().await;
     close_listeners_token.cancel();
@@ -288,6 +296,7 @@ async fn open_storage_and_serve(
 ) -> Result<(), ServeError> {
     gaps::load_gaps_and_persist_changes(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
+    let _ = late_services.mark_file.set(storage.mark_file.clone());
     let rollback =
         Box::pin(volume_mark::wait_for_disk_rollback(node, &*data_dir.volume_disk, &storage.mark_file));
     let rewind = Box::pin(mirror_rewind::wait_for_mirror_rewind(

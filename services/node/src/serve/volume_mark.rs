@@ -49,13 +49,18 @@ pub(super) async fn wait_for_disk_rollback(
     {
         tokio::time::sleep(MARK_WRITE_INTERVAL).await;
     }
+    mark_file.require_end_marker();
     record_boot(&node.region).await;
     std::future::pending().await
 }
 
 /// Gives the next start an unused boot number and unsure replicas. If this is interrupted, the next start detects the
 /// rollback again.
-fn record_rollback(disk: &dyn Disk, mark_file: &VolumeMarkFile, last_boot: Boot) -> Result<(), ServeError> {
+pub(super) fn record_rollback(
+    disk: &dyn Disk,
+    mark_file: &VolumeMarkFile,
+    last_boot: Boot,
+) -> Result<(), ServeError> {
     while DiskIdentity::increment_boot_count(disk)? < last_boot {}
     mark_file.note_rollback(last_boot);
     mark_file.store().map_err(|source| ServeError::System { context: "cannot write volume.mark", source })

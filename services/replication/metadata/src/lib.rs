@@ -15,10 +15,10 @@ mod store;
 mod tests_support;
 
 pub use group::{
-    BootstrapError, CatalogGroup, CatalogHandle, ConnectError, DesiredMembersFn, FatalErrorHandler,
-    MisaddressedMessage, PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftGroup,
-    RaftGroupConfig, RaftGroupHandle, RaftRole, RaftRouter, RaftServer, RaftStartError, RaftStatus,
-    StaleStateError, aborting_fatal_error_handler,
+    BootstrapError, CatalogGroup, CatalogHandle, ConnectError, DesiredMembersFn, DiskProgress,
+    FatalErrorHandler, MisaddressedMessage, PeerChannels, PlacementGroup, PlacementHandle, ProposeError,
+    RaftGroup, RaftGroupConfig, RaftGroupHandle, RaftRole, RaftRouter, RaftServer, RaftStartError,
+    RaftStatus, StaleStateError, aborting_fatal_error_handler,
 };
 pub use machine::{StateMachine, UnsupportedDataError};
 pub use members::QuorumStatus;

@@ -8,6 +8,7 @@ use meridian_types::{DiskUuid, NodeId};
 use openraft::SnapshotPolicy;
 
 use super::RaftStartError;
+use super::disk_progress::DiskProgress;
 use crate::store::NodeIdentity;
 
 /// Called with the reason when Raft or its storage fails. Must end the process.
@@ -42,6 +43,7 @@ pub struct RaftGroupConfig {
     pub entries_retained_after_snapshot: u64,
     /// Worker threads of the Raft runtime, at least 2.
     pub worker_threads: usize,
+    pub disk_progress: Arc<DiskProgress>,
 }
 
 impl RaftGroupConfig {
@@ -58,6 +60,7 @@ impl RaftGroupConfig {
             entries_between_snapshots: 10_000,
             entries_retained_after_snapshot: 50_000,
             worker_threads: 2,
+            disk_progress: Arc::default(),
         }
     }
 
@@ -69,6 +72,11 @@ impl RaftGroupConfig {
             max_election_timeout: Duration::from_millis(800),
             ..Self::for_catalog(node, disk, dir)
         }
+    }
+
+    /// The empty file that exists while the group recovers from a disk rollback.
+    pub(super) fn rollback_marker_file(&self) -> PathBuf {
+        self.dir.join("rolled-back")
     }
 
     pub(super) fn node_identity(&self) -> NodeIdentity {

@@ -148,7 +148,12 @@ impl RaftGroupHandle<Catalog> {
             self.0.runtime.spawn(async move {
                 let Ok(mut client) = shared.peers.client(node) else { return };
                 let (header, requested_at) = (Some(shared.peers.build_header(node)), Instant::now());
-                let request = v1::RaftStandingRequest { header, probe: Vec::new(), applied_entries };
+                let request = v1::RaftStandingRequest {
+                    header,
+                    include_stored_state: false,
+                    probe: Vec::new(),
+                    applied_entries,
+                };
                 let Ok(Ok(response)) = timeout(duration, client.standing(request)).await else { return };
                 let moved_streams = response.into_inner().moved_streams.into_iter().map(StreamId).collect();
                 let mut grants = shared.home_lease_grants.lock();

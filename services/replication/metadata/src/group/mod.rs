@@ -5,6 +5,7 @@
 //! never wait for the group. A failure of Raft or its storage ends the process.
 
 mod config;
+mod disk_progress;
 mod handle;
 mod home_lease;
 mod lease;
@@ -15,6 +16,7 @@ mod peers;
 mod propagation;
 mod propose;
 mod quorum_status;
+mod rollback;
 mod server;
 mod session;
 #[cfg(test)]
@@ -27,6 +29,7 @@ use futures::future::BoxFuture;
 use tokio::runtime::Runtime;
 
 pub use config::{FatalErrorHandler, RaftGroupConfig, aborting_fatal_error_handler};
+pub use disk_progress::DiskProgress;
 pub use handle::{CatalogHandle, PlacementHandle, RaftGroupHandle, RaftRole, RaftStatus};
 pub use lease::StaleStateError;
 pub use membership::DesiredMembersFn;
@@ -129,6 +132,7 @@ impl<M: StateMachine> RaftGroup<M> {
                     shared.store.files.close();
                     return Err(error);
                 }
+                shared.runtime.spawn(Arc::clone(&shared).recover_from_rollback());
                 Ok(shared)
             })
             .await

@@ -58,6 +58,9 @@ pub(super) struct RaftPeerClient<M> {
 
 impl<M: StateMachine> RaftPeerClient<M> {
     fn target_node(&self) -> Result<NodeId, RPCError<TypeConfig>> {
+        if self.peers.is_surveying() {
+            return Err(unreachable_error("this node's disk was rolled back"));
+        }
         u32::try_from(self.target_node_id)
             .map(NodeId)
             .map_err(|_| unreachable_error("the node id exceeds 32 bits"))
@@ -87,6 +90,9 @@ impl<M: StateMachine> RaftPeerClient<M> {
         option: RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if !self.peers.may_vote_for(rpc.last_log_id) {
+            return Err(unreachable_error("this node is catching up after a disk rollback"));
+        }
         let node = self.target_node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftVoteRequest {

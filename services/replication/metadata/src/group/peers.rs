@@ -7,12 +7,15 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};
 use meridian_wire::v1::RaftHeader;
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::{ApiError, Reason};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
+use super::disk_progress::DiskProgress;
 use super::misaddressed::MisaddressedMessage;
 use crate::machine::StateMachine;
+use crate::raft::LogId;
 use crate::store::{NodeIdentity, RaftStore};
 
 /// Size limit of a Raft RPC message. It is larger than any snapshot chunk. It is also larger than any batch of entries,
@@ -48,12 +51,23 @@ pub struct ConnectError {
     pub reason: String,
 }
 
+/// A step in a member's recovery from a disk rollback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RollbackPhase {
+    /// The member does not know what it has forgotten, so it takes no part in Raft.
+    Surveying,
+    /// The member may have acknowledged entries up to this one.
+    CatchingUp(Option<LogId>),
+}
+
 /// The local node's identity and its channels to the other members.
 pub(super) struct RaftPeers<M> {
     local_identity: NodeIdentity,
     group_generation: u16,
     channels: Arc<dyn PeerChannels>,
     store: RaftStore<M>,
+    disk_progress: Arc<DiskProgress>,
+    rollback_phase: Mutex<Option<RollbackPhase>>,
     /// The latest Raft message that reached this node but was addressed to another disk UUID.
     pub(super) last_misaddressed_message: watch::Sender<Option<MisaddressedMessage>>,
 }
@@ -64,14 +78,63 @@ impl<M: StateMachine> RaftPeers<M> {
         group_generation: u16,
         channels: Arc<dyn PeerChannels>,
         store: RaftStore<M>,
+        disk_progress: Arc<DiskProgress>,
     ) -> Self {
         Self {
             local_identity,
             group_generation,
             channels,
             store,
+            disk_progress,
+            rollback_phase: Mutex::new(None),
             last_misaddressed_message: watch::Sender::new(None),
         }
+    }
+
+    /// Returns `None` unless this node is recovering from a disk rollback.
+    pub(super) fn rollback_phase(&self) -> Option<RollbackPhase> {
+        match self.disk_progress.count_after_rollback() {
+            Some(_) => Some(RollbackPhase::Surveying),
+            None => *self.rollback_phase.lock(),
+        }
+    }
+
+    /// Returns the phase that was set before.
+    pub(super) fn set_rollback_phase(&self, phase: Option<RollbackPhase>) -> Option<RollbackPhase> {
+        std::mem::replace(&mut *self.rollback_phase.lock(), phase)
+    }
+
+    pub(super) fn is_surveying(&self) -> bool {
+        self.rollback_phase() == Some(RollbackPhase::Surveying)
+    }
+
+    /// Whether a candidate, which may be this node, has every entry that this node may have lost in a rollback.
+    pub(super) fn may_vote_for(&self, last_log_id: Option<LogId>) -> bool {
+        match self.rollback_phase() {
+            None => true,
+            Some(RollbackPhase::Surveying) => false,
+            Some(RollbackPhase::CatchingUp(target)) => last_log_id >= target,
+        }
+    }
+
+    /// Records the progress in a validated header. Fails if a rollback excludes the sender or this node from Raft.
+    pub(super) fn check_progress(&self, header: Option<&RaftHeader>) -> Result<(), ApiError> {
+        let Some(header) = header else { return Ok(()) };
+        let sender = NodeId(header.from_node);
+        self.disk_progress.check_local(header.recipient_progress);
+        let node = if header
+            .sender_progress
+            .is_some_and(|progress| !self.disk_progress.record_peer(sender, progress))
+        {
+            sender
+        } else if self.is_surveying() {
+            self.local_node()
+        } else {
+            return Ok(());
+        };
+        let message =
+            format!("the disk of node {node} was rolled back; it recovers once the other voters respond");
+        Err(ApiError::new(Reason::NotReady, message))
     }
 
     pub(super) fn local_node(&self) -> NodeId {
@@ -103,6 +166,8 @@ impl<M: StateMachine> RaftPeers<M> {
             // Send generation 1 as 0, because older builds lack this field and so send 0.
             generation: if self.group_generation == 1 { 0 } else { u32::from(self.group_generation) },
             founded_at_ms: machine.bootstrapped_at().map_or(0, |bootstrapped_at| bootstrapped_at.0),
+            sender_progress: Some(self.disk_progress.local()),
+            recipient_progress: self.disk_progress.of_peer(to),
         }
     }
 

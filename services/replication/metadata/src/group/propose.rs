@@ -133,7 +133,7 @@ impl<M: StateMachine> SharedGroupState<M> {
     pub(super) async fn read_barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + timeout;
         let (index, _) = self.send_to_leader(LeaderRequest::ReadBarrier, timeout, deadline).await?;
-        if self.wait_until_index_applied(index, deadline).await {
+        if self.wait_until_index_applied(index, deadline).await && !self.peers.is_surveying() {
             return Ok(());
         }
         let last_error = format!("this node has not yet caught up to Raft log entry {index}");
@@ -222,6 +222,11 @@ impl<M: StateMachine> SharedGroupState<M> {
         command: Bytes,
         deadline: Instant,
     ) -> LeaderRequestOutcome<LogIndexAndReply> {
+        if self.is_unconfirmed_leader(raft) {
+            return LeaderRequestOutcome::Failed(
+                "this node is the leader, but cannot reach a majority of the voters".into(),
+            );
+        }
         let write_result = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
         match write_result {
             Err(_) => LeaderRequestOutcome::OutcomeUnknown(

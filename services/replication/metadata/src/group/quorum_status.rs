@@ -69,7 +69,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    async fn request_quorum_status(
+    pub(super) async fn request_quorum_status(
         &self,
         node: NodeId,
         probe: Vec<u32>,
@@ -77,8 +77,11 @@ impl<M: StateMachine> SharedGroupState<M> {
     ) -> Option<v1::RaftStandingResponse> {
         let mut client = self.peers.client(node).ok()?;
         let header = Some(self.peers.build_header(node));
-        let response = client.standing(v1::RaftStandingRequest { header, probe, applied_entries: None });
-        Some(tokio::time::timeout(timeout, response).await.ok()?.ok()?.into_inner())
+        let include_stored_state = self.peers.is_surveying();
+        let request = v1::RaftStandingRequest { header, probe, applied_entries: None, include_stored_state };
+        let response = tokio::time::timeout(timeout, client.standing(request)).await.ok()?.ok()?.into_inner();
+        self.config.disk_progress.check_local(response.sender_progress);
+        Some(response)
     }
 }
 

@@ -86,6 +86,7 @@ fn validate_request<M: StateMachine>(
 ) -> Result<GroupRaft<M>, Status> {
     let raft = shared.running_raft().ok_or_else(group_stopped_error::<M>)?;
     shared.peers.check_header(header)?;
+    shared.peers.check_progress(header)?;
     Ok(raft)
 }
 
@@ -136,6 +137,11 @@ impl<M: StateMachine> RaftServer<M> {
                 vote_from_wire(request.vote.as_ref()).map_err(invalid_argument_status)?,
                 request.last_log_id.as_ref().map(log_id_from_wire),
             );
+            if !shared.peers.may_vote_for(vote_request.last_log_id) {
+                return Err(raft_error_status(
+                    "the candidate lacks entries that this node lost in a disk rollback",
+                ));
+            }
             vote_request.leadership_transfer = request.leadership_transfer;
             let response = match request.pre_vote {
                 true => raft.pre_vote(vote_request).await,
@@ -231,7 +237,17 @@ impl<M: StateMachine> RaftServer<M> {
         request: v1::RaftStandingRequest,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
         self.run_on_runtime(|shared| async move {
-            let raft = validate_request(&shared, request.header.as_ref())?;
+            let raft = shared.running_raft().ok_or_else(group_stopped_error::<M>)?;
+            let sender = shared.peers.check_header(request.header.as_ref())?;
+            // Recovery from a rollback uses this call, so a rollback rules out only the home lease.
+            let is_rolled_back = shared.peers.check_progress(request.header.as_ref()).is_err()
+                || shared.peers.rollback_phase().is_some();
+            if is_rolled_back && request.applied_entries.is_some() {
+                return Err(raft_error_status(
+                    "no home lease is granted during recovery from a disk rollback",
+                ));
+            }
+            let stored_state = if request.include_stored_state { shared.stored_state().await } else { None };
             let nodes_to_probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
             let reachable_node_ids =
                 shared.find_reachable_nodes(&nodes_to_probe, REACHABILITY_PROBE_TIMEOUT).await;
@@ -239,7 +255,9 @@ impl<M: StateMachine> RaftServer<M> {
             Ok(v1::RaftStandingResponse {
                 heard: reachable_node_ids,
                 max_feature_level: MAX_FEATURE_LEVEL,
-                accepts_leadership: shared.accepts_leadership.load(Ordering::Relaxed),
+                accepts_leadership: shared.accepts_leadership.load(Ordering::Relaxed) && !is_rolled_back,
+                sender_progress: shared.config.disk_progress.of_peer(sender),
+                stored_state,
                 ..shared.quorum_status(&raft).to_wire()
             })
         })

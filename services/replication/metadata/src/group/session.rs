@@ -4,24 +4,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use meridian_types::{NodeId, RegionId, StreamId};
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
-use openraft::storage::StorageHelper;
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, StorageHelper};
+use openraft::{Raft, ServerState};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::RaftStartError;
 use super::config::{FatalErrorHandler, RaftGroupConfig};
 use super::network::RaftPeerFactory;
-use super::peers::{PeerChannels, RaftPeers};
+use super::peers::{PeerChannels, RaftPeers, RollbackPhase};
 use crate::machine::StateMachine;
-use crate::raft::TypeConfig;
+use crate::raft::{TypeConfig, Vote};
 use crate::store::{RaftStore, StateMachineStore};
 
 pub(super) type GroupRaft<M> = Raft<TypeConfig, StateMachineStore<M>>;
@@ -45,6 +45,8 @@ pub(super) struct SharedGroupState<M: StateMachine> {
     pub accepts_leadership: AtomicBool,
     on_fatal: FatalErrorHandler,
     running_raft: ArcSwapOption<RunningRaft<M>>,
+    /// The stored term when Raft last started.
+    startup_term: AtomicU64,
     lifecycle_lock: Mutex<()>,
 }
 
@@ -83,7 +85,9 @@ impl<M: StateMachine> SharedGroupState<M> {
             config.group_generation,
             channels,
             store.clone(),
+            Arc::clone(&config.disk_progress),
         ));
+        peers.set_rollback_phase(config.rollback_marker_file().exists().then_some(RollbackPhase::Surveying));
         Arc::new(Self {
             config,
             store,
@@ -97,6 +101,7 @@ impl<M: StateMachine> SharedGroupState<M> {
             accepts_leadership: AtomicBool::new(true),
             on_fatal,
             running_raft: ArcSwapOption::empty(),
+            startup_term: AtomicU64::new(0),
             lifecycle_lock: Mutex::new(()),
         })
     }
@@ -106,22 +111,63 @@ impl<M: StateMachine> SharedGroupState<M> {
         self.running_raft.load().as_ref().map(|session| session.raft.clone())
     }
 
+    /// Whether this node has resumed its leadership after a restart, and no majority has accepted that yet. It must append
+    /// nothing, because after a disk rollback it would give new entries the IDs of those that it has lost.
+    pub(super) fn is_unconfirmed_leader(&self, raft: &GroupRaft<M>) -> bool {
+        let metrics = raft.metrics().borrow_watched().clone();
+        metrics.state == ServerState::Leader
+            && metrics.current_term == self.startup_term.load(Ordering::SeqCst)
+            && metrics.last_quorum_acked.is_none()
+            && metrics.membership_config.voter_ids().count() > 1
+    }
+
+    /// Restarts Raft with at least the given vote. Returns `false` if Raft is stopped or fails.
+    pub(super) async fn restart_with_min_vote(&self, vote: Vote) -> bool {
+        let _guard = self.lifecycle_lock.lock().await;
+        if self.running_raft.load().is_none() {
+            return false;
+        }
+        self.stop_while_locked().await;
+        let mut log = self.store.log_store();
+        let saved = match log.read_vote().await {
+            Ok(Some(stored)) if stored.leader_id >= vote.leader_id => Ok(()),
+            Ok(_) => log.save_vote(&vote).await,
+            Err(error) => Err(error),
+        };
+        let result = match saved {
+            Ok(()) => Box::pin(self.start_while_locked()).await.map_err(|error| error.to_string()),
+            Err(error) => Err(format!("cannot store the Raft vote: {error}")),
+        };
+        result.inspect_err(|reason| (self.on_fatal)(reason)).is_ok()
+    }
+
     /// Starts Raft if it is stopped. Must run on the group's runtime.
     pub(super) async fn start(&self) -> Result<(), RaftStartError> {
         let _guard = self.lifecycle_lock.lock().await;
+        self.start_while_locked().await
+    }
+
+    async fn start_while_locked(&self) -> Result<(), RaftStartError> {
         if self.running_raft.load().is_some() {
             return Ok(());
         }
-        let config = Arc::new(self.config.to_openraft_config(M::RAFT_GROUP_NAME)?);
+        let config = Arc::new(openraft::Config {
+            enable_leader_restore: Some(self.peers.rollback_phase().is_none()),
+            ..self.config.to_openraft_config(M::RAFT_GROUP_NAME)?
+        });
         let network = RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         let id = u64::from(self.config.node.0);
         let (mut log, mut machine) = (self.store.log_store(), self.store.state_machine_store());
         // Recovery may write. Run it before writes start to wait for disk space, because `Raft::new` cannot be stopped.
-        StorageHelper::new(&mut log, &mut machine)
+        let term = StorageHelper::new(&mut log, &mut machine)
             .with_id(id)
             .get_initial_state()
             .await
-            .map_err(|error| RaftStartError::Raft(error.to_string()))?;
+            .map_err(|error| RaftStartError::Raft(error.to_string()))?
+            .vote_ref()
+            .leader_id
+            .term;
+        self.startup_term.store(term, Ordering::SeqCst);
         self.store.files.waits_for_space.store(true, Ordering::SeqCst);
         let raft = Raft::new(id, config, network, log, machine)
             .await
@@ -135,6 +181,10 @@ impl<M: StateMachine> SharedGroupState<M> {
     /// Stops Raft. Must run on the group's runtime.
     pub(super) async fn stop(&self) {
         let _guard = self.lifecycle_lock.lock().await;
+        self.stop_while_locked().await;
+    }
+
+    async fn stop_while_locked(&self) {
         if let Some(session) = self.running_raft.swap(None) {
             session.is_stopping.store(true, Ordering::SeqCst);
             self.store.files.waits_for_space.store(false, Ordering::SeqCst);

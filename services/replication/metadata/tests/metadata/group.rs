@@ -127,6 +127,52 @@ async fn follower_restored_from_disk_snapshot_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_leader_waits_for_the_voter_with_its_lost_entries() {
+    let (_net, mut nodes) = start_cluster(3, |config| {
+        config.heartbeat_interval /= 4;
+        config.min_election_timeout /= 4;
+        config.max_election_timeout /= 4;
+    })
+    .await;
+    wait_for_convergence(&nodes).await;
+    let leader = wait_for_leader(&nodes).await;
+    let (current, lagging) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dir = nodes[leader].config.dir.clone();
+    let snapshot = dir.with_extension("snapshot");
+    nodes[leader].stop().await;
+    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &snapshot]).status().unwrap().success());
+    nodes[leader].restart().await;
+    nodes[leader].config.disk_progress.advance_to(1);
+    let lagging_id = NodeId(nodes[lagging].id);
+    nodes[leader].handle().quorum_status_of(lagging_id, TEST_TIMEOUT).await.unwrap();
+    nodes[lagging].stop().await;
+    create_stream(&nodes[leader].handle(), "after-the-snapshot").await;
+    nodes[leader].stop().await;
+    nodes[current].stop().await;
+
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(&snapshot, &dir).unwrap();
+    let progress = std::sync::Arc::new(meridian_metadata::DiskProgress::decode(&[], 2));
+    nodes[leader].config.disk_progress = progress.clone();
+    nodes[leader].restart().await;
+    nodes[lagging].restart().await;
+    let (handle, timeout) = (nodes[leader].handle(), 2 * nodes[leader].config.max_election_timeout);
+    handle.propose(create_stream_command("undetected"), timeout).await.unwrap_err();
+    wait_until("the rollback is detected", || progress.count_after_rollback().is_some()).await;
+    handle.begin_rollback_recovery().unwrap();
+    progress.resume_after_rollback(progress.count_after_rollback().unwrap());
+    handle.propose(create_stream_command("recovering"), timeout).await.unwrap_err();
+
+    nodes[current].restart().await;
+    wait_until("the recovery ends", || !dir.join("rolled-back").exists()).await;
+    wait_until("all have the stream", || nodes.iter().all(|node| has_stream(node, "after-the-snapshot")))
+        .await;
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_failures_lose_no_commands() {
     let (_net, mut nodes) = start_cluster(3, |_| ()).await;
     let mut created_count = 0;

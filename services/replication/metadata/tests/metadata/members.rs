@@ -119,7 +119,7 @@ async fn membership_changes_survive_leader_failures() {
         to_node: remaining_ids[0],
         to_disk: disk_uuid(remaining_ids[0]).to_string(),
         generation: 0,
-        founded_at_ms: 0,
+        ..RaftHeader::default()
     };
     let mut client =
         RaftServiceClient::connect(format!("http://{}", net.address(remaining_ids[0]))).await.unwrap();

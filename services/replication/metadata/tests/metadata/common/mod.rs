@@ -37,7 +37,7 @@ pub fn valid_raft_header() -> RaftHeader {
         to_node: 1,
         to_disk: disk_uuid(1).to_string(),
         generation: 0,
-        founded_at_ms: 0,
+        ..RaftHeader::default()
     }
 }
 

@@ -7,7 +7,7 @@ use meridian_metadata::catalog::StreamRow;
 use meridian_order::{Cut, OrderRecord};
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_shard::ShardPublishRequest;
-use meridian_types::home::StreamHome;
+use meridian_types::home::{HOLE_ORIGIN, StreamHome};
 use meridian_types::{Cursor, Offset, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -73,7 +73,8 @@ pub async fn export_order(
 /// Returns the segments up to `ends`. Without a home, the cuts order all of them.
 fn saved_order(home: Option<&StreamHome>, ends: &Cut) -> v1::SavedOrder {
     let (term, mut segments) = (home.map_or(0, |home| u32::from(home.term)), Vec::new());
-    for segment in home.iter().flat_map(|home| &home.segments) {
+    // The cuts have the holes of the frozen term.
+    for segment in home.iter().flat_map(|home| &home.segments).filter(|it| it.term > 0 || !it.is_hole()) {
         let origin = Some(segment.origin).filter(|_| !segment.is_hole());
         let limit = |no: u32| origin.map_or(u64::MAX, |origin| ends.get(origin, Partition(no)).0);
         let ends = segment.ends.iter().zip(0..).map(|(end, no)| end.0.min(limit(no))).collect();
@@ -125,6 +126,9 @@ async fn export_cuts(
                 if after.next(origin, partition) < end {
                     after.set(origin, partition, end);
                     advanced.set(origin, partition, end);
+                    if let length @ 1.. = cut.hole_length(partition) {
+                        advanced.set(HOLE_ORIGIN, partition, Offset(length));
+                    }
                 }
             }
             if advanced.lanes().next().is_some() {
@@ -168,6 +172,16 @@ pub async fn last_stored_cut(
     Ok((cut_at(&sequencer.last_finished_cut(stream.id, home).await?), end))
 }
 
+/// Takes a hole only with the events that follow it, because the backup may end before them.
+fn advance_restored_cut(last: &mut Cut, cut: &Cut) {
+    for (origin, partition, end) in cut.lane_offsets() {
+        if last.get(origin, partition) < end {
+            last.advance(origin, partition, end);
+            last.advance(HOLE_ORIGIN, partition, Offset(cut.hole_length(partition)));
+        }
+    }
+}
+
 /// Returns the home's order records for those of `cuts` that advance the order. Each is valid only at its own offset.
 ///
 /// # Errors
@@ -184,7 +198,7 @@ pub async fn restored_cut_records(
         if last.has_reached(&cut) {
             continue;
         }
-        cut.lane_offsets().for_each(|(origin, partition, end)| last.advance(origin, partition, end));
+        advance_restored_cut(&mut last, &cut);
         let record = OrderRecord {
             home_revision: home.revision,
             term: home.term,
@@ -205,6 +219,18 @@ mod tests {
     use meridian_types::{RegionId, StreamId, Timestamp};
 
     use super::*;
+
+    #[test]
+    fn restored_partition_does_not_end_with_a_hole() {
+        let (us, partition) = (Origin::first(RegionId(1)), Partition(0));
+        let mut last = Cut::from_iter([(us, partition, Offset(3))]);
+        for (end, expected) in [(3, 3), (4, HOLE_LENGTH + 4)] {
+            let cut =
+                Cut::from_iter([(us, partition, Offset(end)), (HOLE_ORIGIN, partition, Offset(HOLE_LENGTH))]);
+            advance_restored_cut(&mut last, &cut);
+            assert_eq!(last.stream_offset(partition), Offset(expected));
+        }
+    }
 
     #[test]
     fn saved_order_has_holes_and_covers_exactly_the_ends() {

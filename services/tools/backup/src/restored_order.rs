@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use meridian_sdk::{Admin, v1};
+use meridian_types::home::HOLE_ORIGIN;
 use meridian_types::{Cursor, Offset, Origin, Partition, StreamId};
 use meridian_wire::{Message as _, parse_origin};
 
@@ -152,6 +153,9 @@ fn map_cut(cut: &Cursor, ends: &Cursor, stream: StreamId, origins: &OriginMap) -
         }
     }
     cuts.push(current);
+    for (lane, length) in cut.lanes().filter(|(lane, _)| lane.origin == HOLE_ORIGIN) {
+        cuts.iter_mut().for_each(|part| part.set(HOLE_ORIGIN, lane.partition, length));
+    }
     cuts
 }
 

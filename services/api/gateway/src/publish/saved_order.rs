@@ -5,7 +5,7 @@ use meridian_batch::{BatchInfo, Codec};
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_sequencer::backup::{export_order, last_stored_cut, restored_cut_records};
 use meridian_shard::ShardPublishRequest;
-use meridian_types::home::ORDER_PARTITION;
+use meridian_types::home::{HOLE_ORIGIN, ORDER_PARTITION};
 use meridian_types::limits::RESTORED_CUTS;
 use meridian_types::{Cursor, Lane, Offset, Partition, ShardId};
 use meridian_wire::{ApiError, Message as _, Reason, parse_origin, v1};
@@ -20,7 +20,8 @@ fn restore_error(reason: Reason, stream: &StreamRow, problem: &str) -> ApiError 
 
 fn parse_lanes(catalog: &Catalog, stream: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
     let is_known = |lane: Lane| {
-        lane.partition.0 < stream.settings.partitions && catalog.region(lane.origin.region).is_some()
+        lane.partition.0 < stream.settings.partitions
+            && (lane.origin == HOLE_ORIGIN || catalog.region(lane.origin.region).is_some())
     };
     let is_valid =
         |cursor: &Cursor| cursor.stream == stream.id && cursor.lanes().all(|(lane, _)| is_known(lane));
@@ -77,7 +78,11 @@ pub async fn restore_cuts(gateway: &Gateway, stream: &StreamRow, cuts: &[Bytes])
     let mappings = restores.source(stream.id).map_or(&[][..], |source| source.origins.as_slice());
     for (lane, end) in cuts.iter().flat_map(|cut| cut.lanes()) {
         let is_target = mappings.iter().any(|mapping| mapping.target == Some(v1::Origin::from(lane.origin)));
-        if !is_target || end >= restores.restored_before(stream.id) {
+        let is_valid = match lane.origin == HOLE_ORIGIN {
+            true => end.era() <= Offset::MAX_ERA,
+            false => is_target && end < restores.restored_before(stream.id),
+        };
+        if !is_valid {
             return Err(invalid(&format!(
                 "offset {end} of lane {lane} is outside the source's `origins` or `era`"
             )));
@@ -141,7 +146,7 @@ pub async fn check_restored_order(
 ) -> Result<Option<v1::CatalogRestoredOrder>, ApiError> {
     let catalog = gateway.catalog().state();
     let Some(home) = catalog.homes().home_of_any_stream(stream.id) else { return Ok(None) };
-    let saved = v1::SavedOrder::decode(order).map_err(|_| {
+    let mut saved = v1::SavedOrder::decode(order).map_err(|_| {
         restore_error(Reason::InvalidArgument, stream, "`order` is not an encoded SavedOrder")
     })?;
     let mut expected = if home.is_ordered() { ends.clone() } else { Cursor::start(stream.id) };
@@ -171,6 +176,10 @@ pub async fn check_restored_order(
             ));
         }
         cut_count = lane_end.0;
+        if let Some((origin, lengths)) = last.offsets_and_holes().find(|(origin, _)| *origin == HOLE_ORIGIN) {
+            let ends = lengths.iter().map(|length| length.0).collect();
+            saved.segments.insert(0, v1::SavedSegment { origin: Some(origin.into()), term: 0, ends });
+        }
     }
     let (ends, home_revision) = (ends.to_bytes().into(), home.revision);
     Ok((!home.is_ordered()).then_some(v1::CatalogRestoredOrder {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use meridian_types::home::{Segment, SegmentKind, StreamHome};
+use meridian_types::home::{HOLE_ORIGIN, Segment, SegmentKind, StreamHome};
 use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{parse_origin, v1};
 
@@ -84,13 +84,14 @@ fn restored_home(
         let term = segment.term as u16;
         let offsets = (0..partitions)
             .map(|no| (Partition(no), Offset(segment.ends.get(no as usize).copied().unwrap_or(0))));
-        if segment.origin.is_none() {
+        let is_hole_of_cuts =
+            home.segments.is_empty() && segment.origin == Some(v1::Origin::from(HOLE_ORIGIN));
+        if segment.origin.is_none() || is_hole_of_cuts {
             hole_total = hole_total.saturating_add(segment.ends.iter().copied().max().unwrap_or(0));
-            if term == 0 || Offset(hole_total).era() > Offset::MAX_ERA {
+            if (term == 0 && !is_hole_of_cuts) || Offset(hole_total).era() > Offset::MAX_ERA {
                 return Err("a hole is in term 0, or too long");
             }
-            let (origin, ends) =
-                (StreamHome::ORDERED_VIEW_ORIGIN, offsets.map(|(_, length)| length).collect());
+            let (origin, ends) = (HOLE_ORIGIN, offsets.map(|(_, length)| length).collect());
             home.segments.push(Segment { origin, term, kind: SegmentKind::Late, ends, ended_at });
             continue;
         }

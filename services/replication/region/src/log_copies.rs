@@ -28,6 +28,8 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Survey {
     pub copies: BTreeMap<ShardId, BTreeMap<NodeId, LogCopy>>,
     pub unreachable_nodes: Vec<NodeId>,
+    /// The highest era that a node has reported for any of the shards.
+    pub highest_era: u32,
 }
 
 pub(crate) fn client(cluster: &ClusterAccess, node: NodeId) -> Option<RegionServiceClient<Channel>> {
@@ -78,6 +80,7 @@ pub(crate) async fn survey_logs(
                 is_unsure: log.is_unsure,
                 has_queued_frames: log.has_queued_frames,
             };
+            survey.highest_era = survey.highest_era.max(log.shard_era);
             survey.copies.entry(shard).or_default().insert(node, copy);
         }
     }
@@ -136,6 +139,7 @@ pub(crate) async fn describe_local_logs(
             end_epoch: copy.end.epoch.0,
             is_in_doubt: copy.is_in_doubt,
             is_unsure: copy.is_unsure,
+            shard_era: region.0.cluster.get().map_or(0, |cluster| cluster.catalog.state().shard_era(shard)),
             has_queued_frames: copy.has_queued_frames || shards_with_queued_frames.contains(&shard),
         });
     }

@@ -263,6 +263,11 @@ pub(crate) async fn refill_sole_replica(
             .collect();
         let mut survey =
             survey_logs(region, cluster, nodes, &[(shard, epoch)], 0, RESTART_SURVEY_TIMEOUT).await;
+        // The era's fence may not have been mirrored before the disk was rolled back.
+        if cluster.catalog.state().shard_era(shard) < survey.highest_era {
+            tracing::warn!(%shard, "this node's catalog lacks a restore of the shard; waiting for the catalog");
+            return Err(RefillFailure::Replica(RefillError::Interrupted));
+        }
         let mut copies = survey.copies.remove(&shard).unwrap_or_default();
         let refill = Refill { region, cluster, replica, epoch };
         let local_end = refill.local_log().await?.end;

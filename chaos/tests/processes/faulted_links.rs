@@ -225,7 +225,7 @@ fn repair_keeps_transactions_and_home_ordered_and_grown_streams() {
             cluster.wait_converged(stream, WAIT_TIMEOUT);
         }
     };
-    for options in ["home --home us", "moved --home us", "ordered --order global --region us", "grown"] {
+    for options in ["home --home us", "moved --home us", "ordered --order global --home us", "grown"] {
         run(&cluster, &format!("stream create {options} --partitions 1"));
     }
     cluster.create_stream("payments", 1);

@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
-use meridian_chaos::{ClusterSetup, CommandOutput, TestCluster, get, reserve_free_ports, wait_until};
+use meridian_chaos::{ClusterSetup, CommandOutput, TestCluster, get, wait_until};
 use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use serde_json::Value;
 
-use crate::support::kafka::{Transaction, fetch_error_code, fetch_read_committed_summary};
+use crate::support::kafka::{
+    Transaction, enable_kafka_listener, fetch_error_code, fetch_read_committed_summary, kafka_address,
+};
 use crate::support::members::new_runtime;
 
 const STREAM: &str = "orders";
@@ -16,18 +18,6 @@ const OTHER_STREAM: &str = "clicks";
 const UNKNOWN_SERVER_ERROR: i16 = -1;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const NON_TRANSACTIONAL_EVENTS: [&str; 3] = ["a", "b", "c"];
-
-fn enable_kafka_listener(config: &mut toml::Table) {
-    let listen_section = config["listen"].as_table_mut().expect("a section");
-    listen_section.insert("kafka".to_owned(), format!("127.0.0.1:{}", reserve_free_ports(1)[0]).into());
-}
-
-fn kafka_address(cluster: &TestCluster, region: &str) -> String {
-    let text =
-        std::fs::read_to_string(cluster.config_path(&cluster.nodes_of(region)[0])).expect("a node.toml");
-    let config: toml::Table = text.parse().expect("TOML");
-    config["listen"]["kafka"].as_str().expect("an address").to_owned()
-}
 
 /// Starts two regions that both hold an open transaction from region `us` at offset 0, followed by non-transactional
 /// events.

@@ -11,12 +11,15 @@ use crate::violation::{Invariant, Violation};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Returns the backup's number, if the command exits with 0.
+/// Returns the backup's number, if the command exits with 0 and does not warn of split transactions.
 pub async fn create_backup(context: &Context, region: &str, directory: &str, is_full: bool) -> Option<u64> {
     let flag = if is_full { "--full" } else { "" };
     let args = format!("backup create {directory} {flag} --json --timeout 5s");
     let output = context.cluster.command(region, &args).await.require_success().ok()?;
     let summary: Value = serde_json::from_str(&output).expect("the command prints JSON");
+    if summary["inconsistent"].to_string().contains("may split transactions") {
+        return None;
+    }
     Some(summary["backup"].as_u64().expect("a backup has a number"))
 }
 
@@ -40,6 +43,7 @@ impl<'a> Restore<'a> {
         let (context, name) = (self.context, format!("{stream}-restored"));
         let args =
             format!("backup restore {} --stream {stream} --as {name} --json --timeout 10s", self.source_args);
+        let mut args = format!("{args} --keep-offsets");
         // A restore takes milliseconds in one region and seconds in several, so each attempt runs for longer.
         let mut kill_after = context
             .cluster
@@ -59,6 +63,9 @@ impl<'a> Restore<'a> {
                     }
                     context.count("backup: restore finished");
                     return name;
+                }
+                Exit::Code(2) if output.stderr.contains("cannot keep the offsets") => {
+                    args = args.replace(" --keep-offsets", "");
                 }
                 Exit::Signal(9) => {
                     context.count("backup: restore killed");

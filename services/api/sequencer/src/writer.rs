@@ -194,6 +194,10 @@ async fn write_next_order_record(
         "a term's first cut includes the last cut of the finished terms"
     );
     let offset = previous.map_or(Offset::ZERO, |last| last.lane_end);
+    if offset < home.ordered_end(Partition(0), local) {
+        // After a disk rollback, this record would take the place of a lost cut.
+        return Err(ApiError::new(Reason::NotReady, "the order lane lacks records of a finished term"));
+    }
     let publish = record_to_publish_request((row.tenant, row.id), &record, offset, reads.clock().now())
         .map_err(|error| ApiError::new(Reason::Internal, error.to_string()))?;
     leader.publish(publish).await.map_err(|error| ApiError::new(Reason::NotLeader, error.to_string()))?;

@@ -66,6 +66,7 @@ impl CallKind {
             "/meridian.v1.EventService/Read" => Self::Read,
             "/meridian.v1.StreamService/TrimStream"
             | "/meridian.v1.ClusterService/GetRetention"
+            | "/meridian.v1.ClusterService/RepairMirrors"
             | "/meridian.v1.GroupService/Heartbeat"
             | "/meridian.v1.GroupService/Commit"
             | "/meridian.v1.GroupService/CreateGroup"

@@ -89,6 +89,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     .await
     .map_err(backup_error_to_failure)?;
     print_backup_omissions(&plan.gap_messages);
+    super::print_inconsistencies(&plan.inconsistencies);
     for warning in &plan.billing_warnings {
         eprintln!("warning: {}", human::escape_control_chars(warning));
     }
@@ -157,7 +158,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         output::print_json(&json!({
             "backup": plan.backup_number, "streams": summary.stream_count, "published": summary.published_event_count, "service_accounts": service_accounts_text, "grants": grants,
             "passed_by": findings_json(&summary.skipped_streams), "damaged": findings_json(&summary.damaged_streams), "too_large": findings_json(&summary.oversized_event_streams),
-            "terms": plan.billing_counts, "schemas": plan.schemas.version_count(), "refused": summary.rejection_messages, "lacking": plan.gap_messages,
+            "terms": plan.billing_counts, "schemas": plan.schemas.version_count(), "refused": summary.rejection_messages, "lacking": plan.gap_messages, "inconsistent": plan.inconsistencies,
             "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events_by_group, "failed_groups": summary.groups.failure_messages,
             "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
             "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
@@ -397,7 +398,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
         output::print_json(&json!({
             "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
-            "lacking": plan.gap_messages, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
+            "lacking": plan.gap_messages, "inconsistent": plan.inconsistencies, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
             "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
             "offsets_not_kept": findings_json(&list_renumbered_streams(plan)), "refused": rejection_messages,
         }))?;

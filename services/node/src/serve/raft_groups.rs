@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, RegionRow};
 use meridian_metadata::{
-    CatalogGroup, FatalErrorHandler, PeerChannels, PlacementGroup, RaftGroupConfig as RaftConfig, RaftRouter,
+    CatalogGroup, FatalErrorHandler, PeerChannels, PlacementGroup, PlacementHandle,
+    RaftGroupConfig as RaftConfig, RaftRouter,
 };
 use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
@@ -25,6 +26,7 @@ use meridian_types::{Clock, DiskUuid, Origin};
 use tokio::task::JoinSet;
 
 use super::Node;
+use super::disk_progress::load_disk_progress;
 use super::error::ServeError;
 use super::waiting::JoinWaitReason;
 use super::witness::is_witness;
@@ -61,8 +63,12 @@ impl RaftGroups {
         // create channels from this dialer, so that they run on the group's own runtime.
         let catalog_and_link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
         let on_fatal: FatalErrorHandler = Arc::new(|message| log_and_abort(message));
+        let disk_progress = load_disk_progress(&*data_dir.volume_disk);
         let catalog_group = CatalogGroup::start(
-            catalog_raft_config(&config, &local_node, data_dir),
+            RaftConfig {
+                disk_progress: disk_progress.clone(),
+                ..catalog_raft_config(&config, &local_node, data_dir)
+            },
             catalog_and_link_dialer.clone(),
             on_fatal.clone(),
         )
@@ -80,7 +86,10 @@ impl RaftGroups {
         );
         let startup_origin = local_origin(&config, &catalog.state());
         local_node.incarnation = startup_origin.incarnation;
-        let placement_config = placement_raft_config(&config, &local_node, data_dir);
+        let placement_config = RaftConfig {
+            disk_progress: disk_progress.clone(),
+            ..placement_raft_config(&config, &local_node, data_dir)
+        };
         let placement =
             match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
                 Ok(placement) => placement,
@@ -140,9 +149,14 @@ impl RaftGroups {
             token_verifier,
             metrics,
             disk_sync_latencies: Arc::default(),
+            disk_progress,
             step_tracer: None,
         };
         Ok((Self { catalog: catalog_group, placement, tasks }, node, agent))
+    }
+
+    pub fn placement(&self) -> PlacementHandle {
+        self.placement.handle()
     }
 
     /// The gRPC servers for both groups' Raft traffic.
@@ -166,9 +180,15 @@ impl RaftGroups {
             peers: node.client_request_dialer.clone(),
             clock: clock.clone(),
         });
+        self.tasks.spawn(meridian_region::run_late_frame_recovery(node.region.clone()));
+        self.tasks.spawn(meridian_region::watch_draining_nodes(node.region.clone()));
+        self.tasks.spawn(meridian_region::adopt_majority_starts(node.region.clone()));
         self.tasks.spawn(run_region_restores(node.region.clone()));
         self.tasks.spawn(run_auto_restore(
-            node.config.placement.manual_restore,
+            meridian_region::AutoRestoreConfig {
+                is_manual: node.config.placement.manual_restore,
+                continues_offsets: node.config.placement.continue_offsets,
+            },
             region.clone(),
             node.region.clone(),
             placement.clone(),

@@ -241,6 +241,7 @@ impl Storage {
                     max_age,
                     max_retained_bytes: max_bytes_per_lane,
                     trim_cursor,
+                    trim_anchors: catalog.state().trim_anchors(stream),
                     is_deleted: is_stream_deleted,
                     restored_at,
                     size_counts_from,

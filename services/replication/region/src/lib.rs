@@ -90,6 +90,8 @@ pub use region::{LeaderLocation, Region};
 pub use region_restore::{RegionRestoreError, run_region_restores, seal_region};
 pub use schemas::MirroredSchemas;
 pub use server::RegionServer;
-pub use shard_restore::{ShardRestoreError, ShardRestoreMode, restore_shards, run_shard_restores};
+pub use shard_restore::{
+    KnownEndsLookup, ShardRestoreError, ShardRestoreMode, restore_shards, run_shard_restores,
+};
 pub use sources::{remote_nodes_lookup, repair_sources};
 pub use split_brain::announce_cluster_to_founders;

@@ -309,11 +309,15 @@ async fn refill_and_lead(
     {
         return Err(ShardRestoreError::MirrorBusy(*node));
     }
+    // A mirror repair restores intact replicas. It publishes the missing events again, so readers need no gap.
+    let is_intact = row.previous_members.as_ref() == Some(&row.members)
+        && row.members.iter().all(|node| copies.get(node).is_some_and(|copy| !copy.is_in_doubt));
+    let used_seq = copies.values().map(|copy| copy.committed_seq).max().unwrap_or_default();
     let refill = Refill { region, cluster, replica: &replica, epoch };
     Box::pin(refill.run(copies, false)).await?;
     if shard.origin == origin {
         refill.apply(RefillStep::SettleTail { is_kept }).await?;
-        let known_ends = find_known_ends(shard).await;
+        let known_ends = if is_intact { BTreeMap::new() } else { find_known_ends(shard).await };
         let (catalog, reader, now) = (cluster.catalog.state(), host.reader(), cluster.clock.now());
         if shard_accepts_write(&catalog, shard, ShardWriteKind::Internal) {
             let plan = tokio::task::spawn_blocking(move || {
@@ -325,6 +329,7 @@ async fn refill_and_lead(
             });
             let step = plan.await.map_err(|_| RefillFailure::Replica(RefillError::Interrupted))??;
             refill.apply(step).await?;
+            refill.pad_to(used_seq).await?;
         }
     }
     replica.refill(epoch, RefillStep::Finish).await.map_err(RefillFailure::Replica)?;

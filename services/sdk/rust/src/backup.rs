@@ -237,8 +237,23 @@ impl Admin {
         ends: &Cursor,
         order: Bytes,
     ) -> Result<(), SdkError> {
+        self.trim_and_end_stream_restore(stream, &Cursor::start(ends.stream), ends, order).await
+    }
+
+    /// Like [`Admin::end_stream_restore`], but the stream is trimmed before `starts` by the time that it opens.
+    ///
+    /// # Errors
+    /// The same errors as [`Admin::end_stream_restore`].
+    pub async fn trim_and_end_stream_restore(
+        &self,
+        stream: &str,
+        starts: &Cursor,
+        ends: &Cursor,
+        order: Bytes,
+    ) -> Result<(), SdkError> {
         let stream = Some(self.client().stream_ref(stream).await?);
-        let request = v1::EndStreamRestoreRequest { stream, ends: ends.to_bytes().into(), order };
+        let (starts, ends) = (starts.to_bytes().into(), ends.to_bytes().into());
+        let request = v1::EndStreamRestoreRequest { stream, starts, ends, order };
         let mut previous_backlog = u64::MAX;
         loop {
             let result = call!(self.call_backup_service, end_stream_restore, request);
@@ -267,6 +282,16 @@ impl Admin {
             ..Default::default()
         };
         call!(self.call_backup_service, restore_queue, request)?;
+        Ok(())
+    }
+
+    /// Appends at most 1 MiB of another cluster's audit records to `system/audit-restored`.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn restore_audit_records(&self, cluster: &str, records: Vec<Bytes>) -> Result<(), SdkError> {
+        let request = v1::RestoreAuditRecordsRequest { cluster_uuid: cluster.to_owned(), records };
+        call!(self.call_backup_service, restore_audit_records, request)?;
         Ok(())
     }
 

@@ -74,26 +74,6 @@ impl ExactRestore {
             .collect()
     }
 
-    /// Chooses an era that no other restore from this location has used. Returns a warning if that is not certain.
-    pub async fn claim_era(
-        &mut self,
-        archive: &Archive,
-        admin: &Admin,
-        (tenant, name): (&str, &str),
-    ) -> Result<Option<String>, BackupError> {
-        let row = Box::pin(admin.get_stream(name)).await?;
-        if row.restored_from.is_some() {
-            return Ok(None);
-        }
-        let owner = format!("{}/{}", Box::pin(admin.topology()).await?.cluster_uuid, row.id);
-        let (name, last) =
-            (format!("{tenant}/{name}"), Offset::last_era_for_repeated_restores(row.home.is_some()));
-        let result = archive.claim_era(&name, &owner, &mut self.source.era, last).await;
-        Ok(result.err().map(|error| format!(
-            "another restore of {name} can use the same offsets for new events, so do not move stored positions between them: {error}"
-        )))
-    }
-
     /// Begins the restore, and stores the batches of `pack` and the rest of `reader`, up to any damage.
     pub async fn place_lanes(
         &self,

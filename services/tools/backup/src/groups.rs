@@ -103,6 +103,8 @@ pub(crate) struct GroupRestore<'a> {
     pub exact_streams: &'a [ExactStream<'a>],
     pub id_shift: Option<&'a SchemaIdShift>,
     pub existing_group_policy: ExistingGroupPolicy,
+    /// Precedes the mark of each group that is recreated.
+    pub mark_prefix: &'a str,
     pub idle_timeout: Duration,
 }
 
@@ -167,7 +169,7 @@ impl GroupRestore<'_> {
         let interrupted = Box::pin(read_mark(&admin, self.stream_name)).await?;
         for (group, progress) in groups.iter().zip(&progress) {
             let mut step = *self;
-            if interrupted == Some(mark_of(group)) {
+            if interrupted.as_ref().is_some_and(|mark| mark.ends_with(&mark_of(group))) {
                 step.existing_group_policy = ExistingGroupPolicy::Overwrite;
             }
             let (tenant, region) = (&self.stream_entry.tenant, group.region.as_str());
@@ -181,7 +183,7 @@ impl GroupRestore<'_> {
                 (Some(client), None) => step.restore(client, group, progress, &end, outcome).await,
                 (Some(_), Some(reason)) => Err(BackupError::InvalidInput(reason.clone())),
                 (None, _) => Err(BackupError::InvalidInput(
-                    "the cluster has no nodes in the group's region".to_owned(),
+                    "the cluster has no reachable nodes in the group's region".to_owned(),
                 )),
             };
             match result {
@@ -281,7 +283,8 @@ impl GroupRestore<'_> {
         }
         let restores_settings = !group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite;
         if restores_settings {
-            Box::pin(write_mark(&self.client.admin(), stream, Some(mark_of(group)))).await?;
+            let mark = format!("{}{}", self.mark_prefix, mark_of(group));
+            Box::pin(write_mark(&self.client.admin(), stream, Some(mark))).await?;
             let scope = (settings.scope() == v1::GroupScope::Global).then_some(GroupScope::Global);
             if let Some(mut queue) = settings.queue.clone() {
                 if stream != self.stream_entry.name {

@@ -8,7 +8,7 @@
 //! | `meridian-backup.json` | the id of the backed-up cluster | first |
 //! | `streams/ID/NUMBER-BLAKE3` | a [pack](pack): batches of one stream | as batches are read |
 //! | `backups/NUMBER.json` | a [manifest](manifest): the catalog, the schemas, the groups, and each stream's packs | last |
-//! | `restores/TENANT/STREAM/ERA` | the cluster and stream that use an era of offsets | by a restore |
+//! | `restores/TENANT/STREAM/ERA` | the cluster and stream whose offsets can reach that era | by a restore |
 //!
 //! A backup exists only once its manifest does. The next run reuses the packs that an interrupted one left behind.
 //!
@@ -17,6 +17,7 @@
 
 mod archive;
 mod audit;
+mod audit_restore;
 mod billing;
 mod chain;
 mod cluster_settings;
@@ -25,6 +26,7 @@ mod contract_suspension;
 mod create;
 mod cut_reader;
 mod dead_letters;
+mod eras;
 mod error;
 mod exact_restore;
 mod expiry;
@@ -53,6 +55,7 @@ mod restored_order;
 mod s3;
 mod saved_order;
 mod schema_conflicts;
+mod schema_id_shift;
 mod schema_restore;
 mod schemas;
 mod share_groups;
@@ -74,7 +77,7 @@ pub use location::BackupLocation;
 pub use prune::{BackupInfo, BackupRetentionPolicy, PrunePlan, execute_prune, plan_prune};
 pub use restore::{
     RestoreOptions, RestorePlan, RestoreSummary, StreamRestorePlan, StreamRestoreState, execute_restore,
-    plan_restore,
+    forecast_rejections, plan_restore,
 };
 pub use schema_restore::SchemaRestorePlan;
 pub use staleness::StaleItem;

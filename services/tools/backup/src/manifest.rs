@@ -74,7 +74,7 @@ pub(crate) struct Manifest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: Vec<StreamEntry>,
-    /// The stream `system/audit`, which is neither restored nor counted among the streams.
+    /// The stream `system/audit`, which is not counted among the streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit: Option<StreamEntry>,
     #[serde(default, skip_serializing_if = "ClusterSettings::is_empty")]

@@ -83,13 +83,15 @@ pub struct RestorePlan {
     pub billing_counts: BillingRestoreCounts,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
-    /// The outcome for the link settings, the shard count and the audit log.
+    /// The outcome for the link settings, the shard count and the audit log, and warnings about reused offsets.
     pub cluster_notes: Vec<String>,
     pub schemas: SchemaRestorePlan,
     /// The number of consumer groups and work queues in the selected streams.
     pub group_count: usize,
     /// Messages that describe which events of the selected streams are missing from the backup, and why.
     pub gap_messages: Vec<String>,
+    /// Describes how the backup may be inconsistent.
+    pub inconsistencies: Vec<String>,
     /// The regions of the regional groups, and the destinations of the links to pause.
     pub regions_to_connect: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
@@ -297,6 +299,7 @@ pub async fn plan_restore(
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
     let mut dead_letter_streams = BTreeSet::new();
+    let mut era_warnings = Vec::new();
     for stream_entry in &manifest.streams {
         let queues = stream_entry.groups.iter().filter_map(|group| group.settings().queue);
         dead_letter_streams.extend(queues.map(|queue| (stream_entry.tenant.clone(), queue.dead_letters)));
@@ -452,6 +455,19 @@ pub async fn plan_restore(
                 stream.state = StreamRestoreState::Conflict(reason);
             }
         }
+        if let Some(exact) = &mut stream.exact
+            && existing.as_ref().is_none_or(|existing| existing.restored_from.is_none())
+        {
+            let full_name = format!("{}/{name}", stream.tenant);
+            let first = archive.first_unclaimed_era(&full_name).await?;
+            let has_home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.is_some();
+            era_warnings.extend(crate::eras::skip_claimed_eras(
+                &mut exact.source.era,
+                first,
+                &topology,
+                (&full_name, has_home),
+            ));
+        }
         if options.checks_files && stream.state.needs_events() {
             let summary = summarise_cut(&archive, stream_entry, None).await?;
             progress.processed_events += summary.event_count;
@@ -514,6 +530,7 @@ pub async fn plan_restore(
         cluster_notes
             .push(format!("{name} keeps one Kafka topic for each region; --merge would combine them"));
     }
+    cluster_notes.extend(era_warnings);
     if manifest.audit.is_some() {
         let note = if topology.active_feature_level >= FeatureLevel::V0_4.number()
             && Box::pin(client.admin().check_access(None, "manage-access", "cluster")).await?.allowed
@@ -546,6 +563,7 @@ pub async fn plan_restore(
         streams,
         group_count: iter_groups().count(),
         gap_messages: manifest.gap_messages(),
+        inconsistencies: crate::consistency::inconsistency_messages(&manifest.streams),
         regions_to_connect,
         own_links,
         usage_stream: usage_entry.filter(|_| is_full_restore && is_other_cluster),

@@ -296,6 +296,7 @@ pub async fn execute_restore(
             client,
             region_clients: &clients,
             exact_streams: &exact_streams,
+            id_shift: plan.schemas.id_shift.as_ref(),
             existing_group_policy: stream.existing_group_policy(),
             mark_prefix: if stream.existing_group_policy() == ExistingGroupPolicy::Keep {
                 ""
@@ -408,6 +409,7 @@ fn opens_after_groups(stream: &StreamRestorePlan, entry: &StreamEntry) -> bool {
 
 async fn create_missing_stream(
     client: &Client,
+    entry: &StreamEntry,
     stream: &StreamRestorePlan,
     summary: &mut RestoreSummary,
 ) -> Result<Option<StreamFailure>, BackupError> {
@@ -437,7 +439,11 @@ async fn create_missing_stream(
                 result => result?,
             };
         let created = Box::pin(admin.get_stream(name)).await?;
-        if stream.exact.as_ref().is_none_or(|exact| !exact.would_misread_cursors(StreamId(created.id)))
+        let would_misread_cursors = match &stream.exact {
+            Some(exact) => exact.would_misread_cursors(StreamId(created.id)),
+            None => created.id == entry.id.0 && crate::eras::merge_changes_lane_offsets(entry),
+        };
+        if !would_misread_cursors
             || Box::pin(client.latest(name)).await?.cursor.lanes().any(|(_, end)| end > Offset::ZERO)
         {
             summary.rejection_messages.extend(rejection);
@@ -470,13 +476,11 @@ async fn place_missing_events(
             "{reason}; none of the stream's events were restored"
         ))));
     }
-    if let Some(failure) = Box::pin(create_missing_stream(client, stream, summary)).await? {
+    if let Some(failure) = Box::pin(create_missing_stream(client, stream_entry, stream, summary)).await? {
         return Ok(Some(failure));
     }
     let (admin, events_before) = (client.admin(), progress.processed_events);
     let phase_admin = phase_client(client, &stream.tenant, idle_timeout)?.admin();
-    let mut exact = exact.clone();
-    summary.warnings.extend(Box::pin(exact.claim_era(archive, &admin, (&stream.tenant, name))).await?);
     let PlacedLanes { starts, ends } = Box::pin(exact.place_lanes(
         (&admin, &phase_admin, name),
         stream_entry,
@@ -486,6 +490,9 @@ async fn place_missing_events(
         on_progress,
     ))
     .await?;
+    let claim =
+        crate::eras::claim_eras(archive, &admin, (&stream.tenant, name), stream_entry, exact.source.era);
+    summary.warnings.extend(Box::pin(claim).await?);
     let is_intact = reader.damage.is_none();
     if is_intact && exact.order.is_empty() && opens_after_groups(stream, stream_entry) {
         if starts.lanes().next().is_some() {
@@ -555,7 +562,7 @@ async fn publish_missing_events(
         ))));
     }
     let (admin, name) = (client.admin(), (stream.tenant.as_str(), stream.name.as_str()));
-    if let Some(failure) = Box::pin(create_missing_stream(client, stream, summary)).await? {
+    if let Some(failure) = Box::pin(create_missing_stream(client, stream_entry, stream, summary)).await? {
         return Ok(Some(failure));
     }
     Box::pin(mark_groups_pending(target, stream)).await?;

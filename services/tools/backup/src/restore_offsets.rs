@@ -21,7 +21,7 @@ use crate::group_mark::has_pending_groups;
 use crate::homes::is_ordered_stream;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::origin_map::{OriginMap, OriginMapper};
-use crate::restored_order::{last_stream_era, restored_order};
+use crate::restored_order::{exceeds_final_cuts, last_stream_era, restored_order};
 
 const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A shard rejects a batch from the future. The client's retries outlast this much.
@@ -108,8 +108,7 @@ impl<'a> ExactPlanner<'a> {
         let last_era =
             entry.lanes.iter().map(|lane| lane.end_position.next_offset.era()).fold(entry.era, u32::max);
         let last_era = last_stream_era(entry, last_era, manifest.regions.len());
-        if settings.home.is_some() && (last_era as usize + 1) * (regions.len() + 1) > Offset::MAX_ERA as usize
-        {
+        if last_era >= crate::eras::max_era(topology, settings.home.is_some()) {
             return Err("earlier restores have used up the stream's offsets".to_owned());
         }
         let mut earlier_sources = Vec::new();
@@ -315,6 +314,11 @@ impl<'a> ExactPlanner<'a> {
             return conflict(&reason);
         }
         if earlier.backup != exact.source.backup {
+            if exceeds_final_cuts(stream, entry, &exact.stored_ends) {
+                return conflict(
+                    "the ordered stream cannot be extended, because `--survive region` has made its order final",
+                );
+            }
             if target.id_shift.is_some() || earlier.backup.contains('+') {
                 return conflict(
                     "the stream was restored from another backup, or with another --shift-schema-ids",

@@ -6,7 +6,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Event, decode_batch};
+use meridian_batch::{
+    BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Event, decode_batch, is_possibly_superseded,
+    mark_possibly_superseded,
+};
 use meridian_schema::framing::{
     KEY_SCHEMA_ID_HEADER, Payload, SchemaId, VALUE_SCHEMA_ID_HEADER, prepend_schema_id,
 };
@@ -66,6 +69,7 @@ impl SchemaIdShift {
     pub fn apply_to_batch(&self, batch: Bytes) -> Result<Bytes, BackupError> {
         let limits = BatchLimits::FOR_STORED_BATCHES;
         let codec = BatchView::new(&batch).map_err(shift_error)?.codec().unwrap_or(Codec::None);
+        let is_marked = is_possibly_superseded(&batch);
         // The builder would apply the size limit before compression.
         let mut builder =
             BatchBuilder::new(codec).with_limits(BatchLimits { max_batch_bytes: usize::MAX, ..limits });
@@ -80,7 +84,7 @@ impl SchemaIdShift {
                 limit: limits.max_batch_bytes,
             }));
         }
-        Ok(batch)
+        if is_marked { mark_possibly_superseded(&batch).map_err(shift_error) } else { Ok(batch) }
     }
 }
 

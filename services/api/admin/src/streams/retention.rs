@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{CatalogChange, StreamRow};
+use meridian_metadata::catalog::{CatalogChange, StreamRow, TrimTimes};
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, Timestamp};
 use meridian_wire::v1::get_retention_request::WhatIf;
 use meridian_wire::{ApiError, Reason, v1};
@@ -26,7 +26,7 @@ use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
 
 const MAX_CONCURRENT_LANE_LOOKUPS: usize = 16;
-const MAX_LANES_PER_TRIM_COMMAND: usize = 2000;
+pub(crate) const MAX_LANES_PER_TRIM_COMMAND: usize = 2000;
 /// How long to wait for this region to catch up with a cursor from another region.
 const REGION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -99,15 +99,17 @@ impl Admin {
     /// Returns the batch that contains `offset`, or else the next batch. Returns `None` if the lane ends before
     /// `offset`.
     async fn batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<BatchOffsetsAndTime>, ApiError> {
+        Ok(self.read_batch_at(lane, offset).await?.as_ref().map(BatchOffsetsAndTime::from_batch))
+    }
+
+    async fn read_batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<LaneBatch>, ApiError> {
         let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
         let read_local = |_| self.reads().read_local(lane, offset, 1);
         let read_remote = |node, _| async move {
             Ok((self.reads().peers().read_lane(node, lane, offset, 1).await?, BTreeSet::new()))
         };
         let lane_read = self.reads().gather_from_all_shards([shard], read_local, read_remote).await?.pop();
-        Ok(lane_read.and_then(|(batches, _)| {
-            batches.iter().find(|batch| batch.event_count > 0).map(BatchOffsetsAndTime::from_batch)
-        }))
+        Ok(lane_read.and_then(|(batches, _)| batches.into_iter().find(|batch| batch.event_count > 0)))
     }
 
     /// Returns the offset of the lane's first event that was received at or after `time`.
@@ -153,6 +155,7 @@ impl Admin {
         let trim_offsets: Vec<(Lane, Offset)> = drop_before.lanes().collect();
         let mut chunks = trim_offsets.chunks(MAX_LANES_PER_TRIM_COMMAND).peekable();
         while let Some(lanes) = chunks.next() {
+            Box::pin(self.record_trim_anchors(&row, lanes.to_vec())).await?;
             let mut chunk_cursor = Cursor::start(row.id);
             lanes.iter().for_each(|(lane, next)| chunk_cursor.set(lane.origin, lane.partition, *next));
             // Wait for the other nodes to apply only the last chunk. Nodes apply chunks in order, so the earlier
@@ -164,6 +167,37 @@ impl Admin {
             }
         }
         Ok(v1::TrimStreamResponse {})
+    }
+
+    /// Records which history a trim refers to, so that a diverged replica keeps its events for a repair.
+    async fn record_trim_anchors(
+        &self,
+        row: &StreamRow,
+        mut trims: Vec<(Lane, Offset)>,
+    ) -> Result<(), ApiError> {
+        let catalog = self.catalog().state();
+        if !catalog.has_feature_level(FeatureLevel::V0_4) {
+            return Ok(());
+        }
+        trims.retain(|(lane, next)| *next > catalog.trimmed_before_offset(*lane));
+        let read = |(lane, next): (Lane, Offset)| async move {
+            (lane, self.read_batch_at(lane, Offset(next.0 - 1)).await)
+        };
+        let mut batches = stream::iter(trims).map(read).buffered(MAX_CONCURRENT_LANE_LOOKUPS);
+        let mut times = TrimTimes { stream: row.id, ..TrimTimes::default() };
+        while let Some((lane, result)) = batches.next().await {
+            match result {
+                // Damaged events must remain trimmable.
+                Err(error) if error.reason == Reason::Damaged => {}
+                result => {
+                    times.anchors.extend(result?.map(|batch| (lane, (batch.base_offset, Hlc(batch.hlc)))))
+                }
+            }
+        }
+        if !times.anchors.is_empty() {
+            self.gateway().propose_change(CatalogChange::RecordTrimTimes(times)).await?;
+        }
+        Ok(())
     }
 
     /// Moves each position that a restore has lost back to the restored end of its lane. A stream's order places the

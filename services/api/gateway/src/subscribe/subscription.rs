@@ -211,6 +211,7 @@ async fn spawn_subscription(
         reads_deleted_stream: start.deleted,
         is_search,
         awaits_restore: false,
+        knows_of_restore: start.deleted || gateway.catalog().state().restores().source(stream.id).is_some(),
         partition_count_at_assignment: start.assigned_stream_partitions,
         stream_row: stream.clone(),
         format,
@@ -270,6 +271,8 @@ struct Subscription {
     is_search: bool,
     /// Whether the subscription has found its stream being restored.
     awaits_restore: bool,
+    /// False if the subscription must reopen before it delivers batches from a backup.
+    knows_of_restore: bool,
     /// The partition count that the stream had when a consumer group assigned this subscription's partitions. 0 if the
     /// subscription is not part of a group.
     partition_count_at_assignment: u32,

@@ -64,7 +64,7 @@ fn keeps_lanes_and_offsets_and_continues_after_a_damaged_file() {
         events.sort();
         events
     };
-    user.run_ok(&format!("stream create orders --partitions 2 {US_TARGET_ARGS}"));
+    user.run_ok(&format!("stream create orders --partitions 2 --retention 7d {US_TARGET_ARGS}"));
     for target in [US_TARGET_ARGS, EU_TARGET_ARGS] {
         publish_keys(&user, 0..10, "1", target);
         user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
@@ -82,12 +82,37 @@ fn keeps_lanes_and_offsets_and_continues_after_a_damaged_file() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("the file has changed"), "{output:?}");
     }
     user.run_ok(&format!("backup create backups --full {US_TARGET_ARGS}"));
-    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 10);
+    let summary = parse_json(&user.run_ok(&restore));
+    assert_eq!(summary["published"], 10);
+    assert!(summary["retention_commands"]["default/again"].is_string(), "the copy has no limits: {summary}");
     assert_eq!(read_sorted("again"), read_sorted("orders"));
 
-    user.run_ok(&format!("backup restore backups --stream orders --as merged --merge {US_TARGET_ARGS}"));
+    user.run_ok(&format!("backup restore backups --stream orders --as merged {US_TARGET_ARGS}"));
     let origins: Vec<_> = read_sorted("merged").iter().map(|row| parse_json(row)["origin"].clone()).collect();
     assert_eq!(origins, ["us"; 20]);
+}
+
+#[test]
+fn restores_behind_a_paused_link_and_finishes_pending_groups() {
+    let (user, _dev) = start_dev_cluster();
+    let run = |line: &str| user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
+    run("stream create orders --partitions 1 --home us");
+    publish_keys(&user, 0..3, "1", US_TARGET_ARGS);
+    run("group create orders billing");
+    run("backup create backups");
+    run("link pause us eu --yes");
+    let restore = "backup restore backups --stream orders --as again --keep-offsets";
+    run(&format!("{restore} --dry-run"));
+    run(restore);
+
+    // As after a kill between the opening of the stream and its groups.
+    let consume = || run("consume again --group billing --until-caught-up").lines().count();
+    assert_eq!(consume(), 3);
+    run("stream update again --label meridian.restoring-group=all");
+    run("publish again --with-metadata --file events.ndjson");
+    run(restore);
+    assert_eq!(consume(), 6);
+    assert!(!run("stream get again --json").contains("restoring-group"));
 }
 
 #[test]
@@ -148,7 +173,7 @@ fn restores_group_and_queue_positions_of_all_regions() {
         3
     );
     let restore_command =
-        format!("backup restore backups --stream orders --as again --json {US_TARGET_ARGS}");
+        format!("backup restore backups --stream orders --as again --keep-offsets --json {US_TARGET_ARGS}");
     let restore_summary = parse_json(&user.run_ok(&restore_command));
     assert_eq!(
         (&restore_summary["groups"], &restore_summary["repeated"]),

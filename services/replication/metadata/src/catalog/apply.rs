@@ -52,6 +52,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         | CatalogChange::UpdateStream(UpdateStream { settings, .. }) => settings.required_feature_level(),
         CatalogChange::RestoreStream(_) => FeatureLevel::V0_4,
         CatalogChange::TrimStream(_) => FeatureLevel::Retention,
+        CatalogChange::RecordTrimTimes(times) if !times.anchors.is_empty() => FeatureLevel::V0_4,
         CatalogChange::RecordTrimTimes(_) => FeatureLevel::V0_3,
         CatalogChange::PutShareGroup(_) => FeatureLevel::V0_3,
         CatalogChange::Region(_) | CatalogChange::RemoveRegion(..) => FeatureLevel::V0_3,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Origin, Partition, Seq, ShardId, StreamId, TenantId};
 
 use super::error::{CatalogError, malformed_error};
@@ -19,6 +20,18 @@ pub fn lanes_in_shard(catalog: &Catalog, stream: &StreamRow, shard: ShardId) -> 
         .filter(|partition| range.shard_of(stream.id, *partition) == shard.no)
         .map(|partition| Lane { stream: stream.id, partition, origin: shard.origin })
         .collect()
+}
+
+/// Returns the ordered streams whose events may be ordered again if the shard is restored now: it has the cuts of their
+/// only voter, and several origins write them.
+pub fn orders_at_risk(catalog: &Catalog, shard: ShardId) -> Vec<StreamId> {
+    let origin = shard.origin;
+    let streams = catalog.homes().iter_ordered_streams().filter(|&(stream, home)| {
+        home.voters.iter().all(|voter| *voter == origin)
+            && catalog.shard_of(Lane { stream, partition: ORDER_PARTITION, origin }) == Some(shard)
+            && catalog.stream(stream).is_some_and(|row| catalog.origins_of(row).count() > 1)
+    });
+    streams.map(|(stream, _)| stream).collect()
 }
 
 /// Returns the tenants whose groups and transactions may lose confirmed writes if the shard is restored now. Another
@@ -43,6 +56,7 @@ pub(super) fn raise_shard_era(catalog: &mut Catalog, shard: ShardId) -> Result<(
         next_stream: StreamId(catalog.next_stream_id),
         restore_number: catalog.restores.last_shard_restore() + 1,
         tenants_at_risk: tenants_at_risk(catalog, shard),
+        orders_at_risk: orders_at_risk(catalog, shard),
     };
     // A domain's next move must not wait for lost frames. It asks the home for the log's new end.
     for tenant in &era.tenants_at_risk {
@@ -65,7 +79,12 @@ pub(super) fn continue_eras(catalog: &mut Catalog, ended: Origin, next: Origin) 
             catalog.restores.shard_eras.get(&shard).into_iter().flatten().map(|era| era.next_stream);
         let eras: Vec<ShardEra> = earlier
             .chain([StreamId(catalog.next_stream_id)])
-            .map(|next_stream| ShardEra { next_stream, restore_number: 0, tenants_at_risk: BTreeSet::new() })
+            .map(|next_stream| ShardEra {
+                next_stream,
+                restore_number: 0,
+                tenants_at_risk: BTreeSet::new(),
+                orders_at_risk: Vec::new(),
+            })
             .collect();
         catalog.restores.shard_eras.insert_mut(ShardId { origin: next, ..shard }, eras);
     }

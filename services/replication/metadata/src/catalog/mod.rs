@@ -74,7 +74,7 @@ pub use cut_lanes::{CutLanes, CutTransaction, LastCut};
 pub use domain_changes::{check_may_survive, majority_of_domain, may_have_late_events};
 pub use domains::{FailoverDomain, domain_move_to_wire, log_ends_to_wire};
 pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
-pub use eras::{lanes_in_shard, tenants_at_risk};
+pub use eras::{lanes_in_shard, orders_at_risk, tenants_at_risk};
 pub use error::{CatalogError, CatalogErrorCode};
 pub use failover_changes::check_stream_moves_alone;
 pub use failovers::{FAILOVER_EXPIRY, FailoverOperation, FailoverPath, Failovers, StoredFailover};

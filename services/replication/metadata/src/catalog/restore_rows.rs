@@ -23,6 +23,7 @@ pub(super) struct ShardEra {
     pub next_stream: StreamId,
     pub restore_number: u32,
     pub tenants_at_risk: BTreeSet<TenantId>,
+    pub orders_at_risk: Vec<StreamId>,
 }
 
 /// The messages contain no floats.
@@ -64,6 +65,11 @@ impl Restores {
             .map(|era| era.restore_number)
             .max()
             .unwrap_or(0)
+    }
+
+    /// Returns how many shard restores may have lost decided cuts of an ordered stream.
+    pub fn order_loss_count(&self, stream: StreamId) -> u64 {
+        self.shard_eras.values().flatten().filter(|era| era.orders_at_risk.contains(&stream)).count() as u64
     }
 
     /// Whether the shard's last restore put the tenant's transactions at risk.
@@ -119,6 +125,7 @@ impl Restores {
                 next_stream_id: era.next_stream.0,
                 restore_number: era.restore_number,
                 tenants_at_risk: era.tenants_at_risk.iter().map(|tenant| tenant.0).collect(),
+                orders_at_risk: era.orders_at_risk.iter().map(|stream| stream.0).collect(),
             }));
         }
     }
@@ -136,6 +143,7 @@ impl Restores {
                 next_stream: StreamId(era.next_stream_id),
                 restore_number: era.restore_number,
                 tenants_at_risk: era.tenants_at_risk.iter().copied().map(TenantId).collect(),
+                orders_at_risk: era.orders_at_risk.iter().copied().map(StreamId).collect(),
             };
             restores.record_shard_era(ShardId { origin, no }, era);
         }

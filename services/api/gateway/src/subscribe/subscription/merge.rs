@@ -435,13 +435,14 @@ impl Subscription {
         }
     }
 
-    /// Returns whether an ordinary stream's lane must wait for events from before its region's restore. Once this region
+    /// Returns whether a lane must wait for events from a backup, or from before its region's restore. Once this region
     /// has them, the merge delivers them first, even if the reader's replica lags.
     async fn awaits_recovered_events(&mut self, row: &StreamRow, lane: Lane) -> bool {
-        let Some(merge) = &mut self.merge_state else { return false };
-        if self.order_state.is_some() || self.reads_deleted_stream {
+        // An ordered stream's cuts name all events that a reader must wait for.
+        if self.order().is_some_and(|order| order.home().is_none()) || self.reads_deleted_stream {
             return false;
         }
+        let Some(merge) = &mut self.merge_state else { return false };
         let check = Box::pin(merge.recovered_logs.check(self.gateway.reads(), row, vec![lane])).await;
         for (old_lane, end) in check.recovered_ends {
             self.plan.expect_end(old_lane, end);

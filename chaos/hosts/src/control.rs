@@ -1,6 +1,7 @@
 //! The requests with which a simulated program starts processes and injects faults. They take effect immediately.
 
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -62,6 +63,17 @@ pub enum Fault {
         host: Host,
         is_full: bool,
     },
+    /// Destroys the sectors that hold these bytes of a file. With [`intercepts_reads`](crate::Simulation::intercepts_reads),
+    /// `pread` fails with EIO on each of them until it is rewritten.
+    UnreadableSectors {
+        host: Host,
+        path: PathBuf,
+        bytes: Range<u64>,
+    },
+    /// Copies the host's disk at one instant, including its unsynced writes.
+    SnapshotDisk(Host),
+    /// Replaces the disk with its last snapshot, which is used up. The host must have no running process.
+    RollBackDisk(Host),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

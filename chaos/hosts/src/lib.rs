@@ -32,6 +32,8 @@ pub struct Simulation {
     /// coincide, and saves thread switches.
     pub resolution: Duration,
     pub max_simulated_time: Duration,
+    /// Whether `pread` stops for the supervisor. Unreadable sectors need this, but it costs time and changes the schedule.
+    pub intercepts_reads: bool,
     /// Receives a line for each system call, which shows where two runs diverge.
     pub trace_file: Option<PathBuf>,
 }

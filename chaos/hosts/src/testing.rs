@@ -58,6 +58,7 @@ fn run_test(name: &str) -> Result<(), Error> {
         environment: vec![format!("{INSIDE_VARIABLE}=1"), "TMPDIR=/proc/self/cwd".into()],
         resolution: Duration::from_millis(10),
         max_simulated_time: Duration::from_secs(600),
+        intercepts_reads: false,
         trace_file: None,
     });
     let output = fs::read_to_string(directory.path().join("output")).unwrap_or_default();

@@ -59,6 +59,10 @@ fn owner_key() -> String {
     format!("mk_{}_{}", "1".repeat(16), "2".repeat(64))
 }
 
+fn output_files(number: u32) -> [PathBuf; 2] {
+    ["out", "err"].map(|extension| PathBuf::from(format!("command-{number}.{extension}")))
+}
+
 fn spawn(host: Host, args: &str, [stdout, stderr]: [PathBuf; 2]) -> ProcessId {
     let args = args.split_whitespace().map(String::from).collect();
     control::spawn(Program { host, path: SERVER_LINK.into(), args, stdout, stderr })
@@ -176,7 +180,7 @@ impl Cluster {
 
     async fn run_on(&self, host: Host, args: &str, kill_after: Option<Duration>) -> CommandOutput {
         let number = self.command_count.replace(self.command_count.get() + 1);
-        let files = ["out", "err"].map(|extension| PathBuf::from(format!("command-{number}.{extension}")));
+        let files = output_files(number);
         let process = spawn(host, args, files.clone());
         if let Some(delay) = kill_after {
             sleep(delay).await;
@@ -191,6 +195,12 @@ impl Cluster {
         });
         self.log(format!("meridian {args}: {exit:?}\n{stdout}{stderr}").trim_end());
         CommandOutput { exit, stdout, stderr }
+    }
+
+    /// Returns what the newest command has printed, if it is still running.
+    pub fn unfinished_output(&self) -> String {
+        let number = self.command_count.get() - 1;
+        output_files(number).map(|file| fs::read_to_string(file).unwrap_or_default()).concat()
     }
 
     /// Runs `meridian ARGS` as the cluster's owner.
@@ -305,6 +315,10 @@ impl Cluster {
 }
 
 impl CommandOutput {
+    pub fn describe(&self, args: &str) -> String {
+        format!("`{args}` ended with {:?}:\n{}{}", self.exit, self.stdout, self.stderr).trim_end().to_owned()
+    }
+
     pub fn require_success(self) -> Result<String, Violation> {
         match self.exit {
             Exit::Code(0) => Ok(self.stdout),

@@ -16,7 +16,10 @@ pub const KAFKA_PORT: u16 = 9092;
 /// The region that [`Workload::Regions`] adds. Its node and that node's replacement are held until they are needed.
 pub const SPARE_REGION: &str = "spare";
 const BLOCK_BYTES: usize = 4096;
+/// Starts the block that follows a volume's last round.
+const END_MARKER: &[u8] = b"ENDOFLOG";
 const MAX_OVERWRITTEN_BLOCKS: usize = 48;
+const MAX_UNREADABLE_BYTES: usize = 2 * BLOCK_BYTES;
 
 pub struct Node {
     pub id: usize,
@@ -148,7 +151,8 @@ impl Node {
         self.has_damaged_database.get() && (error.contains("damaged") || error.contains("corrupt"))
     }
 
-    /// Damages the directory `store`, and returns the place. A bit flips in the last written block, or else in another.
+    /// Damages the directory `store`, and returns the place. A flipped bit or unreadable range is in the last written
+    /// block, or else in another. A rollback needs a snapshot, and affects the whole disk.
     pub fn corrupt(&self, store: &str, damage: Damage, in_last_block: bool) -> io::Result<String> {
         self.has_damaged_volume.set(store == "volume");
         self.has_damaged_database.set(store != "volume");
@@ -158,7 +162,7 @@ impl Node {
         };
         paths.retain(|path| is_log(path) || path.extension().is_some_and(|extension| extension == "sst"));
         paths.sort_by_key(|path| (is_log(path), path.clone()));
-        let mut blocks = Vec::new();
+        let mut blocks: Vec<(&PathBuf, usize, Vec<u8>)> = Vec::new();
         for path in &paths {
             let bytes = fs::read(path)?;
             let written = bytes
@@ -167,19 +171,29 @@ impl Node {
                 .filter(|(_, block)| **block != [0; BLOCK_BYTES][..block.len()]);
             blocks.extend(written.map(|(index, block)| (path, index * BLOCK_BYTES, block.to_vec())));
         }
+        let end_marker = blocks.pop_if(|(_, _, block)| block.starts_with(END_MARKER));
         if blocks.is_empty() {
             return Ok(format!("nothing, because {store} is empty"));
         }
         match damage {
-            Damage::FlippedBit => {}
+            Damage::FlippedBit | Damage::UnreadableSectors => {}
+            Damage::RollbackWithinRun | Damage::RollbackAcrossRestart => {
+                control::inject(Fault::RollBackDisk(self.host));
+                return Ok(format!("the disk of {}", self.name()));
+            }
             Damage::MissingFile => {
                 let path = blocks[rand::random_range(0..blocks.len())].0;
                 self.has_lost_all_volume_files.set(store == "volume" && paths.len() == 1);
                 return fs::remove_file(path).map(|()| path.display().to_string());
             }
             Damage::OverwrittenRounds | Damage::ZeroedRounds => {
-                let count = rand::random_range(1..=blocks.len().min(MAX_OVERWRITTEN_BLOCKS));
-                for (path, start, mut block) in blocks.into_iter().rev().take(count) {
+                // Zeros are hardest to notice if they replace only the newest rounds.
+                let is_short = damage == Damage::ZeroedRounds && rand::random_bool(0.5);
+                let max_count = if is_short { 4 } else { MAX_OVERWRITTEN_BLOCKS };
+                let count = rand::random_range(1..=blocks.len().min(max_count));
+                let keeps_marker = damage == Damage::ZeroedRounds && rand::random_bool(0.2);
+                let end_marker = end_marker.filter(|_| !keeps_marker);
+                for (path, start, mut block) in blocks.into_iter().rev().take(count).chain(end_marker) {
                     block.fill_with(|| if damage == Damage::ZeroedRounds { 0 } else { rand::random::<u8>() });
                     fs::File::options().write(true).open(path)?.write_all_at(&block, start as u64)?;
                 }
@@ -189,10 +203,17 @@ impl Node {
         let from_end =
             if in_last_block || blocks.len() == 1 { 0 } else { rand::random_range(1..blocks.len()) };
         let (path, start, block) = &blocks[blocks.len() - 1 - from_end];
-        let byte = rand::random_range(0..=block.iter().rposition(|&byte| byte != 0).unwrap_or(0));
-        let flipped = block[byte] ^ (1 << rand::random_range(0..8));
-        fs::File::options().write(true).open(path)?.write_all_at(&[flipped], (start + byte) as u64)?;
-        Ok(format!("byte {} of {}, {from_end} blocks before the last", start + byte, path.display()))
+        let byte: usize = rand::random_range(0..=block.iter().rposition(|&byte| byte != 0).unwrap_or(0));
+        let offset = (start + byte) as u64;
+        if damage == Damage::UnreadableSectors {
+            let length: usize = rand::random_range(1..=MAX_UNREADABLE_BYTES);
+            let bytes = offset..offset + length as u64;
+            control::inject(Fault::UnreadableSectors { host: self.host, path: path.to_path_buf(), bytes });
+        } else {
+            let flipped = block[byte] ^ (1 << rand::random_range(0..8));
+            fs::File::options().write(true).open(path)?.write_all_at(&[flipped], offset)?;
+        }
+        Ok(format!("byte {offset} of {}, {from_end} blocks before the last", path.display()))
     }
 }
 

@@ -391,9 +391,7 @@ impl Plan {
             );
         }
         self.validate_survival()?;
-        if self.storage.restores_shards && self.nodes_per_region < 5 {
-            return Err("restores_shards needs at least five nodes per region".into());
-        }
+        self.storage.validate(self)?;
         let exists = |step: &&Step| {
             let has_region = |name: &str| {
                 self.region_names().contains(&name) || (self.survives && survival::ROLES.contains(&name))

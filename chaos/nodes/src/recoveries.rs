@@ -7,7 +7,7 @@ use crate::node::Node;
 use crate::plan::Plan;
 
 /// A name for the report, and a part of the message.
-const RECOVERIES: [(&str, &str); 16] = [
+const RECOVERIES: [(&str, &str); 17] = [
     ("Raft leader elected", "Raft leader elected"),
     ("shard leader elected", "shard leader elected"),
     ("shards handed over", "shard handover finished"),
@@ -16,6 +16,7 @@ const RECOVERIES: [(&str, &str); 16] = [
     ("damage quarantined", "found damage in the volume"),
     ("damage found by a scrub", "the scrub found a damaged volume file"),
     ("replica no longer in doubt", "is no longer in doubt"),
+    ("disk rollback detected", "disk was rolled back"),
     ("disk reserve released", "released part of its reserved space"),
     ("write waited for disk space", "is waiting for disk space"),
     ("home moved", "this region is now the stream's home"),

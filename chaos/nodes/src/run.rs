@@ -11,6 +11,7 @@ use meridian_sim_hosts::{Simulation, Summary};
 
 use crate::cluster::{CLIENT_HOST, SERVER_LINK};
 use crate::plan::Plan;
+use crate::plan::storage::Damage;
 use crate::report::{Failure, Report};
 use crate::{known_failures, recoveries};
 
@@ -108,6 +109,7 @@ impl Run {
             environment: plan.mutant.iter().map(|name| format!("{}={name}", NodeMutant::VARIABLE)).collect(),
             resolution: Duration::from_millis(plan.resolution_ms),
             max_simulated_time: Duration::from_secs(600),
+            intercepts_reads: plan.storage.damage == Damage::UnreadableSectors,
             trace_file: options.trace.clone(),
         };
         let summary = meridian_sim_hosts::run(&simulation);

@@ -203,6 +203,8 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
 /// another may be damaged.
 async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
     nodes.shuffle(&mut rand::rng());
+    let damages_stopped_node =
+        step.action == Action::Corrupt && prepare_damage(cluster, nodes[nodes.len() / 2]).await;
     for (index, node) in nodes.iter().enumerate() {
         if index == 1 && rand::random_bool(0.8) {
             cluster.add_to_timeline(format_args!("{} stops first", nodes[0].name()));
@@ -219,18 +221,8 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
             _ => Fault::Kill(process),
         });
     }
-    if step.action == Action::Corrupt {
-        let damage = cluster.plan.storage.damage;
-        let store = if damage != Damage::FlippedBit || rand::random_bool(0.7) {
-            "volume"
-        } else {
-            ["index", "catalog", "placement"][rand::random_range(0..3)]
-        };
-        let in_last_block = rand::random_bool(0.75);
-        cluster.count(format!("step: Corrupt: {damage:?} in {store}"));
-        let place =
-            nodes[nodes.len() / 2].corrupt(store, damage, in_last_block).expect("the disk is accessible");
-        cluster.add_to_timeline(format_args!("{damage:?}: {place}"));
+    if damages_stopped_node {
+        damage_disk(cluster, nodes[nodes.len() / 2]);
     }
     join_all(nodes.iter().rev().enumerate().map(async |(index, node)| {
         let down_ms = if index == 0 { step.for_ms } else { rand::random_range(0..=step.for_ms / 4) };
@@ -238,6 +230,41 @@ async fn stop_nodes(cluster: &Cluster, step: &Step, mut nodes: Vec<&Node>) {
         node.holds.update(|holds| holds - 1);
     }))
     .await;
+}
+
+/// Does the part of the damage that needs a running node. Returns whether another part follows when it has stopped.
+async fn prepare_damage(cluster: &Cluster, node: &Node) -> bool {
+    let damage = cluster.plan.storage.damage;
+    if damage == Damage::UnreadableSectors && rand::random_bool(0.5) {
+        damage_disk(cluster, node);
+        sleep(Duration::from_millis(rand::random_range(0..8000))).await;
+        return false;
+    }
+    if matches!(damage, Damage::RollbackWithinRun | Damage::RollbackAcrossRestart) {
+        cluster.add_to_timeline(format_args!("a snapshot is taken of {}", node.name()));
+        inject(Fault::SnapshotDisk(node.host));
+        if damage == Damage::RollbackAcrossRestart {
+            node.kill();
+            sleep(Duration::from_secs(3)).await;
+        }
+        // A rollback is detected only if another node has heard of a later write, which takes up to a second.
+        wait_for_confirmation(cluster).await;
+        sleep(Duration::from_millis(rand::random_range(1500..3000))).await;
+    }
+    true
+}
+
+fn damage_disk(cluster: &Cluster, node: &Node) {
+    let damage = cluster.plan.storage.damage;
+    let store = if damage != Damage::FlippedBit || rand::random_bool(0.7) {
+        "volume"
+    } else {
+        ["index", "catalog", "placement"][rand::random_range(0..3)]
+    };
+    let in_last_block = rand::random_bool(0.75);
+    cluster.count(format!("step: Corrupt: {damage:?} in {store}"));
+    let place = node.corrupt(store, damage, in_last_block).expect("the disk is accessible");
+    cluster.add_to_timeline(format_args!("{damage:?}: {place}"));
 }
 
 /// A write is most at risk just after it has been confirmed.

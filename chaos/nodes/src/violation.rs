@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 pub enum Invariant {
     /// An acknowledged event is readable in every region, unless it was deleted on request.
     AcknowledgedEventsSurvive,
-    /// Under `--survive region`, an event that any reader has received stays at its position.
+    /// Under `--survive region`, an event that any reader has received stays at its position. So does one that a
+    /// surviving replica has served before a shard restore.
     ReceivedEventsSurvive,
     /// Under `--survive region`, clients see no late event, hole, gap, excluded commit or missing region, and a move does
     /// not end a transaction on home streams.
@@ -54,6 +55,12 @@ pub enum Invariant {
     CursorsSurviveRestores,
     /// With scrubbing, a damaged volume becomes intact without an operator.
     DamageIsRepaired,
+    /// After `shard repair`, every region serves the events of both histories, and `verify` passes.
+    MirrorsAreRepaired,
+    /// After a shard restore, no event gets an offset at which another one was acknowledged or read.
+    OffsetsAreNotReused,
+    /// With `--keep-offsets`, an imported stream has the topic's committed events and end, at the same offsets.
+    ImportsMatchTheSource,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

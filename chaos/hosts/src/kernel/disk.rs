@@ -1,4 +1,4 @@
-//! A host's disk: real files, and what a power loss may undo in them.
+//! A host's disk: real files, their unreadable sectors and snapshot, and what a power loss may undo in them.
 //!
 //! Each overwritten sector keeps some prefix of its unsynced writes, and each file keeps some prefix of its unsynced
 //! appends. Creating, renaming, truncating and removing a file are durable at once.
@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -30,6 +31,14 @@ struct DirtyFile {
     writes: Vec<(u64, Undo)>,
 }
 
+#[derive(Debug)]
+struct UnreadableSector {
+    inode: u64,
+    bytes: Range<u64>,
+    /// Keeps another file from getting the inode number after this one is removed.
+    _file: File,
+}
+
 /// The writes that a sync in progress covers: those that preceded its start.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingSync {
@@ -45,6 +54,7 @@ pub struct Disk {
     write_count: u64,
     /// Space is counted only while this is set.
     reduced_size: Option<u64>,
+    unreadable_sectors: Vec<UnreadableSector>,
 }
 
 fn bytes_in(path: &Path) -> io::Result<u64> {
@@ -54,9 +64,93 @@ fn bytes_in(path: &Path) -> io::Result<u64> {
     fs::read_dir(path)?.map(|entry| bytes_in(&entry?.path())).sum()
 }
 
+/// Keeps files sparse, and creates the entries of a directory in a fixed order.
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    const ZEROS: &[u8] = &[0; 4096];
+    if from.is_dir() {
+        fs::create_dir(to)?;
+        let names = fs::read_dir(from)?.map(|entry| entry.map(|entry| entry.file_name()));
+        for name in names.collect::<io::Result<BTreeSet<_>>>()? {
+            copy_tree(&from.join(&name), &to.join(&name))?;
+        }
+    } else {
+        let (bytes, copy) = (fs::read(from)?, File::create(to)?);
+        copy.set_len(bytes.len() as u64)?;
+        for (index, block) in bytes.chunks(ZEROS.len()).enumerate() {
+            if !ZEROS.starts_with(block) {
+                copy.write_all_at(block, (index * ZEROS.len()) as u64)?;
+            }
+        }
+    }
+    fs::set_permissions(to, from.metadata()?.permissions())
+}
+
 impl Disk {
     pub fn new(directory: PathBuf) -> Self {
-        Self { directory, dirty_files: Vec::new(), write_count: 0, reduced_size: None }
+        Self {
+            directory,
+            dirty_files: Vec::new(),
+            write_count: 0,
+            reduced_size: None,
+            unreadable_sectors: Vec::new(),
+        }
+    }
+
+    fn snapshot_path(&self) -> PathBuf {
+        let mut path = self.directory.clone();
+        path.as_mut_os_string().push(".snapshot");
+        path
+    }
+
+    pub fn take_snapshot(&self) -> io::Result<()> {
+        let snapshot = self.snapshot_path();
+        if snapshot.exists() {
+            fs::remove_dir_all(&snapshot)?;
+        }
+        copy_tree(&self.directory, &snapshot)
+    }
+
+    pub fn roll_back(&mut self) -> io::Result<()> {
+        self.dirty_files.clear();
+        fs::remove_dir_all(&self.directory)?;
+        fs::rename(self.snapshot_path(), &self.directory)
+    }
+
+    pub fn make_unreadable(&mut self, path: &Path, bytes: Range<u64>) -> io::Result<()> {
+        let file = File::options().write(true).open(path)?;
+        let metadata = file.metadata()?;
+        for sector in bytes.start / SECTOR_BYTES..bytes.end.min(metadata.len()).div_ceil(SECTOR_BYTES) {
+            let bytes = sector * SECTOR_BYTES..metadata.len().min((sector + 1) * SECTOR_BYTES);
+            // Otherwise, a power loss that undoes a rewrite would bring the data back.
+            file.write_all_at(&vec![0xa5; (bytes.end - bytes.start) as usize], bytes.start)?;
+            self.unreadable_sectors.push(UnreadableSector {
+                inode: metadata.ino(),
+                bytes,
+                _file: file.try_clone()?,
+            });
+        }
+        Ok(())
+    }
+
+    /// Call this when `bytes` are rewritten. It affects only the sectors that they cover completely.
+    pub fn make_readable(&mut self, file: &File, bytes: Range<u64>) -> io::Result<()> {
+        if !self.unreadable_sectors.is_empty() {
+            let inode = file.metadata()?.ino();
+            self.unreadable_sectors.retain(|sector| {
+                sector.inode != inode || sector.bytes.start < bytes.start || sector.bytes.end > bytes.end
+            });
+        }
+        Ok(())
+    }
+
+    pub fn is_readable(&self, path: &Path, bytes: Range<u64>) -> io::Result<bool> {
+        for sector in &self.unreadable_sectors {
+            let overlaps = sector.bytes.start.max(bytes.start) < sector.bytes.end.min(bytes.end);
+            if overlaps && sector.inode == path.metadata()?.ino() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     pub fn set_full(&mut self, is_full: bool) -> io::Result<()> {
@@ -102,6 +196,7 @@ impl Disk {
 
     /// Writes within a file's length.
     pub fn overwrite(&mut self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.make_readable(file, offset..offset + bytes.len() as u64)?;
         let mut old_bytes = vec![0; bytes.len()];
         file.read_exact_at(&mut old_bytes, offset)?;
         // This keeps zero-filled files sparse.
@@ -185,6 +280,40 @@ mod tests {
         }
         assert_eq!(sector_values, [(1, 1), (1, 2), (2, 1), (2, 2)].into());
         assert_eq!(lengths, [1024, 1025, 1026].into());
+    }
+
+    #[test]
+    fn sector_is_unreadable_until_it_is_rewritten_or_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut disk, path) = (Disk::new(directory.path().into()), &directory.path().join("log"));
+        let file = File::create_new(path).unwrap();
+        file.set_len(2048).unwrap();
+        let readable = |disk: &Disk| {
+            [0_u64, 512, 1024, 1536].map(|start| disk.is_readable(path, start..start + 512).unwrap())
+        };
+        disk.make_unreadable(path, 1000..1025).unwrap();
+        assert_eq!(readable(&disk), [true, false, false, true]);
+        disk.overwrite(&file, 512, &[0; 1000]).unwrap();
+        assert_eq!(readable(&disk), [true, true, false, true]);
+        fs::remove_file(path).unwrap();
+        fs::write(path, [0; 2048]).unwrap();
+        assert_eq!(readable(&disk), [true; 4]);
+    }
+
+    #[test]
+    fn rollback_leaves_exactly_the_snapshot() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut disk, volume) =
+            (Disk::new(directory.path().join("host")), directory.path().join("host/volume"));
+        let bytes = [[0_u8; 5000], [1; 5000], [0; 5000]].concat();
+        fs::create_dir_all(&volume).unwrap();
+        fs::write(volume.join("old"), &bytes).unwrap();
+        disk.take_snapshot().unwrap();
+        fs::write(volume.join("old"), "changed").unwrap();
+        fs::write(volume.join("new"), "added").unwrap();
+        disk.roll_back().unwrap();
+        assert_eq!(fs::read(volume.join("old")).unwrap(), bytes);
+        assert!(!volume.join("new").exists());
     }
 
     #[test]

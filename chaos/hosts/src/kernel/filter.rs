@@ -37,7 +37,7 @@ const CONSTANT_CALLS: &[(i64, i32)] = &[
     (SYS_setpriority, 0), (SYS_sched_setscheduler, 0), (SYS_ioprio_set, 0), (SYS_setsockopt, 0), (SYS_sync_file_range, 0),
 ];
 
-pub fn seccomp_filter() -> Vec<sock_filter> {
+pub fn seccomp_filter(intercepts_reads: bool) -> Vec<sock_filter> {
     let instruction = |code: u32, k, jf| sock_filter { code: code as u16, jt: 0, jf, k };
     let load = |offset: usize| instruction(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0);
     let skip_unless = |test, value, count| instruction(BPF_JMP | test | BPF_K, value, count);
@@ -54,6 +54,9 @@ pub fn seccomp_filter() -> Vec<sock_filter> {
             stop,
             allow,
         ]);
+    }
+    if intercepts_reads {
+        filter.extend([skip_unless(BPF_JEQ, SYS_pread64 as u32, 1), stop]);
     }
     filter.extend(REAL_CALLS.iter().flat_map(|&call| [skip_unless(BPF_JEQ, call as u32, 1), allow]));
     for &(call, errno) in CONSTANT_CALLS {

@@ -163,6 +163,12 @@ impl Kernel {
                 self.processes_on(host).into_iter().try_for_each(|process| self.install_clock(process))?;
             }
             Fault::DiskFull { host, is_full } => self.host(host).disk.set_full(is_full)?,
+            Fault::UnreadableSectors { host, path, bytes } => {
+                let path = self.simulation.directory.join(path);
+                self.host(host).disk.make_unreadable(&path, bytes)?;
+            }
+            Fault::SnapshotDisk(host) => self.host(host).disk.take_snapshot()?,
+            Fault::RollBackDisk(host) => self.host(host).disk.roll_back()?,
         }
         Ok(())
     }

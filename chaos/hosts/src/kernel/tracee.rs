@@ -63,7 +63,7 @@ impl Tracee {
         // The first variable hides the RDRAND instruction from AWS-LC.
         let (_variables, environment) =
             c_strings(b"OPENSSL_ia32cap=~0x4000000000000000:~0", &simulation.environment)?;
-        let mut filter = seccomp_filter();
+        let mut filter = seccomp_filter(simulation.intercepts_reads);
         let execute = move || {
             let filter = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
             let cpu = libc::rlimit { rlim_cur: MAX_CPU_SECONDS_PER_PROCESS, rlim_max: libc::RLIM_INFINITY };

@@ -24,6 +24,12 @@ pub struct StorageOptions {
     pub rebuilds_index: bool,
     /// Whether the first region loses two nodes after the workloads.
     pub restores_shards: bool,
+    /// Whether clients keep writing and reading while it loses them.
+    pub restores_under_load: bool,
+    /// Whether the first region's mirrors diverge after the workloads, and are repaired.
+    pub diverges_mirrors: bool,
+    /// Whether the cluster imports one of its own topics after the workloads.
+    pub imports_topic: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +39,23 @@ pub enum Damage {
     OverwrittenRounds,
     ZeroedRounds,
     MissingFile,
+    UnreadableSectors,
+    /// The disk returns to a snapshot that was taken since the node last started.
+    RollbackWithinRun,
+    RollbackAcrossRestart,
+}
+
+fn can_import(plan: &Plan) -> bool {
+    !plan.authentication && !plan.survives && !plan.runs(Workload::Regions)
+}
+
+/// The origin must be the only replica, and must accept writes while all other regions are down.
+fn can_diverge(plan: &Plan) -> bool {
+    can_import(plan)
+        && plan.regions > 1
+        && plan.nodes_per_region == 1
+        && plan.min_regions == 1
+        && !plan.automatic_failover
 }
 
 impl StorageOptions {
@@ -43,27 +66,66 @@ impl StorageOptions {
         let keeps_all_nodes = !is_damaged && !plan.has(Action::LoseRegion) && !plan.runs(Workload::Regions);
         let backs_up_bank = random.random_bool(0.3) && plan.runs(Workload::Bank);
         let damage = pick(random, &[FlippedBit, FlippedBit, OverwrittenRounds, ZeroedRounds, MissingFile]);
+        // The remainders, and the workload counts below, leave out the seeds of tests/seeds.rs.
+        let damage = match plan.seed % 8 {
+            0 => UnreadableSectors,
+            1 => RollbackWithinRun,
+            2 => RollbackAcrossRestart,
+            _ => damage,
+        };
+        let restores_shards = keeps_all_nodes && plan.nodes_per_region == 5;
+        let diverges_mirrors = plan.workloads.len() == 1 && can_diverge(plan);
         Self {
             backs_up_bank,
             kills_restores: random.random_bool(0.4) && (backs_up_bank || plan.runs(Workload::Backup)),
             damage: if is_damaged { damage } else { FlippedBit },
-            scrubs: random.random_bool(0.7) && is_damaged,
+            scrubs: (random.random_bool(0.7) || damage == UnreadableSectors) && is_damaged,
             rebuilds_index: random.random_bool(0.3) && keeps_all_nodes && plan.runs(Workload::Retention),
-            restores_shards: keeps_all_nodes && plan.nodes_per_region == 5,
+            restores_shards,
+            restores_under_load: random.random_bool(0.8) && restores_shards && plan.shards_per_region > 1,
+            diverges_mirrors,
+            imports_topic: random.random_bool(0.2)
+                && keeps_all_nodes
+                && plan.workloads.len() <= 2
+                && can_import(plan)
+                && !restores_shards
+                && !diverges_mirrors,
+        }
+    }
+
+    pub(super) fn validate(self, plan: &Plan) -> Result<(), &'static str> {
+        if self.restores_shards && plan.nodes_per_region < 5 {
+            Err("restores_shards needs at least five nodes per region")
+        } else if self.restores_under_load && !self.restores_shards {
+            Err("restores_under_load needs restores_shards")
+        } else if (self.imports_topic || self.diverges_mirrors) && !can_import(plan) {
+            Err(
+                "imports_topic and diverges_mirrors exclude authentication, survives and the Regions workload",
+            )
+        } else if self.diverges_mirrors && !can_diverge(plan) {
+            Err("diverges_mirrors needs several regions of one node, min_regions 1 and no automatic_failover")
+        } else {
+            Ok(())
         }
     }
 
     /// The texts for a plan's heading, and whether each applies.
-    pub(super) fn labels(self) -> [(bool, &'static str); 8] {
+    pub(super) fn labels(self) -> [(bool, &'static str); 14] {
         [
             (self.backs_up_bank, "bank backup"),
             (self.kills_restores, "killed restore"),
             (self.damage == Damage::OverwrittenRounds, "overwritten rounds"),
             (self.damage == Damage::ZeroedRounds, "zeroed rounds"),
             (self.damage == Damage::MissingFile, "missing file"),
+            (self.damage == Damage::UnreadableSectors, "unreadable sectors"),
+            (self.damage == Damage::RollbackWithinRun, "rollback within a run"),
+            (self.damage == Damage::RollbackAcrossRestart, "rollback across a restart"),
             (self.scrubs, "scrubbing"),
             (self.rebuilds_index, "index rebuild"),
-            (self.restores_shards, "shard restore"),
+            (self.restores_shards && !self.restores_under_load, "idle shard restore"),
+            (self.restores_under_load, "shard restore under load"),
+            (self.diverges_mirrors, "diverged mirror"),
+            (self.imports_topic, "kafka import"),
         ]
     }
 }

@@ -1,4 +1,9 @@
-//! Repairs, index rebuilds and shard restores. These stop nodes, so they run after the other workloads.
+//! Repairs, index rebuilds, imports and shard restores. These need a healthy cluster, so they run after the workloads.
+
+mod import;
+mod mirrors;
+mod shards;
+mod transactions;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,12 +17,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::events::history::{History, Reading};
+use super::events::history::Reading;
 use super::events::read_to;
 use super::writer::Writer;
 use crate::context::Context;
 use crate::node::{ADMIN_PORT, Node};
-use crate::plan::StreamKind;
 use crate::violation::Invariant::{self, *};
 use crate::violation::Violation;
 
@@ -26,7 +30,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(150);
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// Covers two retention checks.
 const RETENTION_TIME: Duration = Duration::from_secs(25);
-const CATALOG_VOTERS: usize = 3;
+/// The time in which a reader of a healthy cluster must catch up.
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
 const BATCHES_PER_LANE: usize = 6;
 const DAMAGE_METRICS: [&str; 3] =
     ["meridian_quarantined_frames", "meridian_damaged_volume_files", "meridian_damaged_shards"];
@@ -34,24 +39,43 @@ const DAMAGE_METRICS: [&str; 3] =
 pub async fn run(context: &Context) -> Result<(), Violation> {
     let options = context.cluster.plan.storage;
     for node in context.cluster.nodes.iter().filter(|node| options.scrubs && node.has_damaged_volume.get()) {
-        in_time(DamageIsRepaired, "the repair", Box::pin(check_repair(context, node))).await?;
+        in_time(context, DamageIsRepaired, "the repair", Box::pin(check_repair(context, node))).await?;
     }
     if options.rebuilds_index {
-        in_time(Progress, "the index rebuild", Box::pin(rebuild_indexes(context))).await?;
+        in_time(context, Progress, "the index rebuild", Box::pin(rebuild_indexes(context))).await?;
+    }
+    if options.imports_topic {
+        in_time(context, Progress, "the import", Box::pin(import::run(context))).await?;
+    }
+    if options.diverges_mirrors {
+        in_time(context, Progress, "the mirror repair", Box::pin(mirrors::run(context))).await?;
     }
     if options.restores_shards {
-        in_time(Progress, "the shard restore", Box::pin(restore_shards(context))).await?;
+        in_time(context, Progress, "the shard restore", Box::pin(shards::run(context))).await?;
     }
     Ok(())
 }
 
 async fn in_time(
+    context: &Context,
     invariant: Invariant,
     what: &str,
     work: impl Future<Output = Result<(), Violation>>,
 ) -> Result<(), Violation> {
-    let result = timeout(TIME_LIMIT, work).await;
-    result.map_err(|_| invariant.violated(format!("{what} did not finish in {TIME_LIMIT:?}")))?
+    timeout(TIME_LIMIT, work).await.map_err(|_| {
+        let output = context.cluster.unfinished_output();
+        invariant.violated(format!("{what} did not finish in {TIME_LIMIT:?}\n{output}").trim_end())
+    })?
+}
+
+/// Runs a command in the first region, and adds its output to the timeline. A failure violates `invariant`.
+async fn operate(context: &Context, invariant: Invariant, args: &str) -> Result<String, Violation> {
+    let cluster = &context.cluster;
+    cluster.add_to_timeline(format_args!("`{args}` starts"));
+    let output = cluster.command(context.regions()[0], args).await;
+    let description = output.describe(args);
+    cluster.add_to_timeline(&description);
+    if output.exit == Exit::Code(0) { Ok(output.stdout) } else { Err(invariant.violated(description)) }
 }
 
 /// Waits until the node reports no damage, and then checks its disk.
@@ -115,69 +139,6 @@ async fn rebuild_indexes(context: &Context) -> Result<(), Violation> {
             .violated(format!("{region} had the events {retained:?}, but {rebuilt:?} after an index rebuild"))
     });
     writer.finish(violation).pop().map_or(Ok(()), Err)
-}
-
-/// The cluster is idle when it loses the nodes, so each shard's remaining replica has every event.
-async fn restore_shards(context: &Context) -> Result<(), Violation> {
-    let kinds = [
-        ("shards", StreamKind::Regional),
-        ("shards-home", StreamKind::Home),
-        ("shards-ordered", StreamKind::Ordered),
-    ];
-    let (contexts, region) =
-        (kinds.map(|(name, kind)| (name, context.with_kind(kind))), context.regions()[0]);
-    let mut streams = Vec::new();
-    for (name, context) in &contexts {
-        let writer = Writer::create(context, name).await?;
-        if rand::random_bool(0.5) {
-            writer.publish_markers().await;
-            context.command(region, &format!("stream update {} --partitions 4", writer.stream)).await?;
-        }
-        let end = fill(&writer).await;
-        let mut resumed = Reading::new(format!("the reader of {name} that resumed after the shard restore"));
-        read_to(&writer, region, &mut resumed, &end).await;
-        streams.push((writer, resumed));
-    }
-    sleep(SETTLING_TIME).await;
-
-    let nodes: Vec<&Node> = context.cluster.nodes_in(region).collect();
-    // The command needs the catalog, so only one of its voters is lost.
-    let lost = [0..CATALOG_VOTERS, CATALOG_VOTERS..nodes.len()]
-        .map(|range| nodes[rand::random_range::<usize, _>(range)]);
-    for node in lost {
-        context.cluster.add_to_timeline(format_args!("{} is lost", node.name()));
-        node.holds.update(|holds| holds + 1);
-        node.kill();
-    }
-    let args = format!("shard restore {region} --lost {},{}", lost[0].id, lost[1].id);
-    let restored = loop {
-        sleep(SETTLING_TIME).await;
-        if let Ok(output) = context.cluster.command(region, &args).await.require_success() {
-            break output;
-        }
-    };
-    for (writer, resumed) in streams {
-        if restored.split([' ', ',', '/', '\n']).any(|name| name == writer.stream) {
-            writer.trace("shard restored", &restored);
-        }
-        check_restored_stream(&writer, region, resumed).await?;
-    }
-    Ok(())
-}
-
-async fn check_restored_stream(
-    writer: &Writer<'_>,
-    region: &str,
-    mut resumed: Reading,
-) -> Result<(), Violation> {
-    let end = writer.mark_end().await;
-    let mut replay = Reading::new("the reader of the restored shards".into());
-    for reading in [&mut resumed, &mut replay] {
-        read_to(writer, region, reading, &end).await;
-    }
-    let history = History { live: vec![resumed], replays: vec![(replay, None)], deletable_before: None };
-    let violations = history.check(&writer.sent());
-    writer.finish(violations).into_iter().next().map_or(Ok(()), Err)
 }
 
 async fn fill(writer: &Writer<'_>) -> Cursor {

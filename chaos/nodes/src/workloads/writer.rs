@@ -48,7 +48,7 @@ impl Display for Position {
 }
 
 /// An event's number is its index in [`Writer::sent`]. Each key has one publisher, which sends in that order.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct SentEvent {
     pub key: String,
     pub sent_at: Option<Instant>,
@@ -157,7 +157,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns whether the event was acknowledged.
-    async fn publish(&self, region: &str, key: String, partition: Option<Partition>) -> bool {
+    pub async fn publish(&self, region: &str, key: String, partition: Option<Partition>) -> bool {
         self.publish_with(&self.publishers[region], key, partition).await.is_some()
     }
 

@@ -1,4 +1,4 @@
-//! The system calls that write and sync files, and those that would reveal the real machine.
+//! The system calls that read, write and sync files, and those that would reveal the real machine.
 
 use std::fs::File;
 use std::io;
@@ -58,6 +58,10 @@ impl Kernel {
                 call.tracee.write_words(second, &[&space[..], &rest].concat())?;
                 SUCCESS
             }
+            SYS_pread64 => {
+                let is_readable = disk.is_readable(&call.file_path(), fourth..fourth + third)?;
+                if is_readable { Ok(Reply::PassThrough) } else { Err(Errno::EIO.into()) }
+            }
             // A sequential write counts as an append.
             SYS_write | SYS_writev => {
                 require_room(disk.has_room_for(call.written_bytes()?.len() as u64)?)?;
@@ -75,7 +79,11 @@ impl Kernel {
                 SUCCESS
             }
             SYS_fallocate if second as i32 == FALLOC_FL_KEEP_SIZE => SUCCESS,
-            SYS_fallocate => Ok(Reply::PassThrough),
+            // The other modes zero a range.
+            SYS_fallocate => {
+                disk.make_readable(&call.file()?, third..third + fourth)?;
+                Ok(Reply::PassThrough)
+            }
             SYS_fsync | SYS_fdatasync => {
                 let sync = disk.start_sync(&call.file_path())?;
                 self.threads.get_mut(&call.thread).expect("the thread is running").pending_sync = Some(sync);

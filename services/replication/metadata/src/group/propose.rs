@@ -157,7 +157,14 @@ impl<M: StateMachine> SharedGroupState<M> {
         let mut last_error = String::from("no leader is known");
         let mut leader_hint = None;
         loop {
-            let Some(raft) = self.running_raft() else { return Err(ProposeError::Stopped { group_name }) };
+            let Some(raft) = self.running_raft() else {
+                // The survey after a disk rollback ends with a restart of Raft.
+                if self.peers.is_surveying() && Instant::now() < deadline {
+                    tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
+                    continue;
+                }
+                return Err(ProposeError::Stopped { group_name });
+            };
             let leader = leader_hint.take().or_else(|| current_leader(&raft));
             let attempt = match leader {
                 None => LeaderRequestOutcome::NotLeader(None),

@@ -69,15 +69,24 @@ impl<M: StateMachine> SharedGroupState<M> {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    pub(super) async fn request_quorum_status(
+    async fn request_quorum_status(
         &self,
         node: NodeId,
         probe: Vec<u32>,
         timeout: Duration,
     ) -> Option<v1::RaftStandingResponse> {
+        self.send_standing_request(node, probe, false, timeout).await
+    }
+
+    pub(super) async fn send_standing_request(
+        &self,
+        node: NodeId,
+        probe: Vec<u32>,
+        include_stored_state: bool,
+        timeout: Duration,
+    ) -> Option<v1::RaftStandingResponse> {
         let mut client = self.peers.client(node).ok()?;
         let header = Some(self.peers.build_header(node));
-        let include_stored_state = self.peers.is_surveying();
         let request = v1::RaftStandingRequest { header, probe, applied_entries: None, include_stored_state };
         let response = tokio::time::timeout(timeout, client.standing(request)).await.ok()?.ok()?.into_inner();
         self.config.disk_progress.check_local(response.sender_progress);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use meridian_types::NodeId;
@@ -16,13 +16,14 @@ use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
 use super::handle::RaftGroupHandle;
 use super::peers::RollbackPhase;
+use super::quorum_status::REACHABILITY_PROBE_TIMEOUT;
 use super::session::SharedGroupState;
 use crate::machine::StateMachine;
 use crate::members::QuorumStatus;
 use crate::raft::{LogId, Vote, log_id_from_wire, log_id_to_wire, vote_to_wire};
 
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const POLLS_BETWEEN_WARNINGS: u64 = 50;
+const RECOVERY_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A member's response to the survey.
 #[derive(Clone, Default)]
@@ -76,7 +77,8 @@ impl<M: StateMachine> SharedGroupState<M> {
     pub(super) async fn recover_from_rollback(self: Arc<Self>) {
         let (group, marker_file) = (M::RAFT_GROUP_NAME, self.config.rollback_marker_file());
         let mut voters = BTreeSet::new();
-        for poll in 1u64.. {
+        let mut warned_at = Instant::now();
+        loop {
             let Some(phase) = self.peers.rollback_phase() else { return };
             let status = self.running_raft().map(|raft| self.quorum_status(&raft));
             if let (Some(status), Some(state)) = (status, self.stored_state().await) {
@@ -87,7 +89,8 @@ impl<M: StateMachine> SharedGroupState<M> {
                     RollbackPhase::CatchingUp(_) => {}
                 }
             }
-            if poll.is_multiple_of(POLLS_BETWEEN_WARNINGS) {
+            if warned_at.elapsed() >= RECOVERY_WARNING_INTERVAL {
+                warned_at = Instant::now();
                 tracing::warn!(
                     group,
                     ?voters,
@@ -106,12 +109,16 @@ impl<M: StateMachine> SharedGroupState<M> {
     async fn survey_voters(&self, local: SurveyedMember, voters: &mut BTreeSet<NodeId>) {
         voters.extend(local.voter_sets.iter().flatten().copied());
         voters.remove(&self.config.node);
-        let mut requests = Vec::new();
-        for node in voters.clone() {
-            requests.push(self.survey_voter(node));
+        // The voters also ask each other, because this node lacks the addresses of those that joined after the snapshot.
+        let ids: Vec<u32> = voters.iter().map(|node| node.0).collect();
+        let mut responses = self.request_stored_states(&ids, &ids, 2 * REACHABILITY_PROBE_TIMEOUT).await;
+        let mut members: BTreeMap<NodeId, SurveyedMember> = BTreeMap::new();
+        while let Some((id, mut response)) = responses.pop() {
+            responses.extend(std::mem::take(&mut response.probe_responses));
+            if let Some(state) = response.stored_state.take() {
+                members.insert(NodeId(id), SurveyedMember::new(&state, QuorumStatus::from_wire(response)));
+            }
         }
-        let responses = join_all(requests).await;
-        let mut members: BTreeMap<NodeId, SurveyedMember> = responses.into_iter().flatten().collect();
         voters.extend(members.values().flat_map(|member| member.voter_sets.iter().flatten().copied()));
         members.insert(self.config.node, local);
         if let Some((vote, last_log_id)) = recovery_target(&members)
@@ -121,11 +128,21 @@ impl<M: StateMachine> SharedGroupState<M> {
         }
     }
 
-    async fn survey_voter(&self, node: NodeId) -> Option<(NodeId, SurveyedMember)> {
-        let mut response =
-            self.request_quorum_status(node, Vec::new(), self.config.max_election_timeout).await?;
-        let state = response.stored_state.take()?;
-        Some((node, SurveyedMember::new(&state, QuorumStatus::from_wire(response))))
+    /// Returns the responses of `nodes`, except the local node. Each of them passes the request on to `probe`.
+    pub(super) async fn request_stored_states(
+        &self,
+        nodes: &[u32],
+        probe: &[u32],
+        timeout: Duration,
+    ) -> Vec<(u32, v1::RaftStandingResponse)> {
+        let mut requests = Vec::new();
+        for &id in nodes {
+            if id != self.config.node.0 {
+                let request = self.send_standing_request(NodeId(id), probe.to_vec(), true, timeout);
+                requests.push(async move { request.await.map(|response| (id, response)) });
+            }
+        }
+        join_all(requests).await.into_iter().flatten().collect()
     }
 }
 

@@ -247,7 +247,18 @@ impl<M: StateMachine> RaftServer<M> {
                     "no home lease is granted during recovery from a disk rollback",
                 ));
             }
-            let stored_state = if request.include_stored_state { shared.stored_state().await } else { None };
+            let sender_progress = shared.config.disk_progress.of_peer(sender);
+            if request.include_stored_state {
+                let responses =
+                    shared.request_stored_states(&request.probe, &[], REACHABILITY_PROBE_TIMEOUT).await;
+                let stored_state = shared.stored_state().await;
+                return Ok(v1::RaftStandingResponse {
+                    sender_progress,
+                    stored_state,
+                    probe_responses: responses.into_iter().collect(),
+                    ..shared.quorum_status(&raft).to_wire()
+                });
+            }
             let nodes_to_probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
             let reachable_node_ids =
                 shared.find_reachable_nodes(&nodes_to_probe, REACHABILITY_PROBE_TIMEOUT).await;
@@ -256,8 +267,7 @@ impl<M: StateMachine> RaftServer<M> {
                 heard: reachable_node_ids,
                 max_feature_level: MAX_FEATURE_LEVEL,
                 accepts_leadership: shared.accepts_leadership.load(Ordering::Relaxed) && !is_rolled_back,
-                sender_progress: shared.config.disk_progress.of_peer(sender),
-                stored_state,
+                sender_progress,
                 ..shared.quorum_status(&raft).to_wire()
             })
         })

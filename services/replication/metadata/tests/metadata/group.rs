@@ -173,6 +173,28 @@ async fn rolled_back_leader_waits_for_the_voter_with_its_lost_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rollback_recovery_ends_without_a_direct_link_and_on_all_voters_at_once() {
+    let (net, mut nodes) = start_cluster(3, |_| ()).await;
+    wait_for_convergence(&nodes).await;
+    let leader = wait_for_leader(&nodes).await;
+    let (follower, other) = (&nodes[(leader + 1) % 3], &nodes[(leader + 2) % 3]);
+    let have_recovered = || nodes.iter().all(|node| !node.config.dir.join("rolled-back").exists());
+    net.cut_links(follower.id, other.id);
+    follower.handle().begin_rollback_recovery().unwrap();
+    wait_until("the follower has recovered", have_recovered).await;
+
+    net.heal();
+    for node in &nodes {
+        node.handle().begin_rollback_recovery().unwrap();
+    }
+    create_stream(&follower.handle(), "after-the-rollback").await;
+    wait_until("all have recovered", have_recovered).await;
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_failures_lose_no_commands() {
     let (_net, mut nodes) = start_cluster(3, |_| ()).await;
     let mut created_count = 0;

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use super::Node;
 use super::error::ServeError;
 use super::volume_mark::record_rollback;
-use super::witness::is_witness;
 
 const PROGRESS_FILE: &str = "progress-1";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,8 +27,9 @@ const PROGRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Reads the counts. If the file is missing or unreadable, the other nodes treat the disk as rolled back.
 pub(super) fn load_disk_progress(disk: &dyn Disk) -> Arc<DiskProgress> {
     let bytes = disk.open(PROGRESS_FILE).and_then(|file| {
-        // A killed process may have left a count only in the page cache.
-        file.sync_data()?;
+        // A killed process may have left a count only in the page cache. The sync can fail on a full disk, which
+        // must not look like a rollback.
+        let _ = file.sync_data();
         let mut bytes = vec![0u8; file.len()? as usize];
         file.read_at(&mut bytes, 0)?;
         Ok(bytes)
@@ -69,6 +69,7 @@ pub(super) async fn track_disk_progress(
     mark_file: &OnceLock<Arc<VolumeMarkFile>>,
 ) -> ServeError {
     let progress = &node.disk_progress;
+    let mut is_checked = false;
     let mut reporter = ProgressReporter::default();
     let (mut counted_writes, mut stored_bytes, mut has_failed) = (None, Vec::<u8>::new(), false);
     loop {
@@ -82,9 +83,10 @@ pub(super) async fn track_disk_progress(
         };
         if is_enabled {
             // A count that grew before a majority had checked it could hide a rollback from the next process.
-            let is_checked = match mark_file.get() {
-                Some(mark) => mark.reported_boot() >= node.local_node.boot_number,
-                None => is_witness(&node.catalog) && node.catalog.leader().is_some(),
+            is_checked |= if has_region_peers(node, placement) {
+                mark_file.get().is_some_and(|mark| mark.reported_boot() >= node.local_node.boot_number)
+            } else {
+                node.catalog.leader().is_some()
             };
             let raft_writes =
                 [node.catalog.status(), placement.status()].map(|raft| (raft.term, raft.last_log_index));
@@ -145,12 +147,16 @@ impl ProgressReporter {
     }
 }
 
+fn has_region_peers(node: &Node, placement: &PlacementHandle) -> bool {
+    placement.state().nodes().any(|(id, _)| id != node.local_node.node)
+}
+
 /// Fails if the disk was rolled back and the node must restart. A node that is alone in its region recovers without a
 /// restart, because its replicas consult the mirrors at every start.
 fn handle_rollback(node: &Node, placement: &PlacementHandle, disk: &dyn Disk) -> Result<(), ServeError> {
     let Some(count) = node.disk_progress.count_after_rollback() else { return Ok(()) };
     tracing::error!("this node's disk was rolled back; recovering from the other nodes");
-    if placement.state().nodes().any(|(id, _)| id != node.local_node.node) {
+    if has_region_peers(node, placement) {
         return Err(ServeError::DiskRolledBack);
     }
     begin_raft_recovery(node, placement, disk, count)?;

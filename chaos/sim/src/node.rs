@@ -210,9 +210,16 @@ impl Node {
         // does not read everything.
         let replay_point =
             ReplayPoint::load(&index).map_err(|e| e.to_string())?.filter(|_| !self.has_flipped_bits);
-        let (volume, recovered_volume) =
+        let (mut volume, recovered_volume) =
             Volume::open_from_replay_point(disk, config, replay_point.as_ref(), &applied_seq_of)
                 .map_err(|e: VolumeError| e.to_string())?;
+        volume.enable_end_markers().map_err(|e| e.to_string())?;
+        volume.mark_file().require_end_marker();
+        if let Err(error) = volume.mark_file().store()
+            && self.disk.has_crashed()
+        {
+            return Err(error.to_string());
+        }
         self.last_synced_round = volume.next_round_number() - 1;
         let frame_reader = LogReader::new(index.clone(), volume.reader());
         let mut process = Process {

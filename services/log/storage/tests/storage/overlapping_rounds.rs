@@ -108,6 +108,33 @@ fn erases_complete_round_after_torn_round() {
 }
 
 #[test]
+fn power_loss_with_end_markers_keeps_acknowledged_rounds_and_reports_no_damage() {
+    for (seed, crash_step) in (0..24).flat_map(|seed| (1..=5).map(move |step| (seed, step))) {
+        let disk = formatted_disk(seed);
+        let (mut volume, _) = open(&disk);
+        volume.enable_end_markers().unwrap();
+        volume.mark_file().require_end_marker();
+        volume.mark_file().store().unwrap();
+        let (first, second) = begin_pair(&mut volume);
+        let writes = if seed % 2 == 1 { [second, first] } else { [first, second] };
+        disk.crash_at_operation(disk.op_count() + crash_step);
+        let mut acknowledged_count = 0;
+        for mut write in writes {
+            write.run();
+            let _ = volume.end_round(write);
+            acknowledged_count += std::iter::from_fn(|| volume.take_synced_round().ok().flatten()).count();
+        }
+        for is_first_start in [true, false] {
+            disk.lose_power(PowerLossMode::KeepRandom);
+            let (_, recovered) = open(&disk);
+            assert!(frame_count(&recovered) >= acknowledged_count, "seed {seed}, step {crash_step}");
+            assert!(recovered.damage.is_empty(), "seed {seed}, step {crash_step}");
+            assert!(is_first_start || !recovered.has_discarded_tail, "seed {seed}, step {crash_step}");
+        }
+    }
+}
+
+#[test]
 fn reports_corruption_of_overlapped_round_once_a_later_write_proves_its_sync() {
     for starts_new_file in [false, true] {
         let disk = formatted_disk(1);

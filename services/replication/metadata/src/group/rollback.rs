@@ -121,9 +121,11 @@ impl<M: StateMachine> SharedGroupState<M> {
         }
         voters.extend(members.values().flat_map(|member| member.voter_sets.iter().flatten().copied()));
         members.insert(self.config.node, local);
-        if let Some((vote, last_log_id)) = recovery_target(&members)
-            && self.restart_with_min_vote(vote).await
-        {
+        let Some((vote, last_log_id)) = recovery_target(&members) else { return };
+        // Never resume this node's own term, because a voter that did not respond may have entries that it has lost.
+        let candidate = vote.leader_id.node_id;
+        let term = vote.leader_id.term + u64::from(candidate == u64::from(self.config.node.0));
+        if self.restart_with_min_vote(Vote::new(term, candidate)).await {
             self.peers.set_rollback_phase(Some(RollbackPhase::CatchingUp(last_log_id)));
         }
     }

@@ -167,6 +167,7 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
         &cluster,
         &["--until-caught-up", "--latest-by-key"],
     ));
+    // The backup has no other transactional event and no group of `us`, so it omits the transaction as a whole.
     let list_missing_from_backup = |cluster: &TestCluster| {
         let backup = cluster.run_cli(&backup_args);
         assert!(

@@ -18,6 +18,8 @@ pub(crate) struct CutReport {
     pub inconsistency: Option<String>,
     pub unchecked_regions: Vec<u32>,
     pub absent_regions: Vec<String>,
+    /// The absent regions that have a transaction without an outcome in the cut, such as a skipped one.
+    pub undecided_regions: BTreeMap<RegionId, String>,
 }
 
 impl CutReport {
@@ -28,9 +30,25 @@ impl CutReport {
             return (self.has_transactions || regions.next().is_some()).then(|| self.no_cut_reason());
         }
         self.inconsistency.clone().or_else(|| {
-            regions
-                .any(|region| self.unchecked_regions.contains(&u32::from(region.0)))
-                .then(|| self.absence_reason())
+            let is_unchecked = regions.any(|region| self.unchecked_regions.contains(&u32::from(region.0)));
+            (is_unchecked || !self.undecided_regions.is_empty()).then(|| self.absence_reason())
+        })
+    }
+
+    /// Whether a stream can hold the committed part of a transaction whose other part the backup omits.
+    pub fn indicates_split(&self, entry: &StreamEntry) -> bool {
+        let writers = transactional_regions(entry);
+        if !self.was_taken {
+            // The cut failed, so the streams were copied at different times.
+            return self.inconsistency.is_some() && self.has_transactions && !writers.is_empty();
+        }
+        self.undecided_regions.iter().any(|(id, name)| {
+            let may_have_offsets = |group: &GroupEntry| {
+                let settings = group.settings();
+                settings.queue.is_none()
+                    && (group.region == *name || settings.scope() == v1::GroupScope::Global)
+            };
+            writers.contains(id) || entry.groups.iter().any(may_have_offsets)
         })
     }
 
@@ -189,6 +207,22 @@ mod tests {
             let saved = entry.groups[0].state.handled[0].next;
             assert_eq!((saved, inconsistency_messages(&[entry]).len()), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn undecided_transaction_or_failed_cut_indicates_a_split() {
+        let streams = [stream(10, &[("us", 3)]), stream(10, &[("eu", 3)]), stream(9, &[])];
+        let judge = |report: CutReport| streams.each_ref().map(|entry| report.indicates_split(entry));
+        let failed = || CutReport {
+            has_transactions: true,
+            inconsistency: Some("down".into()),
+            ..CutReport::default()
+        };
+        let undecided_regions = [(RegionId(2), "eu".to_owned())].into();
+        assert_eq!(judge(CutReport { was_taken: true, undecided_regions, ..failed() }), [false, true, true]);
+        assert_eq!(judge(CutReport { was_taken: true, ..failed() }), [false; 3]);
+        assert_eq!(judge(failed()), [false, false, true]);
+        assert_eq!(judge(CutReport::default()), [false; 3], "the cluster takes no cuts");
     }
 
     #[test]

@@ -72,7 +72,7 @@ pub struct BackupSummary {
     pub incomplete_stream_count: usize,
     /// Describes how the backup may be inconsistent.
     pub inconsistencies: Vec<String>,
-    /// The tenants whose commits overlapped the cut, or may have been undone by a forced move during the copy.
+    /// The tenants with evidence of split transactions.
     pub tenants_with_failed_cuts: Vec<String>,
     /// The streams whose events were deleted, other than by a trim, before any backup copied them.
     pub streams_with_lost_events: Vec<String>,

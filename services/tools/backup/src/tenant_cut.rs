@@ -60,6 +60,7 @@ impl TenantCut {
                 inconsistency: Some(response.inconsistency).filter(|reason| !reason.is_empty()),
                 unchecked_regions: response.unchecked_regions,
                 absent_regions: response.absent_regions,
+                undecided_regions: BTreeMap::new(),
             },
             overlaps_commits: response.overlaps_commits,
             ..Self::default()
@@ -70,6 +71,12 @@ impl TenantCut {
             for open in stream.open_transactions {
                 let lane = Lane::try_from(&open.lane.unwrap_or_default()).map_err(protocol_error)?;
                 stream_cut.exclude_transaction(lane.into(), open.producer_id, Offset(open.first));
+                let id = lane.origin.region;
+                if let Some(region) = topology.regions.iter().find(|region| region.id == u32::from(id.0))
+                    && cut.report.absent_regions.contains(&region.name)
+                {
+                    cut.report.undecided_regions.insert(id, region.name.clone());
+                }
             }
             cut.streams.insert(ends.stream, (stream_cut, stream.home_term));
         }
@@ -118,6 +125,7 @@ impl TenantCut {
         }
         for entry in entries {
             self.add_groups(entry);
+            has_evidence |= self.report.indicates_split(entry);
             entry.inconsistency.clone_from(&risk);
             let earlier = self.fallback_groups.remove(&entry.id).unwrap_or_default();
             self.report.secure_groups(entry, &earlier);

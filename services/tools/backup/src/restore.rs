@@ -30,7 +30,7 @@ pub use self::forecast::forecast_rejections;
 use self::offsets::ExactPlanner;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
-use crate::cluster_settings::{ClusterSettings, read_links};
+use crate::cluster_settings::{ClusterSettings, find_paused_link, read_links};
 use crate::create::tenant_client;
 use crate::cut_reader::summarise_cut;
 use crate::exact_restore::ExactRestore;
@@ -299,7 +299,8 @@ pub async fn plan_restore(
     let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
     let mut dead_letter_streams = BTreeSet::new();
-    let mut era_warnings = Vec::new();
+    let (mut era_warnings, mut expected_rejection_messages) = (Vec::new(), Vec::new());
+    let unreachable = &exact_planner.unreachable_regions;
     for stream_entry in &manifest.streams {
         let queues = stream_entry.groups.iter().filter_map(|group| group.settings().queue);
         dead_letter_streams.extend(queues.map(|queue| (stream_entry.tenant.clone(), queue.dead_letters)));
@@ -453,6 +454,13 @@ pub async fn plan_restore(
             if let Some(reason) = limits::find_blocking_pause(&own_links, &origins, &stream_regions, required)
             {
                 stream.state = StreamRestoreState::Conflict(reason);
+            } else if stream.exact.is_some() || event_count > 0 {
+                let mut receivers = stream_regions.clone();
+                receivers.retain(|region| find_paused_link(&own_links, &origins, region).is_none());
+                if let Some(reason) = limits::find_lost_quorum(unreachable, &receivers, required) {
+                    expected_rejection_messages
+                        .push(format!("the restore would stop at {}/{name}: {reason}", stream.tenant));
+                }
             }
         }
         if let Some(exact) = &mut stream.exact
@@ -482,8 +490,15 @@ pub async fn plan_restore(
         }
         streams.push(stream);
     }
-    let mut expected_rejection_messages =
-        limits::expected_rejections(&manifest, &streams, &tenants, &topology);
+    let changes_catalog = |stream: &StreamRestorePlan| {
+        stream.state == StreamRestoreState::Missing || (stream.state.needs_events() && stream.exact.is_some())
+    };
+    if streams.iter().any(changes_catalog) && limits::lacks_catalog_quorum(unreachable, &topology) {
+        expected_rejection_messages.push(
+            "the restore would stop, because the catalog has no majority; bring the unreachable regions back first".to_owned(),
+        );
+    }
+    expected_rejection_messages.extend(limits::expected_rejections(&manifest, &streams, &tenants, &topology));
     for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
         let to_restore = streams
             .iter()

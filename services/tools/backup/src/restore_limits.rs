@@ -1,5 +1,7 @@
 //! Finds the parts of a backup that a cluster with other regions cannot hold. Performs no I/O.
 
+use std::collections::BTreeSet;
+
 use meridian_sdk::v1;
 
 use super::{StreamRestorePlan, StreamRestoreState};
@@ -111,9 +113,52 @@ pub(super) fn find_blocking_pause(
     Some(format!("{required} regions must store the stream's events, but {pause}"))
 }
 
+/// Describes the `unreachable` regions, if they leave fewer than `required` of `regions`.
+pub(super) fn find_lost_quorum(
+    unreachable: &BTreeSet<String>,
+    regions: &[String],
+    required: usize,
+) -> Option<String> {
+    let down: Vec<&str> =
+        regions.iter().filter(|region| unreachable.contains(*region)).map(String::as_str).collect();
+    (!down.is_empty() && regions.len() - down.len() < required).then(|| {
+        format!(
+            "{required} regions must store its events, but these are unreachable: {}; bring them back first",
+            down.join(", ")
+        )
+    })
+}
+
+/// Whether the `unreachable` regions keep the catalog from accepting changes.
+pub(super) fn lacks_catalog_quorum(
+    unreachable: &BTreeSet<String>,
+    topology: &v1::GetTopologyResponse,
+) -> bool {
+    // A leader may not have noticed yet that it has lost its majority.
+    let is_majority = 2 * unreachable.len() > topology.regions.len() + topology.witnesses.len();
+    is_majority || (!unreachable.is_empty() && topology.catalog_leader.is_none())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn down_regions_block_only_the_quorums_that_need_them() {
+        let regions = ["eu", "ap", "us"].map(str::to_owned);
+        let down = |count: usize| BTreeSet::from_iter(regions[..count].iter().cloned());
+        assert!(find_lost_quorum(&down(2), &regions, 2).unwrap().contains("eu, ap"));
+        assert_eq!(find_lost_quorum(&down(1), &regions, 2), None);
+        assert_eq!(find_lost_quorum(&down(2), &regions, 1), None);
+        for (catalog_leader, expected) in [(Some(1), [false, false, true]), (None, [false, true, true])] {
+            let topology = v1::GetTopologyResponse {
+                regions: vec![v1::Region::default(); 3],
+                catalog_leader,
+                ..Default::default()
+            };
+            assert_eq!([0, 1, 2].map(|count| lacks_catalog_quorum(&down(count), &topology)), expected);
+        }
+    }
 
     #[test]
     fn pause_blocks_only_a_stream_that_needs_its_destination() {

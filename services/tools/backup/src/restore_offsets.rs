@@ -33,7 +33,7 @@ pub(super) struct ExactPlanner<'a> {
     cluster_time_ms: u64,
     options: &'a RestoreOptions,
     links: &'a [v1::LinkSettings],
-    unreachable_regions: BTreeSet<String>,
+    pub unreachable_regions: BTreeSet<String>,
 }
 
 impl<'a> ExactPlanner<'a> {

@@ -1,7 +1,7 @@
 //! Decodes clients' cursors. A restored stream also accepts the cursors of the stream that was backed up.
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_types::Cursor;
+use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::v1::subscribe_start::From as StartPosition;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -23,6 +23,36 @@ pub fn parse_stream_cursor(catalog: &Catalog, row: &StreamRow, bytes: &[u8]) -> 
             cursor.stream, row.name, row.id
         );
         ApiError::new(Reason::BadCursor, message)
+    })
+}
+
+/// Rejects a position in an era that a restored stream has not reached, which would skip all new events. A cursor of the
+/// source has one only if both streams have the same id, so that it is not translated.
+pub(crate) async fn check_cursor_eras(gateway: &Gateway, cursor: &Cursor) -> Result<(), ApiError> {
+    let find = || position_in_unknown_era(&gateway.catalog().state(), cursor);
+    let Some((lane, next)) = find() else { return Ok(()) };
+    // This node may not have learnt of a shard restore yet.
+    if Box::pin(gateway.catalog().read_barrier_failing_on_outage()).await.is_err() {
+        return Err(ApiError::new(
+            Reason::NotReady,
+            "cannot check the cursor: the catalog is unreachable; try again",
+        ));
+    }
+    if find().is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "offset {next} of lane {lane} is from another copy of this restored stream; resume from an earlier cursor or a time"
+    );
+    Err(ApiError::new(Reason::BadCursor, message))
+}
+
+fn position_in_unknown_era(catalog: &Catalog, cursor: &Cursor) -> Option<(Lane, Offset)> {
+    catalog.restores().source(cursor.stream)?;
+    cursor.lanes().find(|&(lane, next)| {
+        next.era() > catalog.era_of(lane)
+            && catalog.shard_of(lane).is_some()
+            && !catalog.origin_has_ended(lane.origin)
     })
 }
 

@@ -68,13 +68,19 @@ async fn restored_lane_keeps_offsets_and_cursors() {
     eu.publish_batch(batch_request("orders", 0, batch_of(&["new"], Some((producer, 0, 0))))).await.unwrap();
     end_at(8).await.unwrap();
     assert_refused(admin.begin_stream_restore("orders", source).await, Reason::CatalogRefused);
-    for (start, expected) in [(4, 7), (100, Offset::ERA_LENGTH + 8)] {
+    let first_new = Offset::ERA_LENGTH + 8;
+    for (start, expected) in [(4, 7), (100, first_new), (first_new + 100, first_new)] {
         let from = StartFrom::Cursor(cursor_at(old_stream, old_origin, start));
         let mut consumer =
             client.consumer("orders", ConsumerOptions { from, ..ConsumerOptions::default() }).unwrap();
         while !matches!(consumer.next().await.unwrap(), Item::Event(_)) {}
         assert_eq!(consumer.cursor().unwrap().next(lane.origin, lane.partition), Offset(expected + 1));
     }
+    let from = StartFrom::Cursor(cursor_at(stream, lane.origin, 2 * Offset::ERA_LENGTH));
+    let mut consumer =
+        client.consumer("orders", ConsumerOptions { from, ..ConsumerOptions::default() }).unwrap();
+    let error = consumer.next().await.unwrap_err().to_string();
+    assert!(error.contains("another copy of this restored stream"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,6 +15,14 @@ pub(crate) fn max_era(topology: &v1::GetTopologyResponse, has_home: bool) -> u32
     if has_home { Offset::max_restored_era_with_home(origin_count) } else { Offset::MAX_RESTORED_ERA }
 }
 
+/// Returns the era of the events that follow a backup whose offsets can reach `last_era`. It leaves room for the source's
+/// shard and region restores after the backup, because a Kafka offset does not tell which cluster issued it.
+pub(crate) fn era_after_backup(last_era: u32, topology: &v1::GetTopologyResponse, has_home: bool) -> u32 {
+    // Each restore multiplies the eras of a stream with a home.
+    let spare_eras = if has_home { 4 } else { 16 };
+    (last_era + spare_eras + 1).min(max_era(topology, has_home))
+}
+
 fn max_repeated_era(topology: &v1::GetTopologyResponse, has_home: bool) -> u32 {
     Offset::last_era_for_repeated_restores(has_home).min(max_era(topology, has_home))
 }
@@ -96,12 +104,19 @@ mod tests {
     }
 
     #[test]
+    fn new_events_follow_the_eras_that_the_source_entered_after_the_backup() {
+        let topology = v1::GetTopologyResponse::default();
+        assert_eq!([0, 17, 790].map(|era| era_after_backup(era, &topology, false)), [17, 34, 799]);
+        assert_eq!([0, 25, 150].map(|era| era_after_backup(era, &topology, true)), [5, 30, 155]);
+    }
+
+    #[test]
     fn repeated_restores_start_above_summed_offsets_or_warn() {
         let regions = vec![v1::Region { incarnation: 1, ..Default::default() }; 3];
         let topology = v1::GetTopologyResponse { regions, ..Default::default() };
         let (mut first_unclaimed, jumps) = (1, Offset::jumps_per_stream_offset(3));
-        for expected in [(1, false), (6, false), (31, false), (31, true)] {
-            let mut era = 1;
+        for expected in [(5, false), (26, false), (31, true)] {
+            let mut era = era_after_backup(0, &topology, true);
             let warning = skip_claimed_eras(&mut era, first_unclaimed, &topology, ("shop/orders", true));
             assert_eq!((era, warning.is_some()), expected);
             first_unclaimed = era * jumps + 1;

@@ -16,6 +16,7 @@ use super::{
 use crate::BackupError;
 use crate::cluster_settings::find_paused_link;
 use crate::cut_reader::{LaneOffsets, any_event, summarise_cut};
+use crate::eras::{era_after_backup, max_era};
 use crate::exact_restore::ExactRestore;
 use crate::group_mark::has_pending_groups;
 use crate::homes::is_ordered_stream;
@@ -108,9 +109,10 @@ impl<'a> ExactPlanner<'a> {
         let last_era =
             entry.lanes.iter().map(|lane| lane.end_position.next_offset.era()).fold(entry.era, u32::max);
         let last_era = last_stream_era(entry, last_era, manifest.regions.len());
-        if last_era >= crate::eras::max_era(topology, settings.home.is_some()) {
+        if last_era >= max_era(topology, settings.home.is_some()) {
             return Err("earlier restores have used up the stream's offsets".to_owned());
         }
+        let era = era_after_backup(last_era, topology, settings.home.is_some());
         let mut earlier_sources = Vec::new();
         if let Some(saved) = &entry.restored_from {
             earlier_sources.push(v1::StreamSource { earlier: Vec::new(), ..saved.0.clone() });
@@ -126,7 +128,7 @@ impl<'a> ExactPlanner<'a> {
                     target: Some(target.into()),
                 })
                 .collect(),
-            era: earlier.map_or(0, |earlier| earlier.era).max(last_era + 1),
+            era: earlier.map_or(0, |earlier| earlier.era).max(era),
             past_partition_counts: entry.past_partition_counts.clone(),
             // A run with other ids must not continue this one.
             backup: match self.options.schema_id_increment {

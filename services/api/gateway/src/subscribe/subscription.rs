@@ -31,7 +31,7 @@ use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
 use self::order::OrderState;
 use crate::admission::resolve::stream_recreated_error;
-use crate::cursors::translate_start;
+use crate::cursors::{check_cursor_eras, translate_start};
 use crate::gateway::Gateway;
 use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::account::ThrottleWait;
@@ -469,6 +469,7 @@ impl Subscription {
                 if cursor.stream != self.stream {
                     return Err(self.cursor_stream_mismatch_error(row, cursor.stream));
                 }
+                check_cursor_eras(&self.gateway, &cursor).await?;
                 self.plan.start_at(cursor);
             }
             Some(From::Latest(_)) => self.seek_time_or_end(row, None).await?,

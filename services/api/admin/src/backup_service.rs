@@ -1,6 +1,9 @@
 //! The RPCs of BackupService.
 
-use meridian_wire::{ApiError, v1};
+use std::collections::BTreeSet;
+
+use meridian_types::{Cursor, StreamId};
+use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
@@ -17,6 +20,13 @@ use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_respons
 /// Limits the size of a `RestoreQueue` request, because the queue is locked while the request is applied.
 const MAX_COMPLETED_EVENTS_PER_RESTORE: u64 = 1 << 20;
 const MAX_QUEUE_JOBS_PER_RESTORE: usize = 1000;
+
+/// Returns the streams from which the request makes a queue read dead letters.
+fn letter_streams(request: &v1::RestoreQueueRequest) -> BTreeSet<StreamId> {
+    let lanes = request.jobs.iter().filter_map(|job| job.letter_lane.filter(|_| request.jobs_have_letters));
+    let end = request.letters.as_ref().and_then(|letters| Cursor::from_bytes(&letters.end).ok());
+    lanes.map(|lane| StreamId(lane.stream_id)).chain(end.map(|end| end.stream)).collect()
+}
 
 pub struct BackupApi(pub Admin);
 
@@ -39,6 +49,26 @@ impl BackupApi {
         Box::pin(export_group(self.0.groups(), &id, &region, request.page.unwrap_or_default())).await
     }
 
+    /// Using a dead-letter stream needs only the permission to publish, and it can hold the letters of other streams.
+    fn authorize_letters(&self, request: &v1::RestoreQueueRequest) -> Result<(), ApiError> {
+        let catalog = self.0.catalog().state();
+        for id in letter_streams(request) {
+            let may_consume = catalog.stream(id).is_some_and(|row| {
+                catalog
+                    .tenant(row.tenant)
+                    .is_some_and(|tenant| self.0.gateway().can_see_stream(&tenant.name, &row.name))
+            });
+            if !may_consume && self.0.gateway().principal().is_some() {
+                let message = format!(
+                    "cannot restore the dead letters of queue {}: that needs the permission to consume its dead-letter stream",
+                    request.group
+                );
+                return Err(ApiError::new(Reason::PermissionDenied, message));
+            }
+        }
+        Ok(())
+    }
+
     async fn restore_queue_state(
         &self,
         request: v1::RestoreQueueRequest,
@@ -53,6 +83,7 @@ impl BackupApi {
                  {MAX_QUEUE_JOBS_PER_RESTORE})"
             )));
         }
+        self.authorize_letters(&request)?;
         self.0.gateway().check_disk_space(self.0.groups().shard_of_group(&id))?;
         match self.0.groups().call_coordinator(&id, Vec::new(), Ask::RestoreQueue(request)).await? {
             Answer::QueueRestored(response) => Ok(response),
@@ -139,5 +170,24 @@ impl v1::backup_service_server::BackupService for BackupApi {
         self.0
             .gateway()
             .to_grpc_response(self.0.billing().restore_invoice_numbers(request.into_inner()).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_streams_whose_letters_a_restored_queue_reads() {
+        let letter_lane = Some(v1::Lane { stream_id: 3, ..Default::default() });
+        let end = Cursor::start(StreamId(4)).to_bytes().into();
+        let mut request = v1::RestoreQueueRequest {
+            jobs: vec![v1::StoredJob { letter_lane, ..Default::default() }],
+            letters: Some(v1::RestoredLetters { end, ..Default::default() }),
+            ..Default::default()
+        };
+        assert_eq!(Vec::from_iter(letter_streams(&request)), [StreamId(4)]);
+        request.jobs_have_letters = true;
+        assert_eq!(Vec::from_iter(letter_streams(&request)), [StreamId(3), StreamId(4)]);
     }
 }

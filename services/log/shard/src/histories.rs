@@ -1,5 +1,5 @@
 //! Queries a replica whose log may have diverged from another copy (docs/internals/mirroring.md#diverged-mirrors).
-//! All functions block, and fail if the index or a frame header cannot be read.
+//! The synchronous functions block, and fail if the index or a frame header cannot be read.
 
 use std::collections::BTreeMap;
 
@@ -26,11 +26,13 @@ pub fn expected_chain_hash(
     if hash.is_some() || !reader.is_frame_dropped(shard, seq)? {
         return Ok(hash);
     }
-    if let Some((applied_seq, hlc)) = mirror_applied.filter(|(_, hlc)| *hlc > Hlc::ZERO)
-        && let Some(covering) = reader.frame_header(shard, applied_seq)?
+    // Frames after `seq` may be uncommitted here, and an unreadable frame must not stop a fetch that does not need it.
+    let header_at = |seq: Seq| reader.frame_header(shard, seq).ok().flatten();
+    if let Some((applied_seq, hlc)) =
+        mirror_applied.filter(|(applied, hlc)| *applied <= seq && *hlc > Hlc::ZERO)
+        && let Some(covering) = header_at(applied_seq)
     {
-        let previous =
-            if covering.seq.0 > 1 { reader.frame_header(shard, covering.seq.prev())? } else { None };
+        let previous = if covering.seq.0 > 1 { header_at(covering.seq.prev()) } else { None };
         if hlc > covering.hlc
             || previous.is_some_and(|previous| previous.last_seq() < applied_seq && hlc <= previous.hlc)
         {
@@ -41,7 +43,12 @@ pub fn expected_chain_hash(
 }
 
 /// Whether the replica has events, at the seqs of a checkpoint that extends its log, that the checkpoint does not list.
-pub(crate) fn contradicts_checkpoint(reader: &LogReader, checkpoint: &Frame) -> Result<bool, ReadError> {
+pub(crate) async fn contradicts_checkpoint(reader: LogReader, checkpoint: Frame) -> bool {
+    let result = tokio::task::spawn_blocking(move || has_unlisted_events(&reader, &checkpoint)).await;
+    matches!(result, Ok(Ok(true)))
+}
+
+fn has_unlisted_events(reader: &LogReader, checkpoint: &Frame) -> Result<bool, ReadError> {
     let Ok(run) = DroppedFrameRun::from_checkpoint(checkpoint) else { return Ok(false) };
     let ends: BTreeMap<_, Offset> =
         run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end_offset)).collect();

@@ -265,10 +265,10 @@ impl ShardTaskState {
                     }
                     if frame.header.seq < next_seq
                         && self.task.replica.leader_epoch().is_some()
-                        && contradicts_checkpoint(&self.task.reader, &frame).unwrap_or(false)
+                        && contradicts_checkpoint(self.task.reader.clone(), frame.clone()).await
                     {
-                        // As the next frame, the checkpoint fails the chain check, which faults the mirror.
-                        frame.header.seq = next_seq;
+                        // Checkpoints are exempt from the chain check. As a tick, the frame fails it and faults the mirror.
+                        (frame.header.kind, frame.header.seq) = (FrameKind::Tick, next_seq);
                         self.checkpoint_queue.clear();
                         return self.step(ReplicaInput::AppendMirrored { epoch, frame });
                     }

@@ -143,6 +143,8 @@ fn source_accepts_a_compacted_frame_only_with_a_possible_hlc() {
             let expected = expected_chain_hash(&reader, MIRROR_SHARD, Seq(4), hash, Some((Seq(4), Hlc(hlc))));
             assert_eq!(expected.expect("readable") == hash, is_accepted, "{hlc}");
         }
+        let expected = expected_chain_hash(&reader, MIRROR_SHARD, Seq(4), hash, Some((Seq(5), Hlc(7))));
+        assert_eq!(expected.expect("readable"), hash, "a frame after the fetch's position is no evidence");
         process
     });
     drop(runtime);

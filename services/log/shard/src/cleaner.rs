@@ -174,8 +174,13 @@ impl VolumeCleaner {
             last_applied_seqs(self.reader.index())?,
             is_full,
         );
-        let live_bytes = self.trim_expired(now, &mut report)?;
+        let needs_space = is_full || self.is_space_low;
+        let live_bytes = self.trim_expired(now, needs_space, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
+        if shortfall_bytes > 0 && !needs_space {
+            // Trimmed events must go before any retained ones.
+            self.trim_expired(now, true, &mut report)?;
+        }
         report.early_deletions =
             self.disk_pressure.drop_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
         for early_drop in &report.early_deletions {
@@ -287,15 +292,30 @@ impl VolumeCleaner {
     }
 
     /// Deletes expired events from all lanes. Returns the bytes that remain in them.
-    fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
+    fn trim_expired(
+        &mut self,
+        now: Timestamp,
+        needs_space: bool,
+        report: &mut CleanupReport,
+    ) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
         let mut new_starts = Vec::new();
+        let (mut current_stream, mut stream_retention) = (None, None);
         for (lane, state) in self.reader.index().all_lanes()? {
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
             if state.start_offset == state.end_offset {
                 continue;
             }
-            let Some(retention) = (self.retention_lookup)(lane.stream) else { continue };
+            if current_stream.replace(lane.stream) != Some(lane.stream) {
+                stream_retention = (self.retention_lookup)(lane.stream);
+            }
+            let Some(retention) = &mut stream_retention else { continue };
+            // A replica without space cannot catch up to its anchor.
+            if needs_space
+                && retention.trim_anchors.get(&lane).is_some_and(|(offset, _)| *offset >= state.end_offset)
+            {
+                retention.trim_anchors.remove(&lane);
+            }
             let is_order_lane = lane.partition == ORDER_PARTITION;
             let has_only_age_retention = !is_order_lane
                 && retention.max_retained_bytes.is_none()
@@ -330,7 +350,10 @@ impl VolumeCleaner {
                 self.oldest_event_cache.load_receive_time(&self.reader, lane, retained_start)?;
             }
         }
-        record_expiries(&self.reader, &new_starts)?;
+        // On a full disk, the deletion log needs any space that is left.
+        if !self.writer.is_disk_full() {
+            record_expiries(&self.reader, &new_starts)?;
+        }
         if !record_lane_starts(&self.reader, &self.writer, new_starts.iter().copied())? {
             return Ok(live_bytes);
         }

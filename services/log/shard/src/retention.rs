@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_storage::FRAME_HEADER_BYTES;
 use meridian_storage::index::{Index, LaneState};
-use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
+use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind, parse_barrier_key};
+use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, Hlc, Lane, Offset, StreamId, Timestamp};
 
@@ -52,12 +52,26 @@ impl LaneRetention {
         state: &LaneState,
     ) -> Result<bool, ReadError> {
         let Some(&(offset, hlc)) = self.trim_anchors.get(&lane) else { return Ok(true) };
-        let Some(frame) = reader.index().read_lane(lane, offset, 1)?.pop() else {
-            return Ok(offset < state.end_offset);
+        // A restore may have lost the anchor. The events that it kept are older, unlike those written after a rollback.
+        let is_older_up_to = |end: Offset| -> Result<bool, ReadError> {
+            let last = readable_header(reader.header_at_offset(lane, Offset(end.0.saturating_sub(1))))?;
+            Ok(last.is_none_or(|last| last.event_hlc() < hlc))
         };
-        // An anchor that this replica has deleted or skipped cannot be compared.
-        let header = reader.frame_header(frame.shard, frame.seq)?;
-        Ok(header.is_some_and(|header| offset < header.previous_end() || header.event_hlc() == hlc))
+        if offset >= state.end_offset {
+            let prefix = BarrierRowKind::EraFence.stream_prefix(lane.stream);
+            let fences = reader.state_rows(state.shard, &prefix, None, usize::MAX)?;
+            let last_fence = fences.last().and_then(|fence| parse_barrier_key(&fence.key));
+            return Ok(
+                last_fence.is_some_and(|(_, era)| era > offset.era()) && is_older_up_to(state.end_offset)?
+            );
+        }
+        // An anchor that is deleted, skipped or damaged on this replica cannot be compared.
+        let Some(frame) = reader.index().read_lane(lane, offset, 1)?.pop() else { return Ok(true) };
+        match readable_header(reader.frame_header(frame.shard, frame.seq))? {
+            Some(header) if offset >= header.base_offset => Ok(header.event_hlc() == hlc),
+            Some(header) if offset >= header.previous_end() => is_older_up_to(header.previous_end()),
+            _ => Ok(true),
+        }
     }
 
     /// Returns the first offset of `lane` that the retention settings keep.
@@ -86,7 +100,9 @@ impl LaneRetention {
         }
         if let Some(trim_cursor) = &self.trim_cursor
             && trim_cursor.next(lane.origin, lane.partition) > start_offset
-            && self.has_trimmed_history(reader, lane, state)?
+            && (trim_cursor.next(lane.origin, lane.partition)
+                <= reader.index().deletions().deleted_before(lane)
+                || self.has_trimmed_history(reader, lane, state)?)
         {
             start_offset =
                 trim_cursor.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
@@ -132,6 +148,14 @@ impl LaneRetention {
             lane_key,
             trim_point..start_offset,
         )?)
+    }
+}
+
+/// Treats a damaged header as absent. Once the other replicas have trimmed its frame, nothing can repair it.
+fn readable_header(read: Result<Option<FrameHeader>, ReadError>) -> Result<Option<FrameHeader>, ReadError> {
+    match read {
+        Err(ReadError::Volume(error)) if !error.is_transient() => Ok(None),
+        read => read,
     }
 }
 

@@ -152,6 +152,36 @@ fn source_accepts_a_compacted_frame_only_with_a_possible_hlc() {
 }
 
 #[test]
+fn trim_with_a_lost_anchor_deletes_only_an_older_history() {
+    let mut node = SimNode::new(3);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        // Stream 1 has offsets 0 and 1, with HLCs 1 and 3, and then a hole.
+        let mut frames = log_with_checkpoints()[..5].to_vec();
+        let Frame { mut header, payload } = frames.pop().expect("five frames");
+        header.base_offset = Offset(2).advanced_to_era(1);
+        header.extension.hole_len = header.base_offset.0 - 2;
+        let (lane, chain_hash) = (header.lane(), frames[3].header.chain_hash);
+        frames.push(Frame::build(header, chain_hash, payload));
+        mirror(&process, frames, |progress| progress.applied_seq == Seq(5)).await;
+        let reader = process.host.reader();
+        let state = reader.lane_state(lane).expect("an index").expect("a lane");
+        for (hlc, expected_start) in [(4, 8), (2, 0)] {
+            let mut cursor = Cursor::start(lane.stream);
+            cursor.set(lane.origin, lane.partition, Offset(8));
+            let trim_anchors = [(lane, (Offset(7), Hlc(hlc)))].into();
+            let retention = LaneRetention { trim_cursor: Some(cursor), trim_anchors, ..Default::default() };
+            let start = retention.retained_start_offset(&reader, lane, &state, Timestamp(0));
+            assert_eq!(start.expect("readable"), Offset(expected_start));
+        }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
 fn rejects_a_diverged_frame_between_checkpoints() {
     let mut frames = log_with_checkpoints();
     frames[10] = Frame::build(frames[10].header, ChainHash::GENESIS, Bytes::from_static(b"other"));

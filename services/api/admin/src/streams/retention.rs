@@ -194,8 +194,8 @@ impl Admin {
                 }
             }
         }
-        if !times.anchors.is_empty() {
-            self.gateway().propose_change(CatalogChange::RecordTrimTimes(times)).await?;
+        for part in times.into_parts() {
+            self.gateway().propose_change(CatalogChange::RecordTrimTimes(part)).await?;
         }
         Ok(())
     }

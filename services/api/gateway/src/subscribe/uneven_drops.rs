@@ -79,7 +79,9 @@ pub async fn record_newest_trimmed_hlcs(
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
     if !hlc_by_lane.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
         let times = TrimTimes { stream: stream_row.id, hlc_by_lane, ..TrimTimes::default() };
-        gateway.propose_change(CatalogChange::RecordTrimTimes(times)).await?;
+        for part in times.into_parts() {
+            gateway.propose_change(CatalogChange::RecordTrimTimes(part)).await?;
+        }
     }
     Ok(())
 }

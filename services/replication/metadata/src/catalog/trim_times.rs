@@ -8,6 +8,8 @@ use meridian_wire::v1;
 
 use super::error::{CatalogError, malformed_error};
 
+const MAX_LANES_PER_COMMAND: usize = 800;
+
 /// The HLC of the newest trimmed event in each lane of a stream. Recorded only if the trim left older events in another
 /// lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,6 +20,31 @@ pub struct TrimTimes {
     pub hlc_by_lane: BTreeMap<Lane, Hlc>,
     /// The offset and HLC of a batch at or after each lane's last trimmed event, which identify the trimmed history.
     pub anchors: BTreeMap<Lane, (Offset, Hlc)>,
+}
+
+impl TrimTimes {
+    /// Splits the lanes into parts that each fit in a catalog command.
+    pub fn into_parts(self) -> Vec<Self> {
+        let stream = self.stream;
+        let (hlcs, anchors): (Vec<_>, Vec<_>) =
+            (self.hlc_by_lane.into_iter().collect(), self.anchors.into_iter().collect());
+        let mut parts = Vec::new();
+        for chunk in hlcs.chunks(MAX_LANES_PER_COMMAND) {
+            parts.push(Self {
+                stream,
+                hlc_by_lane: chunk.iter().copied().collect(),
+                anchors: BTreeMap::new(),
+            });
+        }
+        for chunk in anchors.chunks(MAX_LANES_PER_COMMAND) {
+            parts.push(Self {
+                stream,
+                hlc_by_lane: BTreeMap::new(),
+                anchors: chunk.iter().copied().collect(),
+            });
+        }
+        parts
+    }
 }
 
 impl From<&TrimTimes> for v1::CatalogTrimTimes {
@@ -54,5 +81,31 @@ impl TryFrom<v1::CatalogTrimTimes> for TrimTimes {
             trim_times.anchors.insert(lane, (Offset(anchor.offset), Hlc(anchor.hlc)));
         }
         Ok(trim_times)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Origin, Partition};
+    use prost::Message as _;
+
+    use super::*;
+    use crate::machine::MAX_COMMAND_BYTES;
+
+    #[test]
+    fn trim_of_many_lanes_fits_in_catalog_commands() {
+        let (stream, origin) = (StreamId(u64::MAX), Origin::from_u32(u32::MAX));
+        let mut times = TrimTimes { stream, ..TrimTimes::default() };
+        for partition in (0..2000).map(Partition) {
+            let lane = Lane { stream, partition, origin };
+            times.hlc_by_lane.insert(lane, Hlc(u64::MAX));
+            times.anchors.insert(lane, (Offset(u64::MAX), Hlc(u64::MAX)));
+        }
+        let mut entry_count = 0;
+        for part in times.into_parts() {
+            assert!(v1::CatalogTrimTimes::from(&part).encoded_len() + 1024 < MAX_COMMAND_BYTES);
+            entry_count += part.hlc_by_lane.len() + part.anchors.len();
+        }
+        assert_eq!(entry_count, 4000);
     }
 }

@@ -56,14 +56,16 @@ pub(crate) fn record_expiries(reader: &LogReader, new_starts: &[(Lane, Offset)])
     Ok(())
 }
 
-/// Returns the prefixes of lanes that this node's own retention check has deleted.
-pub fn expired_prefixes(reader: &LogReader) -> Vec<LaneDeletion> {
-    let mut expiries = reader.index().expiries().all();
-    for expiry in &mut expiries {
-        expiry.before_offset =
-            expiry.before_offset.min(reader.index().deletions().deleted_before(expiry.lane));
-    }
-    expiries
+/// Returns the prefixes of the wanted lanes that this node's own retention check has deleted. Blocks on the index.
+pub fn expired_prefixes(reader: &LogReader, is_wanted: impl Fn(Lane) -> bool) -> Vec<LaneDeletion> {
+    let wanted = reader.index().expiries().all().into_iter().filter(|expiry| is_wanted(expiry.lane));
+    wanted
+        .filter_map(|expiry| {
+            // After a rewind, the record can cover offsets that other events will get.
+            let start = reader.lane_state(expiry.lane).ok()??.start_offset;
+            Some(LaneDeletion { before_offset: expiry.before_offset.min(start), ..expiry })
+        })
+        .collect()
 }
 
 /// Makes the new starts of lanes durable, which must precede [`trim_lane_before`]. Returns `false` if that is not

@@ -11,6 +11,7 @@ use meridian_shard::{ShardHost, expired_prefixes};
 use meridian_storage::index::LaneDeletion;
 use meridian_types::{Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::log_copies::client;
@@ -19,7 +20,9 @@ use crate::region::Region;
 /// The delay between surveys doubles within these bounds, and starts again when a node or a local replica returns.
 const MIN_SURVEY_DELAY: Duration = Duration::from_millis(500);
 const MAX_SURVEY_DELAY: Duration = Duration::from_secs(60);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Enough for seven million lanes.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// Never returns.
 pub async fn adopt_majority_starts(region: Region) {
@@ -43,12 +46,28 @@ pub async fn adopt_majority_starts(region: Region) {
         }
         let requests: Vec<_> = last_peers.iter().map(|node| list_remote_expiries(&region, *node)).collect();
         let responses = join_all(requests).await;
-        let catalog = cluster.catalog.state();
-        let starts = majority_starts(responses.into_iter().flatten().collect(), |lane| {
-            let shard = catalog.shard_of(lane).filter(|shard| last_shards.contains(shard))?;
-            Some(placement.shard(shard)?.members.as_slice())
-                .filter(|members| members.contains(&host.local_node()))
-        });
+        let reports: Vec<_> =
+            responses.into_iter().flatten().filter(|(_, expiries)| !expiries.is_empty()).collect();
+        let mut starts = BTreeMap::new();
+        if !reports.is_empty() {
+            let (catalog, shards, reader, local_node) =
+                (cluster.catalog.state(), last_shards.clone(), host.reader(), host.local_node());
+            let find_later_starts = move || {
+                let mut starts = majority_starts(reports, |lane| {
+                    let shard = catalog.shard_of(lane).filter(|shard| shards.contains(shard))?;
+                    Some(placement.shard(shard)?.members.as_slice())
+                        .filter(|members| members.contains(&local_node))
+                });
+                // A survey says nothing about the events that this replica receives later.
+                starts.retain(|lane, start| {
+                    let Ok(Some(state)) = reader.lane_state(*lane) else { return false };
+                    *start = state.end_offset.min(*start);
+                    *start > state.start_offset
+                });
+                starts
+            };
+            starts = spawn_blocking(find_later_starts).await.unwrap_or_default();
+        }
         let is_due_now = delay == MIN_SURVEY_DELAY && !starts.is_empty();
         host.reader().retention_holds().set_majority_starts(starts);
         if is_due_now {
@@ -67,23 +86,24 @@ fn caught_up_shards(host: &ShardHost) -> BTreeSet<ShardId> {
         .collect()
 }
 
-/// Returns `None` while the node is starting.
-pub(crate) fn list_local_expiries(region: &Region) -> Option<v1::ListExpiriesResponse> {
+/// Lists the expiries in the shards that `peer` also stores. Returns `None` while the node is starting.
+pub(crate) async fn list_local_expiries(region: &Region, peer: NodeId) -> Option<v1::ListExpiriesResponse> {
     let (host, catalog) = (region.0.shard_host.get()?, region.0.cluster.get()?.catalog.state());
-    let (mut expiries, shards) = (expired_prefixes(&host.reader()), caught_up_shards(host));
-    expiries.retain(|expiry| {
-        catalog.stream(expiry.lane.stream).is_some()
-            && catalog.shard_of(expiry.lane).is_some_and(|shard| shards.contains(&shard))
-    });
-    Some(v1::ListExpiriesResponse {
-        node: host.local_node().0,
-        records: LaneDeletion::encode_all(&expiries).into(),
-    })
+    let (reader, placement, mut shards) = (host.reader(), region.placement(), caught_up_shards(host));
+    shards.retain(|shard| placement.shard(*shard).is_some_and(|row| row.members.contains(&peer)));
+    // The replicas of a stream that was never updated all apply the same limits.
+    let is_wanted = move |lane: Lane| {
+        catalog.stream(lane.stream).is_some_and(|row| row.version > 1)
+            && catalog.shard_of(lane).is_some_and(|shard| shards.contains(&shard))
+    };
+    let records =
+        spawn_blocking(move || LaneDeletion::encode_all(&expired_prefixes(&reader, is_wanted))).await.ok()?;
+    Some(v1::ListExpiriesResponse { node: host.local_node().0, records: records.into() })
 }
 
 async fn list_remote_expiries(region: &Region, node: NodeId) -> Option<(NodeId, Vec<LaneDeletion>)> {
     let request = v1::ListExpiriesRequest { hello: Some(region.0.identity.to_hello()) };
-    let mut client = client(region.0.cluster.get()?, node)?;
+    let mut client = client(region.0.cluster.get()?, node)?.max_decoding_message_size(MAX_RESPONSE_BYTES);
     let response =
         tokio::time::timeout(RESPONSE_TIMEOUT, client.list_expiries(request)).await.ok()?.ok()?.into_inner();
     (response.node == node.0).then(|| (node, LaneDeletion::decode_all(&response.records)))

@@ -114,8 +114,9 @@ impl v1::region_service_server::RegionService for RegionServer {
         request: Request<v1::ListExpiriesRequest>,
     ) -> Result<Response<v1::ListExpiriesResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        self.0.validate_region_peer(&request.hello.unwrap_or_default(), &extensions)?;
-        list_local_expiries(&self.0)
+        let peer = self.0.validate_region_peer(&request.hello.unwrap_or_default(), &extensions)?;
+        list_local_expiries(&self.0, peer)
+            .await
             .map(Response::new)
             .ok_or_else(|| Status::unavailable("this node is starting"))
     }

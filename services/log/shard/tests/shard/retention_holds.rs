@@ -85,7 +85,7 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         clean_until_lane_start(&process, LaneRetention::default(), Offset(100)).await;
         mirrored_seq.store(u64::MAX, Ordering::Relaxed);
         clean_until_lane_start(&process, LaneRetention::default(), Offset(140)).await;
-        assert_eq!(meridian_shard::expired_prefixes(&reader)[0].before_offset, Offset(140));
+        assert_eq!(meridian_shard::expired_prefixes(&reader, |_| true)[0].before_offset, Offset(140));
         clean_until_lane_start(&process, zero_retention, Offset(200)).await;
         process
     });

@@ -612,6 +612,21 @@ fn backup_of_feature_level_14_restores_with_its_offsets() {
     check_redrive(&cluster);
 }
 
+/// Opens the archive of `tests/stored/pack-holes.sh`.
+#[test]
+fn data_with_order_holes_and_trim_anchors_opens() {
+    let cluster = open_cluster_from_release("level-14-holes");
+    check_recorded_commands(&cluster);
+    // A node that misread its progress count, mark or end marker would be in doubt, and accept no events.
+    for region in ["us", "eu"] {
+        cluster.publish(region, "ordered", &["1".to_owned()], &[]);
+    }
+    wait_until("the order continues after its hole", WAIT_TIMEOUT, || {
+        let events = consume(&cluster, "us", "ordered", "start");
+        if events.len() == 8 { Ok(()) } else { Err(format!("{events:?}")) }
+    });
+}
+
 /// Redrives the only dead letter of `tests/stored/pack-restores.sh`.
 fn check_redrive(cluster: &TestCluster) {
     let redrive = ["queue", "redrive", "jobs", "workers", "--region", "us", "--json"];

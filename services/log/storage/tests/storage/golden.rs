@@ -4,6 +4,7 @@
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use crate::common::{VOLUME_SECRET, VolumeModel, formatted_disk, header_fields, shard};
 use bytes::Bytes;
@@ -12,8 +13,8 @@ use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, ReleasedFiles, volume_file_name};
 use meridian_storage::{
-    ChainHash, Disk, DiskIdentity, DroppedFrameRun, EpochPromise, Frame, FrameHeader, FrameKind, Volume,
-    VolumeConfig, VolumeEntry,
+    ChainHash, Disk, DiskIdentity, DroppedFrameRun, EpochPromise, Frame, FrameHeader, FrameKind,
+    SavedTailStore, SimDisk, Volume, VolumeConfig, VolumeEntry,
 };
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId,
@@ -113,6 +114,17 @@ fn frame_encoding_is_stable() {
                 && frame.directly_follows(ChainHash::GENESIS) == is_checkpoint
         );
     }
+}
+
+#[test]
+fn saved_tail_of_format_1_is_readable() {
+    let store = SavedTailStore(Arc::new(SimDisk::new(1)));
+    let bytes = [read_golden("frame_events"), read_golden("frame_tick")].concat();
+    store.0.create("tail-1-16909060-1286-7-8-2").unwrap().write_at(&bytes, 0).unwrap();
+    let (tail, frames) =
+        (store.retain(|_| true).unwrap()[0], [FrameKind::Events, FrameKind::Tick].map(sample_frame));
+    assert_eq!((tail.shard, tail.first_seq, tail.end.seq), (frames[0].header.shard_id(), Seq(7), Seq(8)));
+    assert_eq!(store.read(tail, 0, u64::MAX).unwrap(), frames);
 }
 
 #[test]

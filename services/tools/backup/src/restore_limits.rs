@@ -134,9 +134,7 @@ pub(super) fn lacks_catalog_quorum(
     unreachable: &BTreeSet<String>,
     topology: &v1::GetTopologyResponse,
 ) -> bool {
-    // A leader may not have noticed yet that it has lost its majority.
-    let is_majority = 2 * unreachable.len() > topology.regions.len() + topology.witnesses.len();
-    is_majority || (!unreachable.is_empty() && topology.catalog_leader.is_none())
+    !unreachable.is_empty() && topology.nodes.iter().any(|node| node.cut_off)
 }
 
 #[cfg(test)]
@@ -150,12 +148,9 @@ mod tests {
         assert!(find_lost_quorum(&down(2), &regions, 2).unwrap().contains("eu, ap"));
         assert_eq!(find_lost_quorum(&down(1), &regions, 2), None);
         assert_eq!(find_lost_quorum(&down(2), &regions, 1), None);
-        for (catalog_leader, expected) in [(Some(1), [false, false, true]), (None, [false, true, true])] {
-            let topology = v1::GetTopologyResponse {
-                regions: vec![v1::Region::default(); 3],
-                catalog_leader,
-                ..Default::default()
-            };
+        for (cut_off, expected) in [(false, [false; 3]), (true, [false, true, true])] {
+            let nodes = vec![v1::Node { cut_off, ..Default::default() }];
+            let topology = v1::GetTopologyResponse { nodes, ..Default::default() };
             assert_eq!([0, 1, 2].map(|count| lacks_catalog_quorum(&down(count), &topology)), expected);
         }
     }

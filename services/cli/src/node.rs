@@ -82,9 +82,6 @@ pub struct AddNodeArgs {
     /// restores the region (see `region restore`).
     #[arg(long, value_name = "NODE")]
     replaces: Option<NodeArg>,
-    /// Do not ask for confirmation if the replacement starts a restore.
-    #[arg(long, short)]
-    yes: bool,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -271,7 +268,7 @@ async fn add_node(args: AddNodeArgs) -> CommandOutcome {
         None => 0,
     };
     if replaced_node_id > 0 {
-        Box::pin(replacement::confirm_replacement(&client.admin(), replaced_node_id, args.yes)).await?;
+        Box::pin(replacement::warn_of_restore(&client.admin(), replaced_node_id)).await;
     }
     let request = AddNodeRequest { replaces: replaced_node_id, ..request };
     if client.admin().add_node(request).await? {

@@ -4,22 +4,19 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_sdk::Admin;
-use meridian_terminal::exit::CommandFailure;
-use meridian_terminal::prompt;
 use meridian_types::NodeId;
 
 /// The check is advisory, so a node that does not respond within this time is left out.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Scripts get the warning, but no question.
-pub async fn confirm_replacement(admin: &Admin, node: u32, assume_yes: bool) -> Result<(), CommandFailure> {
-    let Some(region) = region_losing_a_majority(admin, node).await else { return Ok(()) };
+/// Never prompts, because scripts may run on a terminal.
+pub async fn warn_of_restore(admin: &Admin, node: u32) {
+    let Some(region) = region_losing_a_majority(admin, node).await else { return };
     eprintln!(
         "warning: replacing node {node} gives up a majority in region {region}. Unless placement.manual_restore is \
-         set, this starts a restore without the events that only the replaced nodes store. If you can, restart one \
-         of those nodes instead; otherwise keep their disks"
+         set, this starts a restore without the events that only the replaced nodes store. Keep their disks for \
+         `meridian disk salvage`"
     );
-    if assume_yes || !prompt::is_interactive() { Ok(()) } else { prompt::confirm("Replace the node?") }
 }
 
 async fn region_losing_a_majority(admin: &Admin, node: u32) -> Option<String> {

@@ -226,6 +226,12 @@ fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> ShardWaitStatus {
     let replica_count = shards.iter().filter(has_replica).count() as u64;
     let changing_shards = shards.iter().filter(|shard| shard.changing).count() as u64;
     match (replica_count, changing_shards) {
+        (0, 0) if shards.iter().any(|shard| shard.needed_draining_nodes.contains(&id.0)) => {
+            ShardWaitStatus::Waiting(format!(
+                "copying events from before a region restore from node {node}; if this persists, start or remove the \
+                 cluster's unreachable nodes, and resume paused links"
+            ))
+        }
         (0, 0) => ShardWaitStatus::TargetReached,
         (0, changing_shards) => ShardWaitStatus::Waiting(format!(
             "waiting for replica changes to finish on {}",
@@ -544,5 +550,8 @@ mod tests {
             waiting_status("waiting for replica changes to finish on 1 shard")
         );
         assert_eq!(status(&all_shards[2..]), ShardWaitStatus::TargetReached);
+        let needing = |id: u32| [Shard { needed_draining_nodes: vec![id], ..Shard::default() }];
+        assert_ne!(status(&needing(2)), ShardWaitStatus::TargetReached);
+        assert_eq!(status(&needing(4)), ShardWaitStatus::TargetReached, "node 4 may wait for this removal");
     }
 }

@@ -26,9 +26,15 @@ pub async fn watch_draining_nodes(region: Region) {
     }
 }
 
-/// Returns the past shards that may still need the frames of a draining node.
-pub fn shards_blocking_drains(region: &Region) -> BTreeSet<ShardId> {
-    draining_nodes(region).into_iter().flat_map(|node| last_known_shards(region, node)).collect()
+/// Returns the past shards that may still need the frames of draining nodes, each with those nodes.
+pub fn shards_blocking_drains(region: &Region) -> BTreeMap<ShardId, Vec<NodeId>> {
+    let mut nodes_by_shard: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
+    for node in draining_nodes(region) {
+        for shard in last_known_shards(region, node) {
+            nodes_by_shard.entry(shard).or_default().push(node);
+        }
+    }
+    nodes_by_shard
 }
 
 pub(crate) async fn has_unrecovered_frames(region: &Region, node: NodeId) -> bool {
@@ -38,7 +44,9 @@ pub(crate) async fn has_unrecovered_frames(region: &Region, node: NodeId) -> boo
 
 fn last_known_shards(region: &Region, node: NodeId) -> BTreeSet<ShardId> {
     let known = region.0.shards_blocking_drains.lock().get(&node).cloned();
-    known.unwrap_or_else(|| shards_to_survey(region, node))
+    let mut shards = shards_to_survey(region, node);
+    shards.retain(|shard| known.as_ref().map_or_else(|| region.is_live(node), |known| known.contains(shard)));
+    shards
 }
 
 fn draining_nodes(region: &Region) -> Vec<NodeId> {
@@ -49,27 +57,25 @@ fn draining_nodes(region: &Region) -> Vec<NodeId> {
         .collect()
 }
 
-/// Returns the past shards of all restored regions, if the node is a live member that can report on them.
+/// Returns the past shards that a restored region still completes, if the node is a member of this region.
 fn shards_to_survey(region: &Region, node: NodeId) -> BTreeSet<ShardId> {
     let Some(catalog) = region.0.cluster.get().map(|cluster| cluster.catalog.state()) else {
         return BTreeSet::new();
     };
-    if !catalog.has_feature_level(FeatureLevel::V0_4)
-        || !region.is_live(node)
-        || region.placement().node(node).is_none()
-    {
+    if !catalog.has_feature_level(FeatureLevel::V0_4) || region.placement().node(node).is_none() {
         return BTreeSet::new();
     }
     let shards = region.0.shard_catalog.desired_shards().into_iter();
     shards
         .filter(|shard| catalog.event_storing_regions().any(|row| shard.origin.is_past(row.origin())))
+        .filter(|shard| !catalog.must_erase_shard(shard.origin.region, shard.no))
         .collect()
 }
 
 async fn survey_draining_node(region: &Region, node: NodeId) -> Option<()> {
     let shards: Vec<_> =
         shards_to_survey(region, node).into_iter().map(|shard| (shard, LeaderEpoch(0))).collect();
-    let cluster = region.0.cluster.get().filter(|_| !shards.is_empty())?;
+    let cluster = region.0.cluster.get().filter(|_| !shards.is_empty() && region.is_live(node))?;
     let tails = list_remote_tails(region, node, None).await?.tails;
     let placement = region.placement();
     let nodes: Vec<NodeId> =

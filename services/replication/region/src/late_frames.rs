@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_shard::{RefillError, ShardHandle};
 use meridian_storage::{Frame, SavedTail};
 use meridian_types::{LeaderEpoch, NodeId, ShardId, listed};
@@ -50,6 +51,9 @@ pub async fn run_late_frame_recovery(region: Region) {
         let mut replicas = led_past_shards(&region);
         replicas.retain(|(replica, _)| !completed_at.contains_key(&replica.id));
         let Some(cluster) = region.0.cluster.get().filter(|_| !replicas.is_empty()) else { continue };
+        if !cluster.catalog.state().has_feature_level(FeatureLevel::V0_4) {
+            continue;
+        }
         let shards: Vec<_> = replicas.iter().map(|(replica, _)| (replica.id, LeaderEpoch(0))).collect();
         let (tails, survey) = Box::pin(survey_cluster(&region, cluster, &shards)).await;
         for (replica, epoch) in &replicas {

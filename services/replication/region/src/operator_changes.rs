@@ -65,8 +65,8 @@ impl Region {
             if Box::pin(has_unrecovered_frames(self, node)).await {
                 return Err(PlacementChangeError::Rejected(format!(
                     "node {node} may have the only copy of events from before a region restore. Start or remove \
-                     the cluster's unreachable nodes, and run `meridian node drain {node} --wait`. To abandon the \
-                     events, stop node {node} and wait for placement.grace to pass"
+                     the cluster's unreachable nodes, resume paused links, and run `meridian node drain {node} --wait`. \
+                     To abandon the events, stop node {node} and wait for placement.grace to pass"
                 )));
             }
         }

@@ -31,7 +31,8 @@ impl Admin {
                 .filter(|_| include_unplaced || is_replica)
                 .map(ShardHandle::progress);
             let message = shard_to_wire(shard, row, self_id, progress.as_ref());
-            v1::Shard { changing: message.changing || blocking_shards.contains(&shard), ..message }
+            let nodes = blocking_shards.get(&shard).into_iter().flatten();
+            v1::Shard { needed_draining_nodes: nodes.map(|node| node.0).collect(), ..message }
         });
         let mut shards: Vec<v1::Shard> = placed_shards.collect();
         let unplaced_shards =
@@ -156,6 +157,7 @@ fn shard_to_wire(
         learner: row.learner.map(|node| node.0),
         version: row.replica_set_version.0,
         changing: row.previous_members.is_some() || row.learner.is_some() || row.pending_move.is_some(),
+        needed_draining_nodes: Vec::new(),
         role: role.into(),
         appended: local_progress.map_or(0, |progress| progress.appended_seq.0),
         committed: local_progress.map_or(0, |progress| progress.committed_seq.0),

@@ -3,9 +3,14 @@
 //! is stored twice, and the old disks are permanently rejected.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{ClusterSetup, TestCluster, consume, print_uncaptured_line, wait_until};
+use meridian_chaos::{
+    ClusterSetup, CommandOutput, RunningCommand, TestCluster, consume, meridian_binary_path,
+    print_uncaptured_line, wait_until,
+};
 use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOptions};
 use meridian_types::{Offset, ShardRange};
 use tokio::runtime::Runtime;
@@ -144,16 +149,21 @@ fn salvage_recovers_events_that_only_a_lost_disk_has() {
     cluster.publish("us", STREAM, &["new".to_owned()], &[]);
     assert!(!count_values(&cluster, "us").contains_key("lost"));
 
-    let [from, into] = ["us-1", "us-3"].map(|name| cluster.node_dir(name).display().to_string());
-    let salvage = ["disk", "salvage", "--from", from.as_str(), "--into", into.as_str()];
-    let _ = cluster.run_cli(&salvage).assert_failed_with(&["the node is running"]);
+    let _ = salvage(&cluster, cluster.node_dir("us-1"), "us-3").assert_failed_with(&["the node is running"]);
     cluster.terminate("us-3");
-    let _ = cluster.run_cli(&salvage).assert_success();
+    let _ = salvage(&cluster, cluster.node_dir("us-1"), "us-3").assert_success();
     cluster.start_node("us-3");
     wait_until("the salvaged event is readable", WAIT_TIMEOUT, || {
         let counts = count_values(&cluster, "us");
         (counts.get("lost") == Some(&1)).then_some(()).ok_or_else(|| cluster.log_tail("us-3"))
     });
+}
+
+fn salvage(cluster: &TestCluster, from: &Path, into: &str) -> CommandOutput {
+    let mut command = Command::new(meridian_binary_path());
+    command.args(["disk", "salvage", "--from"]).arg(from).arg("--into").arg(cluster.node_dir(into));
+    command.arg("--out").arg(cluster.test_file_path("salvaged"));
+    RunningCommand::start(command).finish(WAIT_TIMEOUT)
 }
 
 /// Adds a replacement for each lost node, and returns their names.
@@ -313,6 +323,13 @@ fn readers_pass_the_events_that_a_shard_restore_has_lost() {
     publish(&cluster, "possibly-lost");
     assert_eq!(read(&cluster, "ordered").len(), 3);
     cluster.terminate("us");
+    let old_disk = cluster.test_file_path("old-disk");
+    let copy = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(cluster.node_dir("us"))
+        .arg(&old_disk)
+        .status();
+    assert!(copy.expect("cp runs").success());
     std::fs::remove_dir_all(cluster.node_dir("us").join("index")).expect("the node has an index");
     find_in_volume(cluster.node_dir("us"), b"damaged-event").iter().for_each(flip_bit);
     cluster.start_node("us");
@@ -329,6 +346,19 @@ fn readers_pass_the_events_that_a_shard_restore_has_lost() {
         values.retain(|value| value != "possibly-lost");
         values.sort();
         assert_eq!(values, ["after", "before"], "{stream}");
+    }
+
+    cluster.terminate("us");
+    let output = salvage(&cluster, &old_disk, "us").assert_success();
+    let report = String::from_utf8_lossy(&output.stdout);
+    cluster.start_node("us");
+    for (stream, _) in streams {
+        let line = report.lines().find(|line| line.contains(&format!("of stream {stream};")));
+        let (file, _) = line.and_then(|line| line.split_once(": ")).unwrap_or_else(|| panic!("{report}"));
+        let _ = cluster.run_cli(&["publish", stream, "--with-metadata", "--file", file]).assert_success();
+        let mut values = read(&cluster, stream);
+        values.sort();
+        assert_eq!(values, ["after", "before", "damaged-event", "possibly-lost"], "{stream}");
     }
 }
 

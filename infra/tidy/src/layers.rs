@@ -487,6 +487,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-disk",
         allowed_crates: &[
+            "meridian-batch",
             "meridian-metadata",
             "meridian-node",
             "meridian-shard",

@@ -27,5 +27,5 @@ pub use fatal::abort_on_panic;
 pub use meridian_mirror::FaultReason;
 pub use meridian_overview as overview;
 pub use meridian_transport::metrics::{MetricDescription, list_metrics};
-pub use serve::{ServeError, serve, serve_with_environment};
+pub use serve::{ServeError, batch_to_json_lines, serve, serve_with_environment};
 pub use tls::{check_certificates, hosts_missing_from_certificate};

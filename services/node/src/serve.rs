@@ -51,6 +51,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 pub use self::error::ServeError;
+pub use self::mirror_rewind::batch_to_json_lines;
 
 use self::disk_progress::{record_detected_rollback, track_disk_progress, wait_for_rollback_restart};
 use self::gateway::{ClientServers, build_api_services};

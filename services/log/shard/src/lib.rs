@@ -97,4 +97,4 @@ pub use retire::FileRetirer;
 pub use scrub::{ScrubConfig, Scrubber};
 pub use tail::{LogTail, TailCache};
 pub use task::PartitionCountLookup;
-pub use unproven_frames::{intact_frames_after, save_unproven_frames};
+pub use unproven_frames::save_unproven_frames;

@@ -37,7 +37,7 @@ pub fn save_unproven_frames(
 }
 
 /// Returns a log's frames after `seq`, up to the first one that is missing, deleted, unreadable or in doubt.
-pub fn intact_frames_after(
+fn intact_frames_after(
     log: &RecoveredShard,
     seq: Seq,
     read: impl Fn(FrameLocation) -> Option<Frame>,

@@ -137,7 +137,7 @@ fn save_events(
 }
 
 /// Encodes a batch as the input of `meridian publish --with-metadata`.
-fn batch_to_json_lines(batch: Bytes) -> io::Result<Vec<u8>> {
+pub fn batch_to_json_lines(batch: Bytes) -> io::Result<Vec<u8>> {
     let with_value = |mut object: Value, value: Option<Bytes>| {
         match value {
             Some(bytes) => object["value_base64"] = Value::String(BASE64.encode(bytes)),

@@ -226,7 +226,10 @@ impl DataDirInspector {
         Ok(lost_group_dirs)
     }
 
-    fn read_raft_group<M: StateMachine>(&self, dir: &Path) -> Result<Option<StoredRaftGroup<M>>, StoreError> {
+    pub(crate) fn read_raft_group<M: StateMachine>(
+        &self,
+        dir: &Path,
+    ) -> Result<Option<StoredRaftGroup<M>>, StoreError> {
         let read_group = || StoredRaftGroup::read(dir, self.identity.node, self.identity.disk);
         self.read_with_retry(read_group, Result::is_ok)
     }

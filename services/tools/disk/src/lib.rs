@@ -1,7 +1,7 @@
 //! Implements `meridian disk`, which inspects and checks a node's data directory, typically when the node does not
 //! start.
 //!
-//! The commands do not need a running node. Only `salvage` writes, and only to its target.
+//! The commands do not need a running node. Only `salvage` writes, and never to its source.
 
 mod diagnosis;
 mod entries;
@@ -34,19 +34,22 @@ pub enum Command {
     /// Check a node's disk for damage. Reports whether the node can start, which data needs repair from other replicas,
     /// and what to do. Read-only; if the node is running, only completed writes are checked.
     Check(CheckArgs),
-    /// Recover the events that a region restore lost from the disk of a removed node. Safe to repeat.
+    /// Recover the events that a shard or region restore lost from the disk of a removed node. Safe to repeat.
     Salvage(SalvageArgs),
 }
 
 /// Arguments for `disk salvage`.
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
-    /// Data directory of the removed node. It is not changed.
+    /// Data directory of the removed node, or an earlier copy of --into. It is not changed.
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
     /// Data directory of a stopped node of the restored region.
     #[arg(long, value_name = "DIR")]
     into: PathBuf,
+    /// Directory for the events that must be published again.
+    #[arg(long, value_name = "DIR", default_value = "salvaged")]
+    out: PathBuf,
 }
 
 /// Arguments for `disk inspect`.
@@ -124,6 +127,7 @@ pub fn run(command: &Command) -> CommandOutcome {
         Command::Salvage(args) => salvage::salvage_events(
             &DataDirInspector::open(&args.from)?,
             &DataDirInspector::open(&args.into)?,
+            &args.out,
         ),
     }
 }

@@ -128,6 +128,56 @@ fn restore_with_unapplied_events(skips_node: bool) {
     }
 }
 
+/// The links into the restored region stay paused, so only the old shard's leader can fetch the event.
+#[test]
+fn restored_region_copies_the_longer_log_of_a_skipped_node() {
+    let runtime = new_runtime();
+    // The third region keeps the catalog's majority.
+    let setup = ClusterSetup {
+        regions: &["us", "eu", "ap"],
+        wan_rtts: "us-eu=10ms,us-ap=10ms,eu-ap=10ms",
+        edit_settings: None,
+    };
+    let mut cluster = TestCluster::start_with_node_count(setup, 3);
+    cluster.create_stream(STREAM, 1);
+    for region in ["us", "eu"] {
+        let _ = cluster.wait_for_stable_shards(region);
+    }
+    for (from, to) in [("us", "ap"), ("eu", "ap"), ("eu", "us"), ("ap", "us")] {
+        let _ = cluster.run_cli(&["link", "pause", from, to]).assert_success();
+    }
+    let wait_for_event = |cluster: &TestCluster, region: &str| {
+        wait_until("the region has the event", WAIT_TIMEOUT, || {
+            let counts = count_values(cluster, region);
+            (counts.get("mirrored") == Some(&1)).then_some(()).ok_or_else(|| format!("{region}: {counts:?}"))
+        });
+    };
+    let eu = cluster.nodes_of("eu");
+    let survivors = ["us-3", eu[2].as_str()];
+    for name in survivors {
+        cluster.terminate(name);
+    }
+    cluster.publish("us", STREAM, &["mirrored".to_owned()], &[]);
+    wait_for_event(&cluster, "eu");
+    for name in ["us-1", "us-2", eu[0].as_str(), eu[1].as_str()] {
+        cluster.kill_with_sigkill(name);
+    }
+    for name in survivors {
+        cluster.spawn_node(name);
+    }
+    for name in survivors {
+        wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
+            incarnation(&cluster, &runtime, name).map(drop).ok_or_else(|| cluster.log_tail(name))
+        });
+    }
+    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
+    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    cluster.publish("us", STREAM, &["new".to_owned()], &[]);
+    assert!(!count_values(&cluster, "us").contains_key("mirrored"));
+    cluster.spawn_node(&eu[0]);
+    wait_for_event(&cluster, "us");
+}
+
 #[test]
 fn salvage_recovers_events_that_only_a_lost_disk_has() {
     let runtime = new_runtime();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use meridian_batch::{BatchLimits, Event, decode_batch};
+use meridian_batch::{BatchLimits, Event, clear_transactional_flag, decode_batch};
 use meridian_region::{BatchOutcome, RewindRequest, batch_outcome, wait_for_rewind_request};
 use meridian_shard::LogReader;
 use meridian_shard::histories::marked_status;
@@ -146,6 +146,7 @@ pub fn batch_to_json_lines(batch: Bytes) -> io::Result<Vec<u8>> {
         object
     };
     let mut lines = Vec::new();
+    let batch = clear_transactional_flag(batch);
     for record in decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES).map_err(io::Error::other)? {
         let Event { key, value, headers, timestamp } = record.event;
         let key = key.map(|key| BASE64.encode(key));
@@ -188,7 +189,7 @@ async fn remove_files_once_mirrored(node: &Node, disk: &dyn Disk, reader: &LogRe
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Header};
+    use meridian_batch::{BatchBuilder, Codec, Header, set_transactional_flag};
     use meridian_types::Timestamp;
 
     use super::*;
@@ -219,7 +220,7 @@ mod tests {
             Event { key: Some(Bytes::from_static(&[255])), value: None, headers, timestamp: Timestamp(5) };
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&event).unwrap();
-        let lines = batch_to_json_lines(builder.build().unwrap()).unwrap();
+        let lines = batch_to_json_lines(set_transactional_flag(builder.build().unwrap())).unwrap();
         let headers = json!([{"name": "a", "value_base64": ""}]);
         assert_eq!(
             serde_json::from_slice::<Value>(&lines).unwrap(),

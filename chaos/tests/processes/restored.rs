@@ -403,7 +403,7 @@ fn readers_pass_the_events_that_a_shard_restore_has_lost() {
     let report = String::from_utf8_lossy(&output.stdout);
     cluster.start_node("us");
     for (stream, _) in streams {
-        let line = report.lines().find(|line| line.contains(&format!("of stream {stream};")));
+        let line = report.lines().find(|line| line.contains(&format!("of stream {stream} (")));
         let (file, _) = line.and_then(|line| line.split_once(": ")).unwrap_or_else(|| panic!("{report}"));
         let _ = cluster.run_cli(&["publish", stream, "--with-metadata", "--file", file]).assert_success();
         let mut values = read(&cluster, stream);

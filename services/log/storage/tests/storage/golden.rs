@@ -128,17 +128,12 @@ fn saved_tail_of_format_1_is_readable() {
 }
 
 #[test]
-fn saved_tail_is_stable_and_readable() {
+fn saved_tail_encoding_is_stable() {
     let name = "tail-1-16909060-1286-506664896818842894-506664896818842894-252711186";
     let frames = [FrameKind::Events, FrameKind::Tick].map(sample_frame);
     let disk = formatted_disk(1);
-    let tail = SavedTailStore(disk.clone()).save(frames.iter().cloned()).unwrap().unwrap();
+    SavedTailStore(disk.clone()).save(frames.into_iter()).unwrap();
     assert_golden("saved_tail", &disk.contents(name).unwrap());
-
-    let store = SavedTailStore(formatted_disk(1));
-    store.0.create(name).unwrap().write_at(&read_golden("saved_tail"), 0).unwrap();
-    assert_eq!(store.retain(|_| true).unwrap(), [tail]);
-    assert_eq!(store.read(tail, 0, u64::MAX).unwrap(), frames);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_types::{Lane, Offset, Origin, Partition, StreamId, Timestamp};
+use meridian_types::{Hlc, Lane, Offset, Origin, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -115,9 +115,8 @@ async fn confirmed_ends(
         for extent in Box::pin(extents_in_home(reads, row.id, home.origin)).await? {
             let (lane, offset) = (extent.lane, extent.end_offset);
             if !was_placing && offset > home.ordered_end(lane.partition, lane.origin) {
-                confirm_batch(reads, lane, Offset(offset.0 - 1), extent.visibility?.last_seq, deadline)
-                    .await
-                    .ok()?;
+                let frame = (extent.visibility?.last_seq, Hlc::ZERO);
+                confirm_batch(reads, lane, Offset(offset.0 - 1), frame, deadline).await.ok()?;
             }
             ends.push(LaneEnd { lane, offset, last_stable_offset: Some(extent.last_stable_offset) });
         }

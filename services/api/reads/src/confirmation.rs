@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, FailoverDomain};
-use meridian_types::{Lane, Offset, Seq, ShardId, TenantId};
+use meridian_types::{Hlc, Lane, Offset, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{Instant, timeout_at};
 
@@ -37,10 +37,12 @@ impl From<Unconfirmed> for ApiError {
 }
 
 /// Waits until `is_confirmed`, which must need at least the domain's required copies of the frame.
+/// `known_frame` is that frame or a recent one, with which the receipts must agree.
 async fn wait_until(
     node: &NodeContext,
     tenant: TenantId,
     (shard, seq): (ShardId, Seq),
+    known_frame: (Seq, Hlc),
     deadline: Instant,
     is_confirmed: impl Fn(&Catalog, &FailoverDomain) -> Result<bool, Unconfirmed>,
 ) -> Result<(), Unconfirmed> {
@@ -52,7 +54,10 @@ async fn wait_until(
             // The restored shard may give `seq` to another frame.
             return Err(Unconfirmed::TimedOut);
         }
-        if is_confirmed(&catalog, domain)? {
+        // Compare after the first check, so that the comparison covers every receipt that has counted.
+        if is_confirmed(&catalog, domain)?
+            && (!node.receipts().void_lost_history(shard, known_frame) || is_confirmed(&catalog, domain)?)
+        {
             return Ok(());
         }
         // Check again after registering, so that no receipt is missed.
@@ -75,7 +80,10 @@ pub async fn confirm_rows(
     deadline: Instant,
 ) -> Result<(), Unconfirmed> {
     let (shard, seq) = frame;
-    wait_until(node, tenant, frame, deadline, |catalog, domain| {
+    let progress = node.shard_host().get(shard).map(|replica| replica.progress());
+    let last_applied =
+        progress.map(|progress| (progress.applied_seq, progress.applied_hlc)).unwrap_or_default();
+    wait_until(node, tenant, frame, last_applied, deadline, |catalog, domain| {
         if domain.term != term || domain.home != shard.origin {
             return Err(Unconfirmed::HomeMoved);
         }
@@ -95,7 +103,7 @@ pub fn needs_confirmation(catalog: &Catalog, lane: Lane, offset: Offset) -> bool
 }
 
 /// Waits until the batch at `offset`, which is in frame `seq`, is confirmed. Any node can wait for any region's lane.
-/// Succeeds as soon as the batch no longer [needs confirmation](needs_confirmation).
+/// Succeeds as soon as the batch no longer [needs confirmation](needs_confirmation). `hlc` is zero if unknown.
 ///
 /// # Errors
 /// The deadline has passed, or the batch is past a cut.
@@ -103,7 +111,7 @@ pub async fn confirm_batch(
     node: &NodeContext,
     lane: Lane,
     offset: Offset,
-    seq: Seq,
+    (seq, hlc): (Seq, Hlc),
     deadline: Instant,
 ) -> Result<(), Unconfirmed> {
     let catalog = node.catalog().state();
@@ -112,7 +120,7 @@ pub async fn confirm_batch(
     }
     let tenant = catalog.domain_of(lane.stream).ok_or(Unconfirmed::HomeMoved)?.tenant;
     let shard = catalog.shard_of(lane).ok_or(Unconfirmed::HomeMoved)?;
-    wait_until(node, tenant, (shard, seq), deadline, |catalog, domain| {
+    wait_until(node, tenant, (shard, seq), (seq, hlc), deadline, |catalog, domain| {
         match catalog.homes().get(lane.stream) {
             // The domain's first cut decides whether an ordered stream keeps the batch.
             None => Ok(catalog.stream(lane.stream).is_none()),

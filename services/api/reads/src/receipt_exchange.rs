@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_metadata::catalog::Catalog;
 use meridian_shard::ReplicaProgress;
-use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
+use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq, ShardId};
 use meridian_wire::{parse_origin, v1};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -135,6 +135,7 @@ impl ReceiptIssuer {
             seq: progress.majority_durable_seq,
             domain_revision: catalog.homes().domain_revision(),
             shard_era: catalog.shard_era(shard),
+            last_applied: (progress.applied_seq, progress.applied_hlc),
         };
         if self.needed_shards.contains(&shard) && reads.receipts().record(shard, issuer, receipt) {
             reads.receipts().issued.send_modify(|issued| issued.extend([((shard, issuer), receipt)]));
@@ -146,14 +147,16 @@ async fn receive_receipts(reads: ReadRouter, node: NodeId) {
     loop {
         if let Ok(Ok(mut responses)) = timeout(SILENCE_TIMEOUT, reads.peers().watch_receipts(node)).await {
             while let Ok(Ok(Some(response))) = timeout(SILENCE_TIMEOUT, responses.message()).await {
-                for v1::ShardReceipt { shard, issuer, seq, domain_revision, shard_era } in response.receipts {
+                for receipt in response.receipts {
+                    let last_applied = (Seq(receipt.applied_seq), Hlc(receipt.applied_hlc));
+                    let v1::ShardReceipt { shard, issuer, seq, domain_revision, shard_era, .. } = receipt;
                     if let (Some(Ok(shard)), Ok(issuer)) =
                         (shard.as_ref().map(ShardId::try_from), parse_origin(issuer.as_ref()))
                     {
                         reads.receipts().record(
                             shard,
                             issuer,
-                            Receipt { seq: Seq(seq), domain_revision, shard_era },
+                            Receipt { seq: Seq(seq), domain_revision, shard_era, last_applied },
                         );
                     }
                 }
@@ -177,19 +180,21 @@ pub async fn send_receipts(
             () = responses.closed() => return,
         };
         known.retain(|key, receipt| {
-            sent.get(key).is_none_or(|sent| (sent.shard_era, sent.seq) < (receipt.shard_era, receipt.seq))
+            sent.get(key).is_none_or(|sent| {
+                (sent.shard_era, sent.seq) < (receipt.shard_era, receipt.seq)
+                    || (sent.shard_era, sent.last_applied.1) < (receipt.shard_era, receipt.last_applied.1)
+            })
         });
         sent.extend(&known);
-        let receipts =
-            known.into_iter().map(|((shard, issuer), Receipt { seq, domain_revision, shard_era })| {
-                v1::ShardReceipt {
-                    shard: Some(shard.into()),
-                    issuer: Some(issuer.into()),
-                    seq: seq.0,
-                    domain_revision,
-                    shard_era,
-                }
-            });
+        let receipts = known.into_iter().map(|((shard, issuer), receipt)| v1::ShardReceipt {
+            shard: Some(shard.into()),
+            issuer: Some(issuer.into()),
+            seq: receipt.seq.0,
+            domain_revision: receipt.domain_revision,
+            shard_era: receipt.shard_era,
+            applied_seq: receipt.last_applied.0.0,
+            applied_hlc: receipt.last_applied.1.0,
+        });
         if responses.send(Ok(v1::WatchReceiptsResponse { receipts: receipts.collect() })).await.is_err() {
             return;
         }

@@ -6,17 +6,24 @@ use std::collections::BTreeMap;
 
 use meridian_metadata::catalog::{Catalog, FailoverDomain, regions_of_shard};
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Origin, Seq, ShardId, TenantId};
+use meridian_types::{Hlc, Origin, Seq, ShardId, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 /// A region's statement that it stored a shard up to `seq` before it knew of any change after `domain_revision`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Receipt {
     pub seq: Seq,
     pub domain_revision: u64,
     /// A restored shard reuses the seqs of its lost frames, so receipts of earlier eras are void.
     pub shard_era: u32,
+    /// The issuer's last applied frame. Its HLC is zero if unknown.
+    pub last_applied: (Seq, Hlc),
+}
+
+/// Whether `frame` is from a history that the origin had lost when it wrote `other`. In one log, HLCs increase with seqs.
+fn is_from_lost_history(frame: (Seq, Hlc), other: (Seq, Hlc)) -> bool {
+    frame.0 >= other.0 && frame.1 < other.1 && frame.1 != Hlc::ZERO
 }
 
 /// Receipts by shard and issuer.
@@ -25,6 +32,8 @@ pub type ReceiptMap = BTreeMap<(ShardId, Origin), Receipt>;
 #[derive(Default)]
 struct ShardReceipts {
     era: u32,
+    /// Receipts with a lower HLC are void, because they may be from a diverged mirror.
+    min_hlc: Hlc,
     by_issuer: BTreeMap<Origin, Receipt>,
     /// Each domain's term and highest confirmed seq. A newer receipt may not count yet, but must not undo the older one.
     confirmed: BTreeMap<TenantId, (u64, Seq)>,
@@ -49,6 +58,22 @@ fn seq_with_copies(seqs: impl Iterator<Item = Seq>, copies: u32) -> Option<Seq> 
 }
 
 impl ShardReceipts {
+    /// If a receipt contradicts `frame`, voids the older of the two histories.
+    fn compare_with(&mut self, frame: (Seq, Hlc)) {
+        let min_hlc = self
+            .by_issuer
+            .values()
+            .map(|receipt| receipt.last_applied)
+            .filter(|known| is_from_lost_history(*known, frame) || is_from_lost_history(frame, *known))
+            .map(|known| known.1.max(frame.1))
+            .min();
+        if let Some(min_hlc) = min_hlc.filter(|_| frame.1 >= self.min_hlc) {
+            self.min_hlc = min_hlc;
+            self.by_issuer.retain(|_, receipt| receipt.last_applied.1 >= min_hlc);
+            self.confirmed.clear();
+        }
+    }
+
     fn seq_of(&self, issuer: Origin, max_revision: u64) -> Option<Seq> {
         self.by_issuer
             .get(&issuer)
@@ -78,13 +103,20 @@ impl Receipts {
     /// Returns whether the receipt is new.
     pub(crate) fn record(&self, shard: ShardId, issuer: Origin, receipt: Receipt) -> bool {
         let mut shards = self.shards.lock();
-        let ShardReceipts { era, by_issuer, confirmed, waiters, changed } = shards.entry(shard).or_default();
-        if receipt.shard_era > *era {
-            *era = receipt.shard_era;
-            by_issuer.clear();
-            confirmed.clear();
+        let receipts = shards.entry(shard).or_default();
+        if receipt.shard_era < receipts.era {
+            return false;
         }
-        if receipt.shard_era < *era || by_issuer.get(&issuer).is_some_and(|known| known.seq >= receipt.seq) {
+        if receipt.shard_era > receipts.era {
+            (receipts.era, receipts.min_hlc) = (receipt.shard_era, Hlc::ZERO);
+            receipts.by_issuer.clear();
+            receipts.confirmed.clear();
+        }
+        receipts.compare_with(receipt.last_applied);
+        let ShardReceipts { min_hlc, by_issuer, waiters, changed, .. } = receipts;
+        if receipt.last_applied.1 < *min_hlc
+            || by_issuer.get(&issuer).is_some_and(|known| known.seq >= receipt.seq)
+        {
             return false;
         }
         by_issuer.insert(issuer, receipt);
@@ -95,6 +127,17 @@ impl Receipts {
         }
         changed.send_replace(());
         true
+    }
+
+    /// Voids the receipts that cover the seq of `frame`, but are from a history that the origin has lost. Returns
+    /// whether any receipt of this era has ever been voided.
+    pub(crate) fn void_lost_history(&self, shard: ShardId, frame: (Seq, Hlc)) -> bool {
+        let mut shards = self.shards.lock();
+        let Some(receipts) = shards.get_mut(&shard) else { return false };
+        if receipts.by_issuer.values().any(|receipt| is_from_lost_history(receipt.last_applied, frame)) {
+            receipts.compare_with(frame);
+        }
+        receipts.min_hlc != Hlc::ZERO
     }
 
     pub(crate) fn all(&self) -> ReceiptMap {
@@ -120,7 +163,8 @@ impl Receipts {
     }
 
     /// Returns the seq up to which every cut that can end the domain's term contains a shard of its home. It never
-    /// decreases within a term and era. Returns `None` if this node does not know yet. `domain` must be from `catalog`.
+    /// decreases within a term and era, unless a mirror diverges. Returns `None` if this node does not know yet.
+    /// `domain` must be from `catalog`.
     pub fn confirmed_seq(&self, catalog: &Catalog, domain: &FailoverDomain, shard: ShardId) -> Option<Seq> {
         let mut shards = self.shards.lock();
         let receipts = shards.get_mut(&shard).filter(|receipts| receipts.era == catalog.shard_era(shard))?;
@@ -174,7 +218,7 @@ mod tests {
         let receipts = receipts.iter().map(|&(seq, domain_revision)| Receipt {
             seq: Seq(seq),
             domain_revision,
-            shard_era: 0,
+            ..Receipt::default()
         });
         let shard =
             ShardReceipts { by_issuer: origins.clone().zip(receipts).collect(), ..Default::default() };
@@ -197,10 +241,31 @@ mod tests {
     }
 
     #[test]
+    fn receipts_of_a_lost_history_cover_no_new_frame() {
+        let (shard, [us, eu]) = (ShardId::default(), [1, 2].map(|id| Origin::first(RegionId(id))));
+        let at =
+            |seq, hlc| Receipt { seq: Seq(seq), last_applied: (Seq(seq), Hlc(hlc)), ..Receipt::default() };
+        // The origin has lost frames 5 to 9. Its new frame 5 comes as a receipt, or first as an acknowledgement.
+        for is_acknowledged in [false, true] {
+            let receipts = Receipts::default();
+            assert!(receipts.record(shard, us, at(9, 90)) && receipts.record(shard, eu, at(8, 80)));
+            assert!(!receipts.void_lost_history(shard, (Seq(4), Hlc(40))));
+            if is_acknowledged {
+                assert!(receipts.void_lost_history(shard, (Seq(5), Hlc(100))));
+                assert!(receipts.issuers_with(shard, Seq(5)).is_empty());
+            }
+            assert!(receipts.record(shard, us, at(5, 100)) && receipts.record(shard, us, at(20, 200)));
+            assert!(!receipts.record(shard, eu, at(9, 90)));
+            assert_eq!(receipts.issuers_with(shard, Seq(5)), [us]);
+            assert!(receipts.record(shard, eu, at(5, 100)));
+        }
+    }
+
+    #[test]
     fn shard_restore_voids_earlier_receipts() {
         let (receipts, shard) = (Receipts::default(), ShardId::default());
         let are_new = [(9, 0), (4, 1), (9, 0)].map(|(seq, shard_era)| {
-            receipts.record(shard, shard.origin, Receipt { seq: Seq(seq), domain_revision: 1, shard_era })
+            receipts.record(shard, shard.origin, Receipt { seq: Seq(seq), shard_era, ..Receipt::default() })
         });
         assert_eq!(are_new, [true, true, false]);
         assert!(receipts.issuers_with(shard, Seq(5)).is_empty());

@@ -250,7 +250,7 @@ impl Gateway {
         self.wait_for_regions(frame, request.regions, deadline).await;
         self.set_durable_regions(&mut position, frame, request.regions);
         if needs_confirmation(&self.catalog().state(), lane, offset) {
-            Box::pin(confirm_batch(self.reads(), lane, offset, frame.seq, deadline)).await?;
+            Box::pin(confirm_batch(self.reads(), lane, offset, (frame.seq, hlc), deadline)).await?;
             if position.missing_regions > 0 {
                 return Err(Unconfirmed::TimedOut.into());
             }

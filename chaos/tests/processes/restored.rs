@@ -358,7 +358,16 @@ fn readers_pass_the_events_that_a_shard_restore_has_lost() {
     };
     let read = |cluster: &TestCluster, stream: &str| {
         let mut values = Vec::new();
-        consume(cluster, "us", stream, WAIT_TIMEOUT, |row| values.push(row.value));
+        let args = ["consume", stream, "--with-metadata", "--from", "start", "--until-caught-up"];
+        let output = cluster.run_cli(&args).assert_success();
+        for line in String::from_utf8_lossy(&output.stdout).lines() {
+            let row: serde_json::Value = serde_json::from_str(line).expect("a JSON row");
+            match row["value"].as_str() {
+                Some(value) => values.push(value.to_owned()),
+                // Cuts that survive in another shard prove the loss.
+                None => assert_eq!((stream, row["gap"].as_bool()), ("ordered", Some(true))),
+            }
+        }
         values
     };
     for (stream, flags) in streams {

@@ -11,6 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
+use meridian_types::home::HOLE_LENGTH;
 use meridian_types::{Partition, StreamId, shard_of};
 use serde_json::Value;
 
@@ -249,6 +250,10 @@ fn repair_keeps_transactions_and_home_ordered_and_grown_streams() {
     begin("open");
     cluster.wait_converged("payments", WAIT_TIMEOUT);
     publish_to_all(&cluster, "lost");
+    wait_until("eu has the cuts that the origin will lose", WAIT_TIMEOUT, || {
+        let values = read_values(&cluster, "eu", "ordered", &["--until-caught-up"]);
+        if values.len() == 6 { Ok(()) } else { Err(format!("{values:?}")) }
+    });
     run(&cluster, "stream move moved --to eu --yes");
 
     for region in ["us", "eu", "ap"] {
@@ -281,6 +286,11 @@ fn repair_keeps_transactions_and_home_ordered_and_grown_streams() {
             });
         }
     }
+    meridian_chaos::consume(&cluster, "eu", "ordered", WAIT_TIMEOUT, |row| {
+        // Only us writes, so only a hole separates stream offsets from lane offsets.
+        let is_after_hole = row.stream_offset > Some(row.offset + HOLE_LENGTH);
+        assert!(is_after_hole || row.value.contains("before"), "{row:?}");
+    });
     let withheld: Value = serde_json::from_str(&withheld_events(&cluster, "eu")).expect("one event");
     assert_eq!(withheld["value_base64"], "b3Blbg==", "the value of the open transaction");
 }

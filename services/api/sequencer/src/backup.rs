@@ -11,15 +11,12 @@ use meridian_types::home::{HOLE_ORIGIN, StreamHome};
 use meridian_types::{Cursor, Offset, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::lost_cuts::cut_at;
 use crate::records::{order_lane, parse_order_record, record_to_publish_request};
 use crate::sequencer::Sequencer;
 use crate::stream_order::StreamOrder;
 
 const MAX_PAGE_BYTES: usize = 512 * 1024;
-
-fn cut_at(cursor: &Cursor) -> Cut {
-    cursor.lanes().map(|(lane, next)| (lane.origin, lane.partition, next)).collect()
-}
 
 fn outdated_order_error(stream: &StreamRow) -> ApiError {
     let message = format!("this node does not have the whole order of stream {} yet; try again", stream.name);

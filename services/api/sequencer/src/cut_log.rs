@@ -18,6 +18,7 @@ use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::lost_cuts::add_repair_holes;
 use crate::records::{order_lane, parse_order_record};
 
 /// Maximum number of consecutive cuts that one lookup returns, or that one sequential read loads.
@@ -45,6 +46,8 @@ impl CutLogEntry {
 
 #[derive(Default)]
 struct CutCache {
+    /// The entries have the holes of the order resets up to this revision.
+    reset_revision: u32,
     entries: BTreeMap<u64, CutLogEntry>,
     insertion_order: VecDeque<u64>,
     /// The index of the earliest cut that any reachable region had, and when that was checked.
@@ -96,6 +99,18 @@ impl CutLog {
 
     pub fn clear_cache(&self) {
         *self.cache.lock() = CutCache::default();
+    }
+
+    /// Adds the holes of mirror repairs to a stored cut, and caches it.
+    fn cache_with_holes(&self, entry: &mut CutLogEntry) {
+        let mut cache = self.cache.lock();
+        let catalog = self.read_router.catalog().state();
+        let reset_revision = catalog.restores().order_reset_revision(self.stream);
+        if cache.reset_revision != reset_revision {
+            *cache = CutCache { reset_revision, ..CutCache::default() };
+        }
+        add_repair_holes(&catalog, self.stream, &mut entry.cut);
+        cache.insert(entry.clone());
     }
 
     /// Returns the last of the `count` decided cuts. Also caches the most recent cuts before it, going back no further
@@ -192,7 +207,7 @@ impl CutLog {
 
     /// Reads and caches the first retained cuts in `indexes`, and returns the first one. Reads from other regions if
     /// `may_leave_region` is set, or if the cuts have not been mirrored yet.
-    async fn load(
+    pub async fn load(
         &self,
         home: &StreamHome,
         mut indexes: Range<u64>,
@@ -231,11 +246,11 @@ impl CutLog {
             let (mut first, before) = (None, term.lane_offset(Offset(indexes.end)));
             for batch in batches.iter().filter(|batch| batch.event_count > 0 && batch.base_offset < before) {
                 let (index, stored_at) = (term.stream_offset(batch.base_offset).0, Hlc(batch.hlc).time());
-                let entry =
+                let mut entry =
                     CutLogEntry { index, cut: parse_order_record(lane, batch)?.lane_end_offsets, stored_at };
                 debug_assert!(index < indexes.end, "later cuts may be undecided, so they are never cached");
-                first.get_or_insert_with(|| entry.clone());
-                self.cache.lock().insert(entry);
+                self.cache_with_holes(&mut entry);
+                first = first.or(Some(entry));
             }
             match first {
                 None if is_awaited => return Err(self.unavailable_error()),

@@ -5,11 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use meridian_metadata::catalog::Catalog;
 use meridian_order::{LastOrderRecord, decided_cut_count};
 use meridian_reads::routed_read::read_lane_in_region;
-use meridian_types::{Offset, Origin};
+use meridian_types::{Offset, Origin, StreamId};
 use meridian_wire::{ApiError, Reason};
 
+use crate::lost_cuts::is_order_under_repair;
 use crate::records::{order_lane, parse_order_record};
 use crate::state::{DecidedOrder, OrderedStreamState};
 
@@ -17,17 +19,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads new order records and keeps the decided order in `state` up to date. Never returns.
 pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
-    let mut known_restores = order_shard_restore_count(state);
+    let (reads, stream) = (&state.read_router, state.stream);
+    let mut known_revision = order_lanes_revision(&reads.catalog().state(), stream);
     loop {
-        let restores = order_shard_restore_count(state);
-        if std::mem::replace(&mut known_restores, restores) < restores {
-            // The restored lane gives the offsets of its lost records to new ones.
+        let (revision, is_paused) = {
+            let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
+            (order_lanes_revision(&catalog, stream), is_order_under_repair(&catalog, stream, local))
+        };
+        if std::mem::replace(&mut known_revision, revision) < revision {
             state.has_read_order_lanes.store(false, Ordering::Relaxed);
             state.last_order_records.lock().clear();
             state.cut_log.clear_cache();
             state.decided_order.send_replace(None);
         }
-        let result = refresh_decided_order(state).await;
+        let result = refresh_decided_order(state, is_paused).await;
         state.writer_wakeup.notify_one();
         match result {
             Err(error) if error.reason != Reason::StreamNotFound => {
@@ -39,17 +44,17 @@ pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
     }
 }
 
-fn order_shard_restore_count(state: &OrderedStreamState) -> u32 {
-    let catalog = state.read_router.catalog().state();
-    let Some(row) = catalog.stream(state.stream).filter(|_| catalog.restores().last_shard_restore() > 0)
-    else {
+/// Returns a number that increases whenever a restore or repair may give the offsets of order records to new ones.
+fn order_lanes_revision(catalog: &Catalog, stream: StreamId) -> u32 {
+    let Some(row) = catalog.stream(stream).filter(|_| catalog.restores().last_shard_restore() > 0) else {
         return 0;
     };
     let shards = catalog.origins_of(row).filter_map(|origin| catalog.shard_of(order_lane(row.id, origin)));
-    shards.map(|shard| catalog.shard_era(shard)).sum()
+    shards.map(|shard| catalog.shard_era(shard)).sum::<u32>()
+        + catalog.restores().order_reset_revision(stream)
 }
 
-async fn refresh_decided_order(state: &OrderedStreamState) -> Result<(), ApiError> {
+async fn refresh_decided_order(state: &OrderedStreamState, is_paused: bool) -> Result<(), ApiError> {
     let (row, home) = state.stream_row_and_home()?;
     let catalog = state.read_router.catalog().state();
     let is_readable = |origin: &Origin| {
@@ -65,6 +70,9 @@ async fn refresh_decided_order(state: &OrderedStreamState) -> Result<(), ApiErro
     state.has_read_order_lanes.store(true, Ordering::Relaxed);
     let known = state.decided_order.borrow().clone();
     let all_read: Result<(), ApiError> = results.into_iter().collect();
+    if is_paused {
+        return all_read;
+    }
     if known.is_none() {
         all_read.clone()?;
     }

@@ -7,6 +7,7 @@ mod cut_log;
 mod follower;
 mod home_order;
 mod key_order;
+mod lost_cuts;
 mod ordered_stream;
 mod ranks;
 pub mod reader;

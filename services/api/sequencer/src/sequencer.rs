@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_order::log::cut_count_in_finished_terms;
+use meridian_order::Cut;
+use meridian_order::log::{cut_count_in_finished_terms, index_of_next_cut};
 use meridian_reads::reads::ReadRouter;
 use meridian_types::home::{HOLE_ORIGIN, StreamHome};
-use meridian_types::{Cursor, Offset, StreamId};
+use meridian_types::{Cursor, Lane, Offset, StreamId};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
@@ -33,6 +34,17 @@ impl Drop for OrderedStreamTask {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+fn cut_to_cursor(stream: StreamId, cut: &Cut) -> Cursor {
+    let mut cursor = Cursor::start(stream);
+    for (origin, partition, end) in cut.lane_offsets() {
+        cursor.set(origin, partition, end);
+        if let length @ 1.. = cut.hole_length(partition) {
+            cursor.set(HOLE_ORIGIN, partition, Offset(length));
+        }
+    }
+    cursor
 }
 
 /// The ordered streams that are in use on this node. Cheap to clone.
@@ -92,19 +104,29 @@ impl Sequencer {
     /// # Errors
     /// The cut cannot be read now.
     pub async fn last_finished_cut(&self, stream: StreamId, home: &StreamHome) -> Result<Cursor, ApiError> {
-        let (count, mut cursor) = (cut_count_in_finished_terms(home), Cursor::start(stream));
-        if count > 0 {
-            // The cut may never be decided, so it must stay out of the readers' cache.
-            let cut_log = CutLog::new(self.read_router.clone(), stream);
-            let last = Box::pin(cut_log.last_decided_entry(home, count, count)).await?;
-            for (origin, partition, end) in last.cut.lane_offsets() {
-                cursor.set(origin, partition, end);
-                if let length @ 1.. = last.cut.hole_length(partition) {
-                    cursor.set(HOLE_ORIGIN, partition, Offset(length));
-                }
-            }
+        let count = cut_count_in_finished_terms(home);
+        if count == 0 {
+            return Ok(Cursor::start(stream));
         }
-        Ok(cursor)
+        // The cut may never be decided, so it must stay out of the readers' cache.
+        let cut_log = CutLog::new(self.read_router.clone(), stream);
+        let last = Box::pin(cut_log.last_decided_entry(home, count, count)).await?;
+        Ok(cut_to_cursor(stream, &last.cut))
+    }
+
+    /// Implements [`meridian_region::PrecedingCutLookup`]. The stream's start stands in for an expired cut.
+    ///
+    /// # Errors
+    /// The cut cannot be read now.
+    pub async fn cut_before_record(self, lane: Lane, offset: Offset) -> Result<Option<Cursor>, ApiError> {
+        let home = self.read_router.catalog().state().homes().home_of_ordered_stream(lane.stream).cloned();
+        let Some(home) = home else { return Ok(None) };
+        let Some(index) = index_of_next_cut(&home, lane.origin, offset) else { return Ok(None) };
+        let cut_log = CutLog::new(self.read_router.clone(), lane.stream);
+        let entry = Box::pin(cut_log.load(&home, index.saturating_sub(1)..index, 1, false)).await?;
+        Ok(Some(
+            entry.map_or_else(|| Cursor::start(lane.stream), |entry| cut_to_cursor(lane.stream, &entry.cut)),
+        ))
     }
 
     fn follow(&self, stream: StreamId) -> OrderedStream {

@@ -118,6 +118,8 @@ impl OrderWatcher {
                 .is_none_or(|previous| previous.revision != home.revision)
                 || partitions(&previous) != partitions(&self.catalog)
                 || previous.restores().last_shard_restore() != self.catalog.restores().last_shard_restore()
+                || previous.restores().order_reset_revision(stream)
+                    != self.catalog.restores().order_reset_revision(stream)
             {
                 self.wake_stream(stream, true);
             }

@@ -18,6 +18,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::key_order::KeyOrderWindows;
+use crate::lost_cuts::add_holes_to_next_cut;
 use crate::records::{order_lane, record_to_publish_request};
 use crate::stall::StallMonitor;
 use crate::state::{OrderedStreamState, stable_ends_of};
@@ -153,20 +154,8 @@ async fn write_next_order_record(
     let Some(mut record) = record else {
         return Ok(MIN_ORDER_RECORD_INTERVAL / 2);
     };
-    let loss_count = catalog.restores().order_loss_count(row.id);
-    if local == home.origin && loss_count > 0 {
-        let first_era = catalog.restores().restored_before(row.id).era();
-        let lane_eras = |partition: Partition| -> u32 {
-            catalog
-                .origins_of(&row)
-                .map(|origin| catalog.era_of(Lane { stream: row.id, partition, origin }))
-                .sum()
-        };
-        Arc::make_mut(&mut record.lane_end_offsets).skip_lost_offsets(
-            ordered,
-            (first_era, loss_count),
-            lane_eras,
-        );
+    if local == home.origin {
+        add_holes_to_next_cut(&catalog, &row, ordered, &mut record.lane_end_offsets);
     }
     if home.pending_move.is_some()
         && catalog.shard_era(leader.id) > 0

@@ -61,6 +61,13 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
     } else {
         for shard in &shards {
             let nodes = diverged_nodes(shard);
+            if nodes.is_empty() {
+                output::print_line(format!(
+                    "{}: an interrupted repair must still resume its ordered streams",
+                    shard.name
+                ))?;
+                continue;
+            }
             output::print_line(format!("{}: diverged on {}", shard.name, names.format_node_list(&nodes)))?;
             for line in shard.lanes.iter().map(describe_lane).chain(shard.effects.iter().cloned()) {
                 output::print_line(format!("  {line}"))?;

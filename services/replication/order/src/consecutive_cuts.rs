@@ -143,6 +143,22 @@ mod tests {
     }
 
     #[test]
+    fn hole_after_the_common_cut_covers_the_offsets_of_both_histories() {
+        let mut window = window();
+        let (common, old_end) = (window.preceding_cut.clone(), window.end_cut().stream_offset(P0));
+        for cut in window.cuts.iter_mut().chain([&mut window.preceding_cut]) {
+            Arc::make_mut(cut).skip_lost_offsets(&common, (0, 1), |_| 0);
+        }
+        assert_eq!(window.preceding_cut, common);
+        for stale in [old_end, old_end.plus(1000)] {
+            assert_eq!(window.lane_offsets_at(P0, stale), *common);
+        }
+        let mut next = next_cut(&window.cuts[window.cuts.len() - 1], (0, 1), 0);
+        next.skip_lost_offsets(&common, (0, 1), |_| 0);
+        assert_eq!(next.stream_offset(P0), window.end_cut().stream_offset(P0).plus(1));
+    }
+
+    #[test]
     fn each_loss_adds_one_hole_before_the_next_event() {
         let idle = Partition(1);
         let mut cut = Cut::from_iter([(US, idle, Offset(4))]);

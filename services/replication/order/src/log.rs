@@ -40,6 +40,12 @@ pub fn term_containing_cut(home: &StreamHome, index: u64) -> Span {
     term_spans(home).find(contains_index).expect("the current term has no end")
 }
 
+/// Returns the index of the first cut that `origin` wrote at or after an offset in its order lane.
+pub fn index_of_next_cut(home: &StreamHome, origin: Origin, offset: Offset) -> Option<u64> {
+    let has_later_cuts = |term: &Span| term.origin == origin && offset.max(term.lane_start) < term.lane_end;
+    term_spans(home).find(has_later_cuts).map(|term| term.stream_offset(offset).0)
+}
+
 /// Finds the first cut that `origin` wrote with an index of at least `index`, and returns its offset in that origin's
 /// order lane.
 pub fn lane_offset_of_next_cut(home: &StreamHome, origin: Origin, index: u64) -> Option<Offset> {

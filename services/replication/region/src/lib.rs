@@ -82,7 +82,7 @@ pub use link_policy::CatalogLinkPolicy;
 pub use majority_starts::adopt_majority_starts;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;
-pub use mirror_repair::{HomePublisher, repair_mirrors};
+pub use mirror_repair::{HomePublisher, PrecedingCutLookup, repair_mirrors};
 pub use mirror_rewind::wait_for_rewind_request;
 pub use operator_changes::PlacementChangeError;
 pub use presence::NodeLiveness;

@@ -1,7 +1,7 @@
 //! Repairs the diverged mirrors of this region's shards (docs/internals/mirroring.md#diverged-mirrors).
 //!
 //! The caller holds the progress. No frame is discarded before all events are published again, so a repair can be
-//! abandoned or started afresh at any point.
+//! started afresh at any point. The catalog holds the order resets, which a later repair must finish.
 
 mod effects;
 mod selection;
@@ -16,7 +16,8 @@ use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::split_frames;
 use meridian_shard::{LogCopy, PublishAck, RequestId, ShardPublishRequest};
 use meridian_storage::{Frame, FrameHeader, FrameKind};
-use meridian_types::{Lane, LeaderEpoch, NodeId, Origin, Seq, ShardId, StreamId, listed};
+use meridian_types::home::ORDER_PARTITION;
+use meridian_types::{Cursor, Lane, LeaderEpoch, NodeId, Offset, Origin, Seq, ShardId, StreamId, listed};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
@@ -41,6 +42,10 @@ type Copies = BTreeMap<NodeId, LogCopy>;
 /// Publishes batches in order in their streams' homes, and waits until a second region stores them.
 pub type HomePublisher =
     dyn Fn(Vec<ShardPublishRequest>) -> BoxFuture<'static, Result<(), ApiError>> + Send + Sync;
+
+/// Returns the stream's last cut before those that an order lane has from an offset on. `None` if it has only votes there.
+pub type PrecedingCutLookup =
+    dyn Fn(Lane, Offset) -> BoxFuture<'static, Result<Option<Cursor>, ApiError>> + Send + Sync;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Inspection {
@@ -74,6 +79,7 @@ pub async fn repair_mirrors(
     region: &Region,
     request: v1::RepairMirrorsRequest,
     home_publisher: &HomePublisher,
+    find_preceding_cut: &PrecedingCutLookup,
 ) -> Result<v1::RepairMirrorsResponse, ApiError> {
     if request.region != region.0.identity.region.as_str() {
         let message = format!(
@@ -113,6 +119,10 @@ pub async fn repair_mirrors(
     } else if repairer.is_dry_run {
         shards.iter_mut().for_each(|repair| repair.set_phase(Phase::Done));
     } else if shards.iter().all(|repair| repair.phase() == Phase::Published) {
+        for repair in &shards {
+            repairer.check_homes(repair)?;
+            Box::pin(repairer.begin_order_resets(repair, find_preceding_cut)).await?;
+        }
         Box::pin(repairer.rewind(&shards)).await?;
         shards.iter_mut().for_each(|repair| repair.set_phase(Phase::Rewound));
     } else if let Some(repair) = shards.iter_mut().find(|repair| repair.phase() != Phase::Done) {
@@ -222,7 +232,10 @@ impl MirrorRepairer<'_> {
                 .collect();
             repairs.extend(try_join_all(plans).await?);
         }
-        repairs.retain(|repair: &v1::MirrorRepair| !repair.copies.is_empty());
+        repairs.retain(|repair: &v1::MirrorRepair| {
+            !repair.copies.is_empty()
+                || self.shard_of(repair).is_ok_and(|shard| !self.pending_order_resets(shard).is_empty())
+        });
         Ok(repairs)
     }
 
@@ -424,36 +437,57 @@ impl MirrorRepairer<'_> {
 
     /// Takes the next step after the rewind.
     async fn finish(&self, repair: &mut v1::MirrorRepair) -> Result<(), ApiError> {
-        let shard = self.shard_of(repair)?;
-        if repair.phase() == Phase::OrderReset {
-            self.wait_for_restore(shard).await?;
-            for stream in &repair.reordered_streams {
-                self.begin_order_term(StreamId(*stream)).await?;
-            }
-        } else {
+        let streams = self.pending_order_resets(self.shard_of(repair)?);
+        if repair.phase() == Phase::Rewound {
             self.check_origin(repair).await?;
             self.check_mirrored(repair).await?;
-            if !repair.reordered_streams.is_empty() {
-                // Nodes without a replica have not restarted. Another era makes them discard their cached records.
-                repair.set_phase(Phase::OrderReset);
-                return self.begin_restore(shard).await;
-            }
+        } else if let Some(stream) = streams.first() {
+            self.reset_order(v1::CatalogOrderReset { stream_id: stream.0, ..Default::default() }).await?;
         }
-        repair.set_phase(Phase::Done);
+        repair.set_phase(if streams.is_empty() { Phase::Done } else { Phase::OrderReset });
         Ok(())
     }
 
-    /// Moves an ordered stream's home to itself, so that the votes for discarded cuts do not count for new ones.
-    async fn begin_order_term(&self, stream: StreamId) -> Result<(), ApiError> {
+    fn order_lane(&self, stream: StreamId) -> Lane {
+        Lane { stream, partition: ORDER_PARTITION, origin: self.origin }
+    }
+
+    fn pending_order_resets(&self, shard: ShardId) -> Vec<StreamId> {
         let catalog = self.cluster.catalog.state();
-        let home = catalog.homes().home_of_ordered_stream(stream);
-        let Some(home) = home.filter(|home| home.accepts_events_from(self.origin)) else { return Ok(()) };
-        let change = CatalogChange::from_home_change(HomeChange::BeginMove(v1::CatalogBeginMove {
-            stream_id: stream.0,
-            region: self.origin.region.0.into(),
-            revision: Some(home.revision),
-            ..Default::default()
-        }));
+        let streams = catalog.restores().streams_awaiting_repair(self.origin);
+        streams
+            .into_iter()
+            .filter(|stream| catalog.shard_of(self.order_lane(*stream)) == Some(shard))
+            .collect()
+    }
+
+    /// Records the diverged order lanes before the rewind erases the evidence, and waits until all nodes know them.
+    async fn begin_order_resets(
+        &self,
+        repair: &v1::MirrorRepair,
+        find_preceding_cut: &PrecedingCutLookup,
+    ) -> Result<(), ApiError> {
+        if repair.reordered_streams.is_empty() {
+            return Ok(());
+        }
+        for (&stream_id, &offset) in repair.reordered_streams.iter().zip(&repair.reordered_offsets) {
+            let cut = find_preceding_cut(self.order_lane(StreamId(stream_id)), Offset(offset)).await?;
+            let common_cut = cut.map(|cut| cut.to_bytes()).unwrap_or_default().into();
+            self.reset_order(v1::CatalogOrderReset {
+                stream_id,
+                is_pending: true,
+                common_cut,
+                ..Default::default()
+            })
+            .await?;
+        }
+        self.cluster.catalog.read_barrier(RESPONSE_TIMEOUT).await?;
+        self.survey(&[self.shard_of(repair)?]).await.map(drop)
+    }
+
+    async fn reset_order(&self, reset: v1::CatalogOrderReset) -> Result<(), ApiError> {
+        let reset = v1::CatalogOrderReset { origin: Some(self.origin.into()), ..reset };
+        let change = CatalogChange::from_home_change(HomeChange::ResetOrder(reset));
         let reply = self
             .cluster
             .catalog

@@ -283,7 +283,10 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         let publisher: Box<meridian_region::HomePublisher> = Box::new(move |batches| {
             Box::pin(meridian_gateway::publish::repaired::publish_at_homes(gateway.clone(), batches))
         });
-        let step = Box::pin(meridian_region::repair_mirrors(self.0.region(), request, &*publisher));
+        let sequencer = self.0.gateway().sequencer().clone();
+        let cuts: Box<meridian_region::PrecedingCutLookup> =
+            Box::new(move |lane, offset| Box::pin(sequencer.clone().cut_before_record(lane, offset)));
+        let step = Box::pin(meridian_region::repair_mirrors(self.0.region(), request, &*publisher, &*cuts));
         self.0.gateway().to_grpc_response(step.await)
     }
 

@@ -64,6 +64,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
                     HomeChange::MoveTogether(_)
                         | HomeChange::CoupleStreams(_)
                         | HomeChange::AbandonBatch(_)
+                        | HomeChange::ResetOrder(_)
                         | HomeChange::Domain(_)
                 )
             ) =>

@@ -14,6 +14,7 @@ use super::domains::FailoverDomain;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{field_to_u16, parse_cursor};
 use super::homes::voters_from_wire;
+use super::order_resets::{record_lost_voters, reset_order};
 use super::region_state::RegionState;
 use super::reply::{CommandOutcome, Reply};
 use super::rows::{RegionRow, StreamRow};
@@ -185,6 +186,7 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             changed
         }
         Some(HomeChange::AbandonBatch(batch)) => catalog.homes.abandon_batch(batch),
+        Some(HomeChange::ResetOrder(reset)) => reset_order(catalog, reset)?,
         Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
         Some(HomeChange::EndMove(end)) if catalog.domain_of(StreamId(end.stream_id)).is_some() => false,
         Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
@@ -416,6 +418,7 @@ pub(super) fn end_home_move(
                         stream.name
                     )));
                 }
+                record_lost_voters(catalog, stream.id);
             }
             let domain = catalog.domain_of(stream.id).filter(|domain| domain.has_started());
             let is_in_domain = domain.is_some();

@@ -126,6 +126,57 @@ fn shard_restores_stop_before_summed_offsets_run_out() {
     assert_eq!(catalog.era_of(lane), Offset::MAX_ERA / 4);
 }
 
+fn create_ordered(catalog: &mut Catalog, voters: &[RegionId]) -> StreamId {
+    let stream = create(catalog, "us", false, &[]).unwrap();
+    let ordered =
+        StreamHome { voters: voters.iter().copied().map(Origin::first).collect(), ..home(catalog, stream) };
+    catalog.homes.remove(stream);
+    catalog.homes.insert(stream, ordered);
+    stream
+}
+
+#[test]
+fn order_reset_stays_pending_until_a_repair_finishes_it() {
+    let (mut catalog, us) = (catalog_with(3), Origin::first(US));
+    let stream = create_ordered(&mut catalog, &[US, EU, UK]);
+    for (is_pending, is_new) in [(true, true), (true, false), (false, true), (false, false)] {
+        let reset = v1::CatalogOrderReset {
+            stream_id: stream.0,
+            origin: Some(us.into()),
+            is_pending,
+            common_cut: Cursor::start(stream).to_bytes().into(),
+            ..Default::default()
+        };
+        assert_eq!(change(&mut catalog, HomeChange::ResetOrder(reset)), Ok(is_new));
+        catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
+        assert_eq!(catalog.restores().streams_awaiting_repair(us).contains(&stream), is_pending);
+        assert_eq!(catalog.restores().order_loss_count(stream), u64::from(!is_pending));
+        assert_eq!(catalog.homes().has_moving_streams(), !is_pending);
+    }
+}
+
+#[test]
+fn losing_the_only_voter_counts_as_a_loss_of_cuts() {
+    for (voters, loss_count) in [(&[US][..], 1), (&[US, EU], 0)] {
+        let mut catalog = catalog_with(3);
+        let stream = create_ordered(&mut catalog, voters);
+        assert_eq!(begin(&mut catalog, stream, EU, true), Ok(true));
+        std::sync::Arc::make_mut(catalog.regions.get_mut(&US).unwrap()).incarnation.0 += 1;
+        let end = v1::CatalogEndMove {
+            stream_id: stream.0,
+            revision: 1,
+            ends: Cursor::start(stream).to_bytes().into(),
+            voters: vec![Origin::first(EU).into()],
+            ..Default::default()
+        };
+        assert!(
+            crate::catalog::home_changes::end_home_move(&mut catalog, &end, meridian_types::Timestamp(5))
+                .unwrap()
+        );
+        assert_eq!(catalog.restores().order_loss_count(stream), loss_count);
+    }
+}
+
 #[test]
 fn hole_covers_an_era_that_the_new_home_has_not_mirrored() {
     for cut in [5, Offset::ERA_LENGTH + 5] {

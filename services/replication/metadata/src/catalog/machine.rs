@@ -64,7 +64,12 @@ impl StateMachine for Catalog {
             Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
             Ok(Some(Change::ChangeHomes(v1::CatalogHomeChange {
                 change:
-                    Some(HomeChange::MoveTogether(_) | HomeChange::CoupleStreams(_) | HomeChange::Domain(_)),
+                    Some(
+                        HomeChange::MoveTogether(_)
+                        | HomeChange::CoupleStreams(_)
+                        | HomeChange::Domain(_)
+                        | HomeChange::ResetOrder(_),
+                    ),
             }))) => MAX_MOVE_COMMAND_BYTES,
             _ => MAX_COMMAND_BYTES,
         }

@@ -31,6 +31,7 @@ mod machine;
 mod metering;
 mod naming;
 mod nodes;
+mod order_resets;
 mod organisations;
 mod outbox;
 mod past_incarnation;

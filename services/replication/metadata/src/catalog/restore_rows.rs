@@ -14,6 +14,7 @@ use super::fields::field_to_u16;
 pub struct Restores {
     pub(super) streams: RedBlackTreeMapSync<StreamId, Arc<v1::CatalogStreamRestore>>,
     pub(super) shard_eras: RedBlackTreeMapSync<ShardId, Vec<ShardEra>>,
+    pub(super) order_resets: RedBlackTreeMapSync<StreamId, Vec<v1::CatalogOrderReset>>,
     last_shard_restore: u32,
 }
 
@@ -67,9 +68,35 @@ impl Restores {
             .unwrap_or(0)
     }
 
-    /// Returns how many shard restores may have lost decided cuts of an ordered stream.
+    /// Returns how often an ordered stream may have lost decided cuts.
     pub fn order_loss_count(&self, stream: StreamId) -> u64 {
-        self.shard_eras.values().flatten().filter(|era| era.orders_at_risk.contains(&stream)).count() as u64
+        let eras = self.shard_eras.values().flatten().filter(|era| era.orders_at_risk.contains(&stream));
+        (eras.count() + self.order_resets(stream).iter().filter(|reset| reset.loss_number > 0).count()) as u64
+    }
+
+    pub fn order_resets(&self, stream: StreamId) -> &[v1::CatalogOrderReset] {
+        self.order_resets.get(&stream).map_or(&[][..], Vec::as_slice)
+    }
+
+    /// Returns a number that increases whenever a mirror repair or a lost region resets the stream's order.
+    pub fn order_reset_revision(&self, stream: StreamId) -> u32 {
+        self.order_resets(stream).iter().map(|reset| 2 - u32::from(reset.is_pending)).sum()
+    }
+
+    /// Returns the streams whose order resets wait for a repair of the origin's mirrors.
+    pub fn streams_awaiting_repair(&self, origin: Origin) -> BTreeSet<StreamId> {
+        let resets = self.order_resets.values().flatten();
+        resets
+            .filter(|reset| reset.is_pending && reset.origin == Some(v1::Origin::from(origin)))
+            .map(|reset| StreamId(reset.stream_id))
+            .collect()
+    }
+
+    pub(super) fn record_order_reset(&mut self, reset: v1::CatalogOrderReset) {
+        let stream = StreamId(reset.stream_id);
+        let mut resets = self.order_resets(stream).to_vec();
+        resets.push(reset);
+        self.order_resets.insert_mut(stream, resets);
     }
 
     /// Whether the shard's last restore put the tenant's transactions at risk.
@@ -118,6 +145,7 @@ impl Restores {
 
     pub(super) fn write_to_snapshot(&self, state: &mut v1::CatalogState) {
         state.stream_restores = self.streams.values().map(|row| row.as_ref().clone()).collect();
+        state.order_resets = self.order_resets.values().flatten().cloned().collect();
         for (shard, eras) in &self.shard_eras {
             state.shard_eras.extend(eras.iter().map(|era| v1::CatalogShardEra {
                 origin: Some(shard.origin.into()),
@@ -134,6 +162,9 @@ impl Restores {
         let mut restores = Self::default();
         for row in &state.stream_restores {
             restores.streams.insert_mut(StreamId(row.stream_id), Arc::new(row.clone()));
+        }
+        for reset in &state.order_resets {
+            restores.record_order_reset(reset.clone());
         }
         for era in &state.shard_eras {
             let origin =

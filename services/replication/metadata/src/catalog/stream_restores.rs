@@ -93,6 +93,7 @@ pub(super) fn last_offset_era(catalog: &Catalog, stream: &StreamRow) -> u32 {
 pub(super) fn record_deletion(catalog: &mut Catalog, stream: &StreamRow) {
     let mut deleted_era = last_offset_era(catalog, stream);
     catalog.restores.streams.remove_mut(&stream.id);
+    catalog.restores.order_resets.remove_mut(&stream.id);
     if deleted_era == 0 {
         return;
     }

@@ -29,12 +29,16 @@ pub(super) fn select_batches(
 ) -> Vec<Frame> {
     let is_mirror = repair.phase() == Phase::Mirrors;
     let (lanes, reordered_streams) = (&mut repair.lanes, &mut repair.reordered_streams);
+    let reordered_offsets = &mut repair.reordered_offsets;
     // `events` is `None` if they are deleted.
     let mut record = |lane: Lane, end: Offset, events: Option<(u32, BatchOutcome)>| -> Option<()> {
         let empty_row = new_row(lane.stream)?;
         if lane.partition == ORDER_PARTITION {
             if is_mirror && !reordered_streams.contains(&lane.stream.0) {
                 reordered_streams.push(lane.stream.0);
+                // A checkpoint or a marker can stand for any number of records.
+                let is_record = events == Some((1, BatchOutcome::Committed));
+                reordered_offsets.push(if is_record { end.0 - 1 } else { 0 });
             }
             return None;
         }
@@ -96,6 +100,7 @@ mod tests {
         let [row] = &repair.lanes[..] else { panic!("{repair:?}") };
         assert_eq!((row.mirror_events, row.withheld_mirror_events), (1, 1));
         assert_eq!(repair.reordered_streams, [1_u64]);
+        assert_eq!(repair.reordered_offsets, [frames[3].header.base_offset.0]);
     }
 
     #[test]

@@ -48,6 +48,11 @@ pub async fn run(args: RepairMirrorsArgs) -> CommandOutcome {
     let admin = args.connection.named_region_client(region, endpoints.clone(), args.timeout)?.admin();
     let plan = find_diverged_shards(&admin, region).await?;
     if plan.is_empty() {
+        if !args.dry_run {
+            // An interrupted repair may not have released the trimmed events for erasure.
+            let request = v1::RepairMirrorsRequest { region: region.to_owned(), ..Default::default() };
+            Box::pin(admin.repair_mirrors(request)).await?;
+        }
         if args.json {
             output::print_json(&repair_json(&args, &[]))?;
         }

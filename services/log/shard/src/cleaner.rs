@@ -174,13 +174,8 @@ impl VolumeCleaner {
             last_applied_seqs(self.reader.index())?,
             is_full,
         );
-        let needs_space = is_full || self.is_space_low;
-        let live_bytes = self.trim_expired(now, needs_space, &mut report)?;
+        let live_bytes = self.trim_expired(now, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
-        if shortfall_bytes > 0 && !needs_space {
-            // Trimmed events must go before any retained ones.
-            self.trim_expired(now, true, &mut report)?;
-        }
         report.early_deletions =
             self.disk_pressure.drop_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
         for early_drop in &report.early_deletions {
@@ -292,12 +287,7 @@ impl VolumeCleaner {
     }
 
     /// Deletes expired events from all lanes. Returns the bytes that remain in them.
-    fn trim_expired(
-        &mut self,
-        now: Timestamp,
-        needs_space: bool,
-        report: &mut CleanupReport,
-    ) -> Result<u64, CompactionError> {
+    fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
         let mut new_starts = Vec::new();
         let (mut current_stream, mut stream_retention) = (None, None);
@@ -309,13 +299,7 @@ impl VolumeCleaner {
             if current_stream.replace(lane.stream) != Some(lane.stream) {
                 stream_retention = (self.retention_lookup)(lane.stream);
             }
-            let Some(retention) = &mut stream_retention else { continue };
-            // A replica without space cannot catch up to its anchor.
-            if needs_space
-                && retention.trim_anchors.get(&lane).is_some_and(|(offset, _)| *offset >= state.end_offset)
-            {
-                retention.trim_anchors.remove(&lane);
-            }
+            let Some(retention) = &stream_retention else { continue };
             let is_order_lane = lane.partition == ORDER_PARTITION;
             let has_only_age_retention = !is_order_lane
                 && retention.max_retained_bytes.is_none()

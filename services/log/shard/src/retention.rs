@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_storage::index::{Index, LaneState};
-use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind, parse_barrier_key};
+use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Cursor, Hlc, Lane, Offset, StreamId, Timestamp};
+use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, StreamId, Timestamp};
 
 use crate::{LogReader, ReadError};
 
@@ -27,8 +27,10 @@ pub struct LaneRetention {
     pub max_retained_bytes: Option<u64>,
     /// The cursor up to which the stream was explicitly trimmed.
     pub trim_cursor: Option<Cursor>,
-    /// The offset and HLC of a batch that a lane must have before the trim deletes its events.
+    /// The offset and HLC of a batch of each lane's trimmed history. A replica with another history keeps its events.
     pub trim_anchors: BTreeMap<Lane, (Offset, Hlc)>,
+    /// The shards whose mirror link has reported a divergence.
+    pub diverged_shards: Vec<ShardId>,
     /// Whether the stream is deleted, so that nothing is retained.
     pub is_deleted: bool,
     /// When the stream's restore ended. The age of the restored events counts from then.
@@ -44,7 +46,7 @@ pub type RetentionLookup = Arc<dyn Fn(StreamId) -> Option<LaneRetention> + Send 
 const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 impl LaneRetention {
-    /// False if the replica has diverged from the history that was trimmed, or is too far behind to tell.
+    /// False only on evidence that the replica has diverged from the history that was trimmed.
     fn has_trimmed_history(
         &self,
         reader: &LogReader,
@@ -52,18 +54,13 @@ impl LaneRetention {
         state: &LaneState,
     ) -> Result<bool, ReadError> {
         let Some(&(offset, hlc)) = self.trim_anchors.get(&lane) else { return Ok(true) };
-        // A restore may have lost the anchor. The events that it kept are older, unlike those written after a rollback.
+        // An event before the anchor can be newer than the anchor only if it was written after a rollback.
         let is_older_up_to = |end: Offset| -> Result<bool, ReadError> {
             let last = readable_header(reader.header_at_offset(lane, Offset(end.0.saturating_sub(1))))?;
-            Ok(last.is_none_or(|last| last.event_hlc() < hlc))
+            Ok(last.is_none_or(|last| last.event_hlc() <= hlc))
         };
         if offset >= state.end_offset {
-            let prefix = BarrierRowKind::EraFence.stream_prefix(lane.stream);
-            let fences = reader.state_rows(state.shard, &prefix, None, usize::MAX)?;
-            let last_fence = fences.last().and_then(|fence| parse_barrier_key(&fence.key));
-            return Ok(
-                last_fence.is_some_and(|(_, era)| era > offset.era()) && is_older_up_to(state.end_offset)?
-            );
+            return Ok(!self.diverged_shards.contains(&state.shard) && is_older_up_to(state.end_offset)?);
         }
         // An anchor that is deleted, skipped or damaged on this replica cannot be compared.
         let Some(frame) = reader.index().read_lane(lane, offset, 1)?.pop() else { return Ok(true) };

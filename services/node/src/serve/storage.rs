@@ -14,7 +14,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{
     FeatureLevel, RetentionPolicy as CatalogRetention, ShardWriteKind, StreamRow, shard_accepts_write,
 };
-use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
+use meridian_region::{BootstrapError, GapRecorder, diverged_shards, mirrored_seq_lookup};
 use meridian_shard::{
     CleanerConfig, CleanupReport, EarlyDeletion, FileRetirer, LaneEra, LaneRetention, RetentionLookup,
     ScrubConfig, Scrubber, ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
@@ -228,6 +228,7 @@ impl Storage {
             };
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
             let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
+            let region = node.region.clone();
             let retention_lookup: RetentionLookup = Arc::new(move |stream| {
                 let CatalogRetention {
                     max_age,
@@ -237,11 +238,17 @@ impl Storage {
                     restored_at,
                     size_counts_from,
                 } = catalog.state().retention_policy(stream, local_region);
+                let trim_anchors = catalog.state().trim_anchors(stream);
                 Some(LaneRetention {
                     max_age,
                     max_retained_bytes: max_bytes_per_lane,
                     trim_cursor,
-                    trim_anchors: catalog.state().trim_anchors(stream),
+                    diverged_shards: if trim_anchors.is_empty() {
+                        Vec::new()
+                    } else {
+                        diverged_shards(&region)
+                    },
+                    trim_anchors,
                     is_deleted: is_stream_deleted,
                     restored_at,
                     size_counts_from,

@@ -1,8 +1,10 @@
 //! Tests that events are kept past their retention until an unreachable region has mirrored them.
 
 use meridian_node::config::{ConfigDuration, NodeConfig};
+use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::v1;
 
+use crate::link_controls::pause;
 use crate::support::*;
 
 /// Configures a node to delete expired events promptly, so that they are also unavailable to other regions.
@@ -49,4 +51,25 @@ async fn retains_events_until_mirrored() {
         "{retained_lane:?}"
     );
     assert_eq!(retained_lane.unread_by, ["eu"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paused_mirror_erases_trimmed_events() {
+    let nodes = TestNode::start_regions(&["us", "eu"], enable_fast_retention).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    let settings = Some(v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
+    us.streams().create_stream(request).await.unwrap();
+    us.publish_values("a", 0, &["x"; 3]).await;
+    wait_for_offset_range(eu, "a", 0, 3).await;
+    pause(eu).await;
+    us.publish_values("a", 0, &["y"; 2]).await;
+    let lane = Lane::try_from(&us_lane_retention(us, "a").await.lane.unwrap()).unwrap();
+    let mut before = Cursor::start(lane.stream);
+    before.set(lane.origin, lane.partition, Offset(5));
+    let request = v1::TrimStreamRequest { stream: Some(stream_ref("a")), before: before.to_bytes().into() };
+    us.streams().trim_stream(request).await.unwrap();
+    // Reads hide trimmed events in any case, but the metric counts only deleted ones.
+    let has_deleted = async || eu.read_metric("meridian_dropped_events_total").await == 3;
+    wait_until("eu deletes its events", has_deleted).await;
 }

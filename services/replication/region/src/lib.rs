@@ -83,7 +83,7 @@ pub use majority_starts::adopt_majority_starts;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;
 pub use mirror_repair::{HomePublisher, PrecedingCutLookup, repair_mirrors};
-pub use mirror_rewind::wait_for_rewind_request;
+pub use mirror_rewind::{diverged_shards, wait_for_rewind_request};
 pub use operator_changes::PlacementChangeError;
 pub use presence::NodeLiveness;
 pub use region::{LeaderLocation, Region};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all, try_join_all};
 use meridian_batch::rewrite_batch_producer;
-use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, HomeChange};
+use meridian_metadata::catalog::{Catalog, CatalogChange, Command, FeatureLevel, HomeChange, TrimTimes};
 use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::split_frames;
 use meridian_shard::{LogCopy, PublishAck, RequestId, ShardPublishRequest};
@@ -129,6 +129,9 @@ pub async fn repair_mirrors(
         Box::pin(repairer.finish(repair)).await?;
     }
     let is_done = shards.iter().all(|repair| repair.phase() == Phase::Done);
+    if is_done && !repairer.is_dry_run {
+        Box::pin(repairer.remove_trim_anchors()).await?;
+    }
     Ok(v1::RepairMirrorsResponse { shards, is_done })
 }
 
@@ -448,6 +451,31 @@ impl MirrorRepairer<'_> {
         Ok(())
     }
 
+    /// Makes every replica erase the trimmed offsets of this origin's shards, unless a shard still has two histories.
+    async fn remove_trim_anchors(&self) -> Result<(), ApiError> {
+        let (catalog, mut removals) = (self.cluster.catalog.state(), Vec::new());
+        for stream in catalog.streams() {
+            let mut anchors = catalog.trim_anchors(stream.id);
+            anchors.retain(|lane, _| lane.origin == self.origin);
+            anchors.values_mut().for_each(|(_, hlc)| *hlc = TrimTimes::REMOVED_ANCHOR_HLC);
+            removals.extend(TrimTimes { stream: stream.id, anchors, ..TrimTimes::default() }.into_parts());
+        }
+        if removals.is_empty() {
+            return Ok(());
+        }
+        let mut diverged = Vec::new();
+        for repair in self.plan().await? {
+            diverged.push(self.shard_of(&repair)?);
+        }
+        for mut removal in removals {
+            removal
+                .anchors
+                .retain(|lane, _| catalog.shard_of(*lane).is_none_or(|shard| !diverged.contains(&shard)));
+            self.propose(CatalogChange::RecordTrimTimes(removal)).await?;
+        }
+        Ok(())
+    }
+
     fn order_lane(&self, stream: StreamId) -> Lane {
         Lane { stream, partition: ORDER_PARTITION, origin: self.origin }
     }
@@ -487,7 +515,10 @@ impl MirrorRepairer<'_> {
 
     async fn reset_order(&self, reset: v1::CatalogOrderReset) -> Result<(), ApiError> {
         let reset = v1::CatalogOrderReset { origin: Some(self.origin.into()), ..reset };
-        let change = CatalogChange::from_home_change(HomeChange::ResetOrder(reset));
+        self.propose(CatalogChange::from_home_change(HomeChange::ResetOrder(reset))).await
+    }
+
+    async fn propose(&self, change: CatalogChange) -> Result<(), ApiError> {
         let reply = self
             .cluster
             .catalog

@@ -45,12 +45,16 @@ fn shard_of_peer(
         .ok_or_else(|| Status::permission_denied(format!("region {} does not write the shard", hello.region)))
 }
 
-fn is_link_faulted(region: &Region, shard: ShardId) -> bool {
+/// Returns the shards whose mirror link on this node has reported a divergence.
+pub fn diverged_shards(region: &Region) -> Vec<ShardId> {
     let links = region.0.links.get().and_then(Weak::upgrade);
-    links.into_iter().flat_map(|links| links.statuses()).flat_map(|status| status.faults).any(|fault| {
-        fault.shard == shard
-            && matches!(fault.reason, FaultReason::ChainHashMismatch | FaultReason::OriginLogShorter)
-    })
+    let faults = links.into_iter().flat_map(|links| links.statuses()).flat_map(|status| status.faults);
+    faults
+        .filter(|fault| {
+            matches!(fault.reason, FaultReason::ChainHashMismatch | FaultReason::OriginLogShorter)
+        })
+        .map(|fault| fault.shard)
+        .collect()
 }
 
 async fn read_blocking<T: Send + 'static>(
@@ -76,7 +80,7 @@ pub(crate) async fn inspect_local_log(
     let catalog = region.0.cluster.get().ok_or_else(not_running)?.catalog.state();
     let replica = region.0.shard_host.get().and_then(|host| host.get(shard));
     let applied_seq = replica.map_or(0, |replica| replica.progress().applied_seq.0);
-    let (from, is_faulted) = (Seq(request.from_seq.max(1)), is_link_faulted(region, shard));
+    let (from, is_faulted) = (Seq(request.from_seq.max(1)), diverged_shards(region).contains(&shard));
     read_blocking(region, move |reader| {
         let mut response = v1::InspectLogResponse { is_faulted, applied_seq, ..Default::default() };
         let mut frames = reader.read_log_frames(shard, from, max_bytes)?;
@@ -119,7 +123,7 @@ pub(crate) async fn rewind_local_mirrors(
         let Some(mirror) = host.get(shard).filter(|_| shard.origin != host.local_origin()) else { continue };
         let end_seq = mirror.describe_log().await.ok_or_else(not_running)?.end.seq;
         if (end_seq.0, mirror.progress().applied_seq.0) != (copy.end_seq, copy.applied_seq)
-            || (copy.common_seq >= copy.end_seq && !is_link_faulted(region, shard))
+            || (copy.common_seq >= copy.end_seq && !diverged_shards(region).contains(&shard))
         {
             continue;
         }

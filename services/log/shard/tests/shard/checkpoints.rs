@@ -91,14 +91,24 @@ fn trim_deletes_only_the_history_of_its_anchor() {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: MIRROR_SHARD.origin };
         let reader = process.host.reader();
         let state = reader.lane_state(lane).expect("an index").expect("a lane");
-        // The anchor matches, differs, was skipped, and is past the end.
-        for (offset, hlc, expected_start) in [(9, 19, 10), (9, 20, 0), (50, 101, 51), (100, 201, 0)] {
+        for (case, offset, hlc, is_faulted, expected_start) in [
+            ("same batch", 9, 19, false, 10),
+            ("same batch, faulted link", 9, 19, true, 10),
+            ("other batch", 9, 20, false, 0),
+            ("skipped anchor", 50, 101, false, 51),
+            ("lagging", 100, 201, false, state.end_offset.0),
+            ("lagging, faulted link", 100, 201, true, 0),
+        ] {
             let mut cursor = Cursor::start(lane.stream);
             cursor.set(lane.origin, lane.partition, Offset(offset + 1));
-            let trim_anchors = [(lane, (Offset(offset), Hlc(hlc)))].into();
-            let retention = LaneRetention { trim_cursor: Some(cursor), trim_anchors, ..Default::default() };
+            let retention = LaneRetention {
+                trim_cursor: Some(cursor),
+                trim_anchors: [(lane, (Offset(offset), Hlc(hlc)))].into(),
+                diverged_shards: if is_faulted { vec![MIRROR_SHARD] } else { Vec::new() },
+                ..Default::default()
+            };
             let start = retention.retained_start_offset(&reader, lane, &state, Timestamp(0));
-            assert_eq!(start.expect("readable"), Offset(expected_start));
+            assert_eq!(start.expect("readable"), Offset(expected_start), "{case}");
         }
         process
     });

@@ -131,6 +131,7 @@ impl Catalog {
             let anchor = trim_times.anchors.entry(lane).or_insert(existing);
             *anchor = (*anchor).max(existing);
         }
+        trim_times.anchors.retain(|_, (_, hlc)| *hlc != TrimTimes::REMOVED_ANCHOR_HLC);
         self.trim_times.insert_mut(stream, Arc::new(trim_times));
         Ok(CommandOutcome::StreamTrimmed(stream))
     }

@@ -23,6 +23,9 @@ pub struct TrimTimes {
 }
 
 impl TrimTimes {
+    /// In a command, an anchor with this HLC removes the lane's anchor, unless that has a higher offset.
+    pub const REMOVED_ANCHOR_HLC: Hlc = Hlc(u64::MAX);
+
     /// Splits the lanes into parts that each fit in a catalog command.
     pub fn into_parts(self) -> Vec<Self> {
         let stream = self.stream;

@@ -7,7 +7,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::{Admin, v1};
 use meridian_types::{Cursor, Lane, Offset, StreamId};
 
-use crate::archive::Archive;
 use crate::cut_reader::{CutReader, LaneOffsets};
 use crate::lane_placer::{LanePlacer, PlaceCall};
 use crate::manifest::StreamEntry;

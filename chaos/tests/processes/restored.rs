@@ -82,13 +82,32 @@ fn restore_recovers_unproven_events_once_a_skipped_node_responds() {
     restore_with_unapplied_events(true);
 }
 
-fn restore_with_unapplied_events(skips_node: bool) {
-    let runtime = new_runtime();
+fn start_with_paused_mirror() -> TestCluster {
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
-    let mut cluster = TestCluster::start_with_node_count(setup, 3);
+    let cluster = TestCluster::start_with_node_count(setup, 3);
     cluster.create_stream(STREAM, 1);
     let _ = cluster.wait_for_stable_shards("us");
     let _ = cluster.run_cli(&["link", "pause", "us", "eu"]).assert_success();
+    cluster
+}
+
+/// Starts the stopped `survivors`, and restores region us without us-1 and us-2.
+fn restore_from_survivors(cluster: &mut TestCluster, runtime: &Runtime, survivors: &[&str]) {
+    for name in survivors {
+        cluster.spawn_node(name);
+    }
+    for name in survivors {
+        wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
+            incarnation(cluster, runtime, name).map(drop).ok_or_else(|| cluster.log_tail(name))
+        });
+    }
+    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
+    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+}
+
+fn restore_with_unapplied_events(skips_node: bool) {
+    let runtime = new_runtime();
+    let mut cluster = start_with_paused_mirror();
     let skipped_node = skips_node.then(|| cluster.prepare_node("eu"));
     if let Some(name) = &skipped_node {
         let _ = cluster.run_cli_with_node_config(&["format"], name).assert_success();
@@ -105,13 +124,7 @@ fn restore_with_unapplied_events(skips_node: bool) {
     assert_eq!((publish("first"), publish("unapplied")), (1, 1));
     cluster.kill_with_sigkill("us-3");
     cluster.kill_with_sigkill("us-2");
-    cluster.spawn_node("us-3");
-    wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
-        incarnation(&cluster, &runtime, "us-3").map(drop).ok_or_else(|| cluster.log_tail("us-3"))
-    });
-
-    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
-    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    restore_from_survivors(&mut cluster, &runtime, &["us-3"]);
     assert_eq!(publish("new"), 2);
     if let Some(name) = &skipped_node {
         cluster.spawn_node(name);
@@ -162,16 +175,7 @@ fn restored_region_copies_the_longer_log_of_a_skipped_node() {
     for name in ["us-1", "us-2", eu[0].as_str(), eu[1].as_str()] {
         cluster.kill_with_sigkill(name);
     }
-    for name in survivors {
-        cluster.spawn_node(name);
-    }
-    for name in survivors {
-        wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
-            incarnation(&cluster, &runtime, name).map(drop).ok_or_else(|| cluster.log_tail(name))
-        });
-    }
-    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
-    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    restore_from_survivors(&mut cluster, &runtime, &survivors);
     cluster.publish("us", STREAM, &["new".to_owned()], &[]);
     assert!(!count_values(&cluster, "us").contains_key("mirrored"));
     cluster.spawn_node(&eu[0]);
@@ -181,21 +185,12 @@ fn restored_region_copies_the_longer_log_of_a_skipped_node() {
 #[test]
 fn salvage_recovers_events_that_only_a_lost_disk_has() {
     let runtime = new_runtime();
-    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
-    let mut cluster = TestCluster::start_with_node_count(setup, 3);
-    cluster.create_stream(STREAM, 1);
-    let _ = cluster.wait_for_stable_shards("us");
-    let _ = cluster.run_cli(&["link", "pause", "us", "eu"]).assert_success();
+    let mut cluster = start_with_paused_mirror();
     cluster.terminate("us-3");
     cluster.publish("us", STREAM, &["lost".to_owned()], &[]);
     cluster.kill_with_sigkill("us-1");
     cluster.kill_with_sigkill("us-2");
-    cluster.spawn_node("us-3");
-    wait_until("the survivor has opened its shards", WAIT_TIMEOUT, || {
-        incarnation(&cluster, &runtime, "us-3").map(drop).ok_or_else(|| cluster.log_tail("us-3"))
-    });
-    let lost_ids = ["us-1", "us-2"].map(|name| cluster.node_id(name).to_string()).join(",");
-    let _ = cluster.run_cli(&["region", "restore", "us", "--lost", &lost_ids]).assert_success();
+    restore_from_survivors(&mut cluster, &runtime, &["us-3"]);
     cluster.publish("us", STREAM, &["new".to_owned()], &[]);
     assert!(!count_values(&cluster, "us").contains_key("lost"));
 

@@ -88,6 +88,12 @@ pub async fn run(args: RestoreShardsArgs) -> CommandOutcome {
         }
     }
     eprintln!("events that were stored only on lost or damaged replicas cannot be recovered");
+    if restored.iter().any(|shard| !shard.risks.is_empty()) {
+        eprintln!(
+            "consumers may get no gap for lost events, even if they receive the rest of a committed transaction; \
+             notify the owners of the listed streams and tenants"
+        );
+    }
     if args.dry_run {
         return Ok(CommandExitCode::Ok);
     }

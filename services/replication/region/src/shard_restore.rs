@@ -68,6 +68,11 @@ pub enum ShardRestoreError {
     Unreachable(String),
     #[error("node {0} is still storing frames that it has received; if its link is paused, resume it")]
     MirrorBusy(NodeId),
+    #[error(
+        "cannot read the commit journal in shard {0}, which may refer to lost events; if this persists, run \
+         `meridian shard restore` to restore that shard too"
+    )]
+    JournalUnreadable(ShardId),
     #[error("{0}")]
     CatalogRejected(String),
     #[error(transparent)]
@@ -317,7 +322,11 @@ async fn refill_and_lead(
     Box::pin(refill.run(copies, false)).await?;
     if shard.origin == origin {
         refill.apply(RefillStep::SettleTail { is_kept }).await?;
-        let known_ends = if is_intact { BTreeMap::new() } else { find_known_ends(shard).await };
+        let known_ends = if is_intact {
+            BTreeMap::new()
+        } else {
+            find_known_ends(shard).await.map_err(ShardRestoreError::JournalUnreadable)?
+        };
         let (catalog, reader, now) = (cluster.catalog.state(), host.reader(), cluster.clock.now());
         if shard_accepts_write(&catalog, shard, ShardWriteKind::Internal) {
             let plan = tokio::task::spawn_blocking(move || {

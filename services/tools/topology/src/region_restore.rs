@@ -124,18 +124,10 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
     } else {
         print_restore_plan(&plan, &node_names)?;
     }
-    if topology.active_feature_level >= FeatureLevel::V0_4.number() {
-        if !plan.unreachable_nodes.is_empty() {
-            eprintln!(
-                "the region's last writes may be recovered only once the unreachable nodes have returned or been \
-                 removed. Consumers then receive them late, and twice if a publisher has retried them"
-            );
-        }
-        if !args.continue_offsets {
-            eprintln!(
-                "offsets restart at 0; Kafka consumers that store their own offsets need --continue-offsets"
-            );
-        }
+    for warning in
+        outcome_warnings(topology.active_feature_level, &plan.unreachable_nodes, args.continue_offsets)
+    {
+        eprintln!("{warning}");
     }
     warn_of_tenants_at_risk(&quiet_client, &plan.region, args.timeout).await;
     if args.dry_run {
@@ -172,6 +164,29 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
         node_names.format_node_list(&plan.lost_nodes)
     );
     Ok(CommandExitCode::Ok)
+}
+
+/// Describes how the restore can lose, duplicate or renumber events that a surviving node stores.
+fn outcome_warnings(
+    feature_level: u32,
+    unreachable_nodes: &[u32],
+    continue_offsets: bool,
+) -> Vec<&'static str> {
+    if feature_level < FeatureLevel::V0_4.number() {
+        return vec![
+            "below feature level 14, a restore can lose the last acknowledged events, and store retried events \
+             twice; stop the publishers first",
+        ];
+    }
+    let late_events = (!unreachable_nodes.is_empty()).then_some(
+        "the region's last writes may be recovered only once the unreachable nodes have returned or been removed. \
+         Consumers then receive them late, and twice if a publisher has retried them, even an idempotent one. To \
+         avoid this, start those nodes before the restore",
+    );
+    let offsets = (!continue_offsets).then_some(
+        "offsets restart at 0; Kafka consumers that store their own offsets need --continue-offsets",
+    );
+    late_events.into_iter().chain(offsets).collect()
 }
 
 /// Explains why the catalog may reject the restore.
@@ -572,6 +587,14 @@ mod tests {
         assert!(warning(&[1]).unwrap().contains("still has a majority"));
         assert_eq!(warning(&[1, 2, 3]), None);
         assert!(warning(&[1, 2, 3, 4]).unwrap().contains("region us would have no nodes"));
+    }
+
+    #[test]
+    fn warns_of_duplicates_unless_all_logs_are_sealed() {
+        let warns = |level: u32, unreachable: &[u32]| {
+            outcome_warnings(level, unreachable, false).concat().contains("twice")
+        };
+        assert_eq!([warns(13, &[]), warns(14, &[4]), warns(14, &[])], [true, true, false]);
     }
 
     #[test]

@@ -17,8 +17,7 @@ pub fn known_ends_lookup(admin: Admin) -> KnownEndsLookup {
     Box::new(move |shard| find_known_ends(admin.clone(), shard).boxed())
 }
 
-/// Leaves out what cannot be read, because its shard may be waiting for a restore too.
-async fn find_known_ends(admin: Admin, shard: ShardId) -> BTreeMap<Lane, Offset> {
+async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, Offset>, ShardId> {
     let (catalog, origin) = (admin.catalog().state(), shard.origin);
     let (mut ends, mut tenants, mut lookups) = (BTreeMap::<Lane, Offset>::new(), BTreeSet::new(), Vec::new());
     for stream in catalog.streams() {
@@ -37,16 +36,17 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> BTreeMap<Lane, Offset>
         } else if home.voters.len() == 1 {
             // With more voters, another region has every ordered event.
             ends.extend(lanes.into_iter().map(|lane| (lane, Offset::ZERO)));
-            lookups.push(ordered_ends(admin.clone(), stream.id).boxed());
+            lookups.push(ordered_ends(admin.clone(), stream.id).map(Ok::<_, ShardId>).boxed());
         }
     }
-    let found = join_all(lookups).await.concat();
+    let found = join_all(lookups).await.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
     for (lane, end) in found {
         ends.entry(lane).and_modify(|known| *known = end.max(*known));
     }
-    ends
+    Ok(ends)
 }
 
+/// Leaves out an order that cannot be read, because it may depend on the shard that is being restored.
 async fn ordered_ends(admin: Admin, stream: StreamId) -> Vec<(Lane, Offset)> {
     let Some(order) = admin.gateway().sequencer().ordered_stream(stream) else { return Vec::new() };
     let Ok(decided) = order.decided_order().await else { return Vec::new() };
@@ -57,9 +57,20 @@ async fn ordered_ends(admin: Admin, stream: StreamId) -> Vec<(Lane, Offset)> {
         .collect()
 }
 
-async fn committed_ends(admin: Admin, origin: Origin, tenant: TenantId) -> Vec<(Lane, Offset)> {
-    let Some(shard) = journal_shard(&admin, origin, tenant) else { return Vec::new() };
+/// Fails if the journal is unreadable, unless its shard awaits a restore too: two restores could wait for each other.
+async fn committed_ends(
+    admin: Admin,
+    origin: Origin,
+    tenant: TenantId,
+) -> Result<Vec<(Lane, Offset)>, ShardId> {
+    let Some(shard) = journal_shard(&admin, origin, tenant) else { return Ok(Vec::new()) };
     let rows = Box::pin(scan_rows(admin.reads(), None, shard, journal_key_prefix(tenant))).await;
+    let placement = admin.region().placement();
+    if rows.is_err()
+        && placement.shard(shard).is_some_and(|row| row.restorer.is_none() || row.leader().is_some())
+    {
+        return Err(shard);
+    }
     let journal = CommitJournal::from_rows(tenant, &rows.unwrap_or_default());
     let pending: Vec<_> =
         journal.pending().flat_map(|commit| written_parts(&commit.record)).cloned().collect();
@@ -70,5 +81,5 @@ async fn committed_ends(admin: Admin, origin: Origin, tenant: TenantId) -> Vec<(
             ends.push((lane, Offset(commits.end)));
         }
     }
-    ends
+    Ok(ends)
 }

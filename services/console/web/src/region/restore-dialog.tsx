@@ -186,7 +186,7 @@ function PlanText({
       {unreachable.length > 0 && (
         <p className="wrong">
           No response from {formatList(unreachable.map(nameOf))}, which may hold more data. Start as many
-          nodes as you can before restoring.
+          nodes as you can before restoring. Otherwise, consumers may receive the last events late or twice.
         </p>
       )}
     </>

@@ -8,14 +8,18 @@ use meridian_metadata::catalog::Catalog;
 use meridian_shard::{LaneMarker, LogReader, ReadError};
 use meridian_types::{Lane, Offset, ShardId};
 
-/// Returns the offsets that a shard's lanes are known to have reached, according to state outside the shard.
-pub type KnownEndsLookup = Box<dyn Fn(ShardId) -> BoxFuture<'static, BTreeMap<Lane, Offset>> + Send + Sync>;
+/// Returns the offsets that a shard's lanes are known to have reached, according to state outside the shard. Fails
+/// with another shard that must become readable first.
+pub type KnownEndsLookup =
+    Box<dyn Fn(ShardId) -> BoxFuture<'static, Result<KnownEnds, ShardId>> + Send + Sync>;
+
+type KnownEnds = BTreeMap<Lane, Offset>;
 
 /// Adds a marker for each lane that ends before its known end. Blocks on the index.
 pub(super) fn add_lost_events_markers(
     catalog: &Catalog,
     reader: &LogReader,
-    known_ends: BTreeMap<Lane, Offset>,
+    known_ends: KnownEnds,
     markers: &mut Vec<LaneMarker>,
 ) -> Result<(), ReadError> {
     for (lane, known_end) in known_ends {

@@ -9,8 +9,8 @@ use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, DomainChange, FailoverChange, FailoverDomain, FeatureLevel,
     check_may_survive, regions_of_domain, survives_region_loss,
 };
-use meridian_types::home::Move;
-use meridian_types::{RegionId, StreamId, StreamName, TenantId, listed};
+use meridian_types::home::{Move, ORDER_PARTITION};
+use meridian_types::{Lane, RegionId, StreamId, StreamName, TenantId, listed};
 use meridian_wire::v1::survival::Goal;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -20,6 +20,7 @@ use crate::homes::domain_mover::{
 };
 use crate::homes::mover::move_together;
 use crate::homes::probes::is_region_reachable;
+use crate::operate::diverged_mirrors::check_no_divergence;
 use crate::stream_message::region_name;
 
 const MAX_GROUPS_IN_MESSAGE: usize = 50;
@@ -38,7 +39,7 @@ pub(super) fn survival_to_wire(catalog: &Catalog, domain: &FailoverDomain) -> v1
     }
 }
 
-pub(crate) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1::SurvivalStatus {
+pub(super) fn survival_status(catalog: &Catalog, domain: &FailoverDomain) -> v1::SurvivalStatus {
     v1::SurvivalStatus {
         home: region_name(catalog, domain.home.region),
         moving_to: domain.pending_move.map(|pending| region_name(catalog, pending.to)).unwrap_or_default(),
@@ -243,6 +244,7 @@ impl SurvivalUpdate<'_> {
         if self.catalog.stream_count(self.tenant) == 0 {
             return Ok(());
         }
+        Box::pin(self.check_orders_repaired(excluded)).await?;
         let groups = Box::pin(conflicting_groups(self.admin.groups(), self.tenant, excluded)).await?;
         if groups.is_empty() {
             return Ok(());
@@ -254,6 +256,29 @@ impl SurvivalUpdate<'_> {
             if groups.len() > MAX_GROUPS_IN_MESSAGE { ", and more" } else { "" }
         );
         Err(self.error(Reason::CatalogRefused, &problem))
+    }
+
+    /// A conversion fixes a stream's offsets, so a later mirror repair could not add its hole.
+    async fn check_orders_repaired(&self, excluded: &BTreeSet<StreamId>) -> Result<(), ApiError> {
+        let (catalog, mut order_lanes) = (self.catalog, Vec::new());
+        for row in catalog.streams_of(self.tenant, None) {
+            if excluded.contains(&row.id) || catalog.homes().home_of_ordered_stream(row.id).is_none() {
+                continue;
+            }
+            for origin in catalog.origins_of(row).filter(|origin| !catalog.origin_has_ended(*origin)) {
+                if catalog.restores().streams_awaiting_repair(origin).contains(&row.id) {
+                    let problem = format!(
+                        "the repair of ordered stream {} has not finished; run `meridian shard repair {}` first",
+                        row.name,
+                        region_name(catalog, origin.region)
+                    );
+                    return Err(self.error(Reason::CatalogRefused, &problem));
+                }
+                order_lanes.push(Lane { stream: row.id, partition: ORDER_PARTITION, origin });
+            }
+        }
+        let action = format!("convert the ordered streams of tenant {}", self.name);
+        check_no_divergence(self.admin, &order_lanes, &action).await
     }
 
     /// Moves the covered home streams to the domain's first home, and returns that region.

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::time::Duration;
 
-use meridian_metadata::catalog::RegionState;
+use meridian_metadata::catalog::{RegionState, survives_region_loss};
 use meridian_metadata::{RaftRole, RaftStatus};
 use meridian_mirror::{LinkRestriction, LinkState, LinkStatus};
 use meridian_types::NodeId;
@@ -12,7 +12,6 @@ use meridian_wire::v1::AtRisk;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{Atomic, Gauge};
 
-use crate::access::survival::survival_status;
 use crate::admin::Admin;
 use crate::operate::group_gauges::update_group_gauges;
 use meridian_transport::metrics::{
@@ -45,7 +44,7 @@ fn update_tenant_gauges(admin: &Admin) {
     let catalog = admin.catalog().state();
     let series = catalog.homes().domains().filter_map(|domain| {
         let tenant = catalog.tenant(domain.tenant)?.name.to_string();
-        Some((TenantLabel { tenant }, u64::from(!survival_status(&catalog, domain).in_sync)))
+        Some((TenantLabel { tenant }, u64::from(!domain.is_in_sync() || !survives_region_loss(&catalog))))
     });
     admin.metrics().tenant_out_of_sync.replace_series(series.collect());
 }

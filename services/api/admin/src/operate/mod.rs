@@ -8,6 +8,7 @@ mod add_region;
 pub mod address_checks;
 pub mod at_risk;
 pub(crate) mod cluster_service;
+pub(crate) mod diverged_mirrors;
 pub mod drain;
 pub mod extra_listeners;
 pub mod failover;

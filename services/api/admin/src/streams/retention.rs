@@ -15,6 +15,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
+use crate::operate::diverged_mirrors::check_no_divergence;
 use crate::streams::disk_forecast;
 use crate::streams::disk_forecast::forecast_disk_full_time;
 use crate::streams::settings::parse_settings;
@@ -148,6 +149,9 @@ impl Admin {
     ) -> Result<v1::TrimStreamResponse, ApiError> {
         let row = self.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let drop_before = parse_stream_cursor(&self.catalog().state(), &row, &request.before)?;
+        let trimmed_lanes: Vec<Lane> = drop_before.lanes().map(|(lane, _)| lane).collect();
+        let action = format!("trim stream {}", row.name);
+        Box::pin(check_no_divergence(self, &trimmed_lanes, &action)).await?;
         let ends = self.check_cursor_in_range(&row, &drop_before).await?;
         let drop_before = Box::pin(self.rewind_lost_offsets(drop_before, &ends)).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;

@@ -24,11 +24,12 @@ pub(crate) async fn copy_audit_log(
     regions: &BTreeMap<RegionId, String>,
     idle_timeout: Duration,
 ) -> Result<StreamEntry, BackupError> {
-    let end = system_client.latest(AUDIT_STREAM).await?.cursor;
+    let name = stream.name.unwrap_or_default().stream;
+    let end = system_client.latest(&name).await?.cursor;
     let mut copier =
         StreamCopier::new(archive, StreamId(stream.id), backup_number, base, stored_packs).await?;
-    copier.copy_until(system_client, AUDIT_STREAM, &end, regions, idle_timeout, &mut |_, _| {}).await?;
-    copier.finish(TenantName::system().as_str(), AUDIT_STREAM, &stream.settings.unwrap_or_default()).await
+    copier.copy_until(system_client, &name, &end, regions, idle_timeout, &mut |_, _| {}).await?;
+    copier.finish(TenantName::system().as_str(), &name, &stream.settings.unwrap_or_default()).await
 }
 
 /// The source of a backup's audit records.

@@ -199,6 +199,20 @@ impl BillingConfig {
         messages
     }
 
+    /// Returns a message for each budget that a caller without a billing role may not create.
+    pub fn denied_budgets(
+        &self,
+        caller: &v1::WhoAmIResponse,
+        organisations: &[v1::Organisation],
+    ) -> Vec<String> {
+        let owns = |name: &str| {
+            organisations.iter().any(|row| row.name == name && row.owners.contains(&caller.principal))
+        };
+        let reason = "that needs an owner of the organisation, or the billing role on the cluster";
+        let denied = self.budgets.iter().filter(|budget| !owns(&budget.organisation));
+        denied.map(|budget| format!("cannot restore {}: {reason}", budget.describe())).collect()
+    }
+
     /// Reads the billing configuration for the next backup, or returns `None` if there is none. `previous` is the
     /// previous backup's configuration.
     pub async fn read(
@@ -316,6 +330,15 @@ mod tests {
         let messages = config("1").expected_rejections(&target);
         assert!(messages[0].ends_with("tenant lab belongs to organisation other"), "{messages:?}");
         assert!(messages[1].ends_with("tenant shop does not exist"), "{messages:?}");
+    }
+
+    #[test]
+    fn only_an_owner_restores_budgets_without_a_billing_role() {
+        let caller = v1::WhoAmIResponse { principal: "service:ada".into(), ..Default::default() };
+        let mut organisations = config("1").organisations;
+        assert_eq!(config("1").denied_budgets(&caller, &organisations).len(), 1);
+        organisations[0].owners.push(caller.principal.clone());
+        assert!(config("1").denied_budgets(&caller, &organisations).is_empty());
     }
 
     #[test]

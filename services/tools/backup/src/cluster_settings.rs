@@ -1,9 +1,16 @@
 //! Backs up and restores link settings and the shard count of new streams. A restore changes only what the cluster has
 //! left at its default.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
 use meridian_sdk::{Admin, Reason, SdkError, v1};
-use meridian_types::{Clock as _, SystemClock};
+use meridian_types::{Clock as _, NodeId, SystemClock};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cluster-wide settings that differ from their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,6 +39,48 @@ pub(crate) async fn read_links(admin: &Admin) -> Result<Option<Vec<v1::LinkSetti
         Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Returns the replication factor of each region that responds.
+pub(crate) async fn read_replication_factors(
+    admin: &Admin,
+    topology: &v1::GetTopologyResponse,
+) -> BTreeMap<String, u32> {
+    let mut nodes_by_region: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    for node in topology.nodes.iter().filter(|node| node.region != topology.region) {
+        nodes_by_region.entry(&node.region).or_default().push(NodeId(node.id));
+    }
+    let mut queries = Vec::new();
+    for nodes in nodes_by_region.into_values() {
+        let admin = admin.at(nodes);
+        queries.push(async move { timeout(REGION_RESPONSE_TIMEOUT, Box::pin(admin.topology())).await });
+    }
+    let responses = join_all(queries).await.into_iter().flatten().flatten();
+    responses
+        .map(|response| (response.region, response.replication))
+        .chain([(topology.region.clone(), topology.replication)])
+        .filter(|(_, factor)| *factor > 0)
+        .collect()
+}
+
+/// Names each region whose factor differs from its `saved` one, or else from that of `backup_region`. A restore does
+/// not change a factor, because it must suit the region's nodes.
+pub(crate) fn replication_notes(
+    saved: &BTreeMap<String, u32>,
+    backup_region: &str,
+    current: &BTreeMap<String, u32>,
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (region, factor) in current {
+        let source = if saved.contains_key(region) { region.as_str() } else { backup_region };
+        if let Some(old) = saved.get(source).filter(|old| *old != factor) {
+            notes.push(format!(
+                "region {region} keeps replication factor {factor}, but the backed-up region {source} had {old}; to \
+                 change it, run `meridian region set-replication-factor {old} --region {region}`"
+            ));
+        }
+    }
+    notes
 }
 
 /// Describes a paused link that keeps the events of one of `origins` from reaching `region`.
@@ -131,6 +180,15 @@ fn to_rejection(setting: &str, result: Result<(), SdkError>) -> Result<Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reports_only_replication_factors_that_differ() {
+        let saved = BTreeMap::from([("us".to_owned(), 5), ("eu".to_owned(), 3)]);
+        let notes = |region: &str| replication_notes(&saved, "us", &BTreeMap::from([(region.to_owned(), 3)]));
+        assert!(notes("eu").is_empty());
+        assert!(notes("us")[0].ends_with("factor 5 --region us`"));
+        assert!(notes("drill")[0].ends_with("factor 5 --region drill`"));
+    }
 
     #[test]
     fn restores_only_what_the_cluster_has_not_set() {

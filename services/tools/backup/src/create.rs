@@ -12,8 +12,9 @@ use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 
 use crate::archive::Archive;
 use crate::audit::{AUDIT_STREAM, copy_audit_log};
+use crate::audit_restore::RESTORED_AUDIT_STREAM;
 use crate::billing::BillingConfig;
-use crate::cluster_settings::{ClusterSettings, read_links};
+use crate::cluster_settings::{ClusterSettings, read_links, read_replication_factors};
 use crate::consistency::inconsistency_messages;
 use crate::expiry::has_lost_events;
 use crate::extents::LaneRanges;
@@ -418,30 +419,35 @@ pub async fn create_backup(
     .await?;
 
     // Releases before 0.4.0 prune the packs of the audit log. It has no retention, so it is then copied again.
-    let mut audit = previous_backup
-        .audit
-        .filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none())
-        .map(|entry| entry.mark_carried_over_from(backup_number - 1));
+    let [mut audit, mut restored_audit] =
+        [previous_backup.audit, previous_backup.restored_audit].map(|log| {
+            log.filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none())
+                .map(|entry| entry.mark_carried_over_from(backup_number - 1))
+        });
     let mut is_audit_current = audit.is_some().then_some(false);
-    if let Some((row, true)) = Box::pin(find_system_stream(&system_client, AUDIT_STREAM)).await? {
-        let base = audit.as_ref().filter(|_| !is_full_backup);
+    for (name, log) in [(AUDIT_STREAM, &mut audit), (RESTORED_AUDIT_STREAM, &mut restored_audit)] {
+        let Some((row, true)) = Box::pin(find_system_stream(&system_client, name)).await? else { continue };
+        let base = log.as_ref().filter(|_| !is_full_backup);
         let reported_gap_count = base.map_or(0, |base| base.gaps.len());
         let (store, stream) = ((&archive, &stored_packs), (&system_client, row));
         let copied =
             Box::pin(copy_audit_log(store, stream, backup_number, base, &regions, idle_timeout)).await;
-        is_audit_current = copied.is_ok().then_some(true);
+        if name == AUDIT_STREAM {
+            is_audit_current = copied.is_ok().then_some(true);
+        }
         match copied {
             Ok(entry) => {
                 omission_messages.extend(entry.omissions(reported_gap_count, &regions));
-                audit = Some(entry);
+                *log = Some(entry);
             }
             // The events are worth keeping without it.
             Err(error) => {
-                omission_messages.push(format!("system/audit: {error}"));
+                omission_messages.push(format!("system/{name}: {error}"));
                 summary.incomplete_stream_count += 1;
             }
         }
     }
+    let replication_factors = Box::pin(read_replication_factors(&client.admin(), &topology)).await;
     let links = Box::pin(read_links(&client.admin())).await?;
     if links.is_none() {
         omission_messages
@@ -476,6 +482,8 @@ pub async fn create_backup(
         schemas,
         streams,
         audit,
+        restored_audit,
+        replication_factors,
         cluster_settings: ClusterSettings {
             links: links.unwrap_or(previous_backup.links),
             grown_shard_count: topology.grown_shard_count,

@@ -67,6 +67,8 @@ fn test_manifest(backup_number: u64, begun_at_ms: u64, streams: &[&StreamEntry])
         kafka_defaults: BTreeMap::new(),
         survival: BTreeMap::new(),
         audit: None,
+        restored_audit: None,
+        replication_factors: BTreeMap::new(),
         cluster_settings: ClusterSettings::default(),
         readers: BTreeMap::new(),
         schemas: BTreeMap::new(),

@@ -77,6 +77,12 @@ pub(crate) struct Manifest {
     /// The stream `system/audit`, which is not counted among the streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit: Option<StreamEntry>,
+    /// The stream `system/audit-restored`, which has the audit logs of earlier clusters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_audit: Option<StreamEntry>,
+    /// The replication factor of each region that responded.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub replication_factors: BTreeMap<String, u32>,
     #[serde(default, skip_serializing_if = "ClusterSettings::is_empty")]
     pub cluster_settings: ClusterSettings,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -112,6 +118,11 @@ impl<'a, T: Message + Default> Deserialize<'a> for Base64Protobuf<T> {
 const CLUSTER_OWNER_REQUIRED_REASON: &str = "only a cluster owner can list them";
 
 impl Manifest {
+    /// Returns the audit logs, oldest first.
+    pub fn audit_logs(&self) -> Vec<&StreamEntry> {
+        self.restored_audit.iter().chain(&self.audit).collect()
+    }
+
     /// Returns whether any tenant has a stream with this name.
     pub fn has_stream(&self, stream: &str) -> bool {
         self.streams.iter().any(|entry| entry.name == stream)
@@ -150,7 +161,7 @@ impl Manifest {
             )),
             _ => None,
         };
-        let entries = self.streams.iter().chain(&self.audit);
+        let entries = self.streams.iter().chain(self.audit_logs());
         let streams = entries.filter_map(|StreamEntry { tenant, name, carried_over_from_backup, .. }| {
             let last_read_backup_number = (*carried_over_from_backup)?;
             Some(format!(
@@ -632,6 +643,8 @@ mod tests {
             kafka_defaults: BTreeMap::new(),
             survival: BTreeMap::new(),
             audit: None,
+            restored_audit: None,
+            replication_factors: BTreeMap::new(),
             cluster_settings: ClusterSettings::default(),
             readers: BTreeMap::new(),
             schemas: BTreeMap::new(),

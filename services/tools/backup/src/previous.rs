@@ -34,6 +34,7 @@ pub(crate) struct PreviousBackup {
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
     pub audit: Option<StreamEntry>,
+    pub restored_audit: Option<StreamEntry>,
     pub links: Vec<v1::LinkSettings>,
     pub readers: ItemReaders,
 }
@@ -58,6 +59,7 @@ impl PreviousBackup {
             survival: latest_manifest.survival,
             schemas: latest_manifest.schemas,
             audit: latest_manifest.audit,
+            restored_audit: latest_manifest.restored_audit,
             links: latest_manifest.cluster_settings.links,
             readers: latest_manifest.readers,
             streams: latest_manifest.streams.into_iter().map(|entry| (entry.id, entry)).collect(),

@@ -129,14 +129,21 @@ pub async fn plan_prune(
     // location is shorter than its recorded size, and must not be removed.
     let mut needed_packs: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
     let mut latest_backup: Option<(u64, u64)> = None;
-    while let Some(Manifest { backup_number: number, region, begun_at_ms, streams, audit, .. }) =
-        manifests.try_next().await?
+    while let Some(Manifest {
+        backup_number: number,
+        region,
+        begun_at_ms,
+        streams,
+        audit,
+        restored_audit,
+        ..
+    }) = manifests.try_next().await?
     {
         let (_, last_begun_at_ms) = *latest_backup.get_or_insert((number, begun_at_ms));
         let is_kept_by_policy =
             policy.should_keep(complete_backup_count, last_begun_at_ms.saturating_sub(begun_at_ms));
         let mut is_complete = true;
-        for entry in streams.iter().chain(&audit) {
+        for entry in streams.iter().chain(&audit).chain(&restored_audit) {
             let missing_pack = archive.find_missing_pack(entry, &stored_packs);
             match (is_kept_by_policy, &missing_pack) {
                 (true, Some(missing_pack)) if all_backups.is_empty() => {
@@ -163,10 +170,11 @@ pub async fn plan_prune(
             is_kept_by_policy,
         });
         if is_kept_by_policy {
-            let kept_packs =
-                streams.into_iter().chain(audit).flat_map(|StreamEntry { id, packs, .. }| {
+            let kept_packs = streams.into_iter().chain(audit).chain(restored_audit).flat_map(
+                |StreamEntry { id, packs, .. }| {
                     packs.into_iter().map(move |pack| (id, pack.backup_number, pack.blake3))
-                });
+                },
+            );
             needed_packs.extend(kept_packs);
         }
     }

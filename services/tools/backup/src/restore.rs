@@ -30,7 +30,9 @@ pub use self::forecast::forecast_rejections;
 use self::offsets::ExactPlanner;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
-use crate::cluster_settings::{ClusterSettings, find_paused_link, read_links};
+use crate::cluster_settings::{
+    ClusterSettings, find_paused_link, read_links, read_replication_factors, replication_notes,
+};
 use crate::create::tenant_client;
 use crate::cut_reader::summarise_cut;
 use crate::exact_restore::ExactRestore;
@@ -83,7 +85,7 @@ pub struct RestorePlan {
     pub billing_counts: BillingRestoreCounts,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
-    /// The outcome for the link settings, the shard count and the audit log, and warnings about reused offsets.
+    /// The outcome for the cluster's settings and the audit log, and warnings about reused offsets and quotas.
     pub cluster_notes: Vec<String>,
     pub schemas: SchemaRestorePlan,
     /// The number of consumer groups and work queues in the selected streams.
@@ -128,6 +130,8 @@ pub struct StreamRestorePlan {
     /// Why the stream's events get new offsets, if they do.
     pub renumbering_reason: Option<String>,
     exact: Option<ExactRestore>,
+    /// Set if a merge must first move the stream to a later era.
+    merge_source: Option<v1::StreamSource>,
     existing_events: ExistingEvents,
     /// The cursor after the restored events. Set only for a dead-letter stream that has received more dead letters
     /// since it was restored.
@@ -436,6 +440,7 @@ pub async fn plan_restore(
             existing_settings,
             renumbering_reason: None,
             exact,
+            merge_source: None,
             existing_events,
             restored_end_cursor,
         };
@@ -445,7 +450,16 @@ pub async fn plan_restore(
                 .await?
             {
                 Ok(exact) => stream.exact = exact,
-                Err(reason) => stream.renumbering_reason = Some(reason),
+                Err(reason) => {
+                    let source = Box::pin(exact_planner.plan_merge_source(
+                        &target,
+                        &stream,
+                        existing.as_ref(),
+                        &stream_regions,
+                    ))
+                    .await?;
+                    (stream.renumbering_reason, stream.merge_source) = (Some(reason), source);
+                }
             }
         }
         if stream.state.needs_events() {
@@ -455,6 +469,7 @@ pub async fn plan_restore(
             {
                 stream.state = StreamRestoreState::Conflict(reason);
             } else if stream.exact.is_some() || event_count > 0 {
+                let required = required.max(limits::required_voter_count(&stream, stream_regions.len()));
                 let mut receivers = stream_regions.clone();
                 receivers.retain(|region| find_paused_link(&own_links, &origins, region).is_none());
                 if let Some(reason) = limits::find_lost_quorum(unreachable, &receivers, required) {
@@ -463,14 +478,15 @@ pub async fn plan_restore(
                 }
             }
         }
-        if let Some(exact) = &mut stream.exact
+        if let Some(source) =
+            stream.exact.as_mut().map(|exact| &mut exact.source).or(stream.merge_source.as_mut())
             && existing.as_ref().is_none_or(|existing| existing.restored_from.is_none())
         {
             let full_name = format!("{}/{name}", stream.tenant);
             let first = archive.first_unclaimed_era(&full_name).await?;
             let has_home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.is_some();
             era_warnings.extend(crate::eras::skip_claimed_eras(
-                &mut exact.source.era,
+                &mut source.era,
                 first,
                 &topology,
                 (&full_name, has_home),
@@ -522,7 +538,9 @@ pub async fn plan_restore(
     }
     if !is_full_restore || !is_other_cluster {
         // The backed-up cluster still has its settings, and any difference is a later decision.
-        (manifest.cluster_settings, manifest.audit) = (ClusterSettings::default(), None);
+        manifest.cluster_settings = ClusterSettings::default();
+        manifest.replication_factors.clear();
+        (manifest.audit, manifest.restored_audit) = (None, None);
     }
     let mut cluster_notes = Vec::new();
     if !manifest.cluster_settings.is_empty() {
@@ -546,13 +564,27 @@ pub async fn plan_restore(
             .push(format!("{name} keeps one Kafka topic for each region; --merge would combine them"));
     }
     cluster_notes.extend(era_warnings);
-    if manifest.audit.is_some() {
+    if !manifest.replication_factors.is_empty() {
+        let current = Box::pin(read_replication_factors(&client.admin(), &topology)).await;
+        cluster_notes.extend(replication_notes(&manifest.replication_factors, &manifest.region, &current));
+    }
+    if options.checks_files {
+        let quotas = Box::pin(forecast::list_quotas(client)).await?;
+        let (rejections, warnings) = limits::check_byte_quotas(
+            &quotas,
+            &limits::bytes_by_tenant(&manifest, &streams),
+            topology.regions.len(),
+        );
+        expected_rejection_messages.extend(rejections);
+        cluster_notes.extend(warnings);
+    }
+    if !manifest.audit_logs().is_empty() {
         let note = if topology.active_feature_level >= FeatureLevel::V0_4.number()
             && Box::pin(client.admin().check_access(None, "manage-access", "cluster")).await?.allowed
         {
             "the audit log will be restored; read it with `meridian audit --restored`"
         } else {
-            manifest.audit = None;
+            (manifest.audit, manifest.restored_audit) = (None, None);
             "the audit log is not restored, because that needs the owner role and a finalised upgrade to 0.4.0; read it \
              with `meridian backup audit`"
         };

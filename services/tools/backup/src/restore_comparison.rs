@@ -166,15 +166,19 @@ impl RestoreTarget<'_> {
             (self.client.latest(self.stream_name).await?, self.count_events_in_cut().await?);
         let (local_origin, mut from) = (stream_end.confirmed, stream_end.cursor);
         let lane_retention = self.client.admin().retention(self.stream_name, None).await?.lanes;
-        let lacks_events =
-            backup_counts.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
-        if lacks_events || lane_retention.iter().any(|lane| lane.kept_from > 0) {
+        let lacks_events = backup_counts.iter().any(|(partition, events)| {
+            from.next(local_origin, *partition).count_since(Offset::ZERO) < *events
+        });
+        if lacks_events
+            || lane_retention.iter().any(|lane| Offset(lane.kept_from).count_since(Offset::ZERO) > 0)
+        {
             return Ok(None);
         }
         let mut end_cursor = Cursor::start(from.stream);
         for (&partition, &events) in &backup_counts {
+            let era = from.next(local_origin, partition).era();
             from.set(local_origin, partition, Offset::ZERO);
-            end_cursor.set(local_origin, partition, Offset(events));
+            end_cursor.set(local_origin, partition, Offset(events).advanced_to_era(era));
         }
         let backup_digests = match self.backup_digests(&backup_counts, progress, on_progress).await {
             Err(BackupError::Damaged(_)) => return Ok(None),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use meridian_batch::Event as BatchEvent;
 use meridian_sdk::{Client, Event, PublisherOptions, v1};
 use meridian_types::{Cursor, Offset, StreamId};
@@ -335,7 +336,7 @@ pub async fn execute_restore(
         }
         summary.last_invoiced_months = invoice_history.last_invoiced_months;
     }
-    if let Some(entry) = &plan.manifest.audit {
+    for entry in plan.manifest.audit_logs() {
         let system_client = tenant_client(client, &entry.tenant, idle_timeout)?;
         match Box::pin(restore_audit_log(
             &plan.archive,
@@ -564,6 +565,14 @@ async fn publish_missing_events(
     let (admin, name) = (client.admin(), (stream.tenant.as_str(), stream.name.as_str()));
     if let Some(failure) = Box::pin(create_missing_stream(client, stream_entry, stream, summary)).await? {
         return Ok(Some(failure));
+    }
+    if let Some(source) = &stream.merge_source {
+        let phase_admin = phase_client(client, &stream.tenant, idle_timeout)?.admin();
+        let ends = Cursor::start(StreamId(Box::pin(admin.get_stream(&stream.name)).await?.id));
+        Box::pin(phase_admin.begin_stream_restore(&stream.name, source.clone())).await?;
+        let claim = Box::pin(crate::eras::claim_eras(archive, &admin, name, stream_entry, source.era));
+        summary.warnings.extend(claim.await?);
+        Box::pin(phase_admin.end_stream_restore(&stream.name, &ends, Bytes::new())).await?;
     }
     Box::pin(mark_groups_pending(target, stream)).await?;
     let home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.as_ref();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_sdk::{Client, Reason, Resource as _, SdkError, v1};
+use meridian_sdk::{Client, Reason, SdkError, v1};
 use meridian_types::limits::event_bytes;
 
 use super::{RestorePlan, StreamRestorePlan, StreamRestoreState};
@@ -73,10 +73,9 @@ pub async fn forecast_rejections(
         }
     }
     messages.extend(Box::pin(forecast_billing(plan, client)).await?);
-    if let Some(entry) = &plan.manifest.audit
-        && let Some(reason) = summarise_cut(&plan.archive, entry, None).await?.damage
-    {
-        messages.push(format!("cannot restore the audit log: {reason}"));
+    for entry in plan.manifest.audit_logs() {
+        let damage = summarise_cut(&plan.archive, entry, None).await?.damage;
+        messages.extend(damage.map(|reason| format!("cannot restore the audit log: {reason}")));
     }
     for v1::LinkSettings { origin, region, paused, .. } in &plan.manifest.cluster_settings.links {
         if *paused && !regions.contains_key(region) {
@@ -127,6 +126,15 @@ async fn find_group_obstacle(
     }
 }
 
+/// Lists the quotas that the credentials can see, with their usage.
+pub(super) async fn list_quotas(client: &Client) -> Result<Vec<v1::QuotaStanding>, SdkError> {
+    match Box::pin(client.admin().list_quotas(v1::ListQuotasRequest::default())).await {
+        Err(SdkError::Refused(_)) => Ok(Vec::new()),
+        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(Vec::new()),
+        result => result.map(|response| response.quotas),
+    }
+}
+
 /// Checks the new streams against the quotas that the cluster already has.
 async fn forecast_quotas(
     plan: &RestorePlan,
@@ -134,11 +142,8 @@ async fn forecast_quotas(
     idle_timeout: Duration,
 ) -> Result<Vec<String>, BackupError> {
     let mut messages = Vec::new();
-    let quotas = match Box::pin(v1::Quota::list_if_supported(&client.admin())).await {
-        Err(SdkError::Refused(_)) => None,
-        result => result?,
-    };
-    for quota in quotas.unwrap_or_default() {
+    for standing in Box::pin(list_quotas(client)).await? {
+        let Some(quota) = standing.quota else { continue };
         let new_streams = plan
             .streams
             .iter()
@@ -167,11 +172,16 @@ async fn forecast_quotas(
 async fn forecast_billing(plan: &RestorePlan, client: &Client) -> Result<Vec<String>, BackupError> {
     let (admin, Some(terms)) = (client.admin(), &plan.manifest.billing_config) else { return Ok(Vec::new()) };
     let counts = plan.billing_counts;
-    // An organisation's owner may create its budgets.
-    if !counts.begins_metering && counts.rate_cards + counts.organisations + counts.quotas == 0 {
+    let needs_role = counts.begins_metering || counts.rate_cards + counts.organisations + counts.quotas > 0;
+    if !needs_role && counts.budgets == 0 {
         return Ok(Vec::new());
     }
     if !Box::pin(admin.check_access(None, "manage-billing", "cluster")).await?.allowed {
+        if !needs_role {
+            let caller = Box::pin(admin.who_am_i()).await?;
+            let organisations = Box::pin(admin.list_organisations()).await?;
+            return Ok(terms.denied_budgets(&caller, &organisations));
+        }
         return Ok(vec![
             "cannot restore the billing settings: that needs the billing or owner role on the cluster"
                 .to_owned(),

@@ -1,11 +1,12 @@
 //! Finds the parts of a backup that a cluster with other regions cannot hold. Performs no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_sdk::v1;
 
 use super::{StreamRestorePlan, StreamRestoreState};
 use crate::cluster_settings::find_paused_link;
+use crate::homes::is_ordered_stream;
 use crate::manifest::Manifest;
 use crate::residency::RestoreRegions;
 
@@ -100,6 +101,57 @@ pub(super) fn required_region_count(
     }
 }
 
+/// Returns how many regions must be reachable to order a stream's events. Of two voters, one takes over alone.
+pub(super) fn required_voter_count(stream: &StreamRestorePlan, region_count: usize) -> usize {
+    let is_ordered = is_ordered_stream(stream.existing_settings.as_ref().unwrap_or(&stream.settings));
+    if is_ordered && region_count > 2 { region_count / 2 + 1 } else { 0 }
+}
+
+/// Returns the size of the packs of each tenant's streams that still need events.
+pub(super) fn bytes_by_tenant(manifest: &Manifest, streams: &[StreamRestorePlan]) -> BTreeMap<String, u64> {
+    let mut bytes: BTreeMap<String, u64> = BTreeMap::new();
+    for (stream, entry) in streams.iter().zip(&manifest.streams) {
+        if stream.state.needs_events() && stream.event_count > 0 {
+            *bytes.entry(stream.tenant.clone()).or_default() +=
+                entry.packs.iter().map(|pack| pack.size_bytes).sum::<u64>();
+        }
+    }
+    bytes
+}
+
+/// Returns a rejection for each byte quota that is used up, and a warning for each that the restore may use up. Usage is
+/// measured at intervals, so a short restore can exceed a quota and still finish.
+pub(super) fn check_byte_quotas(
+    quotas: &[v1::QuotaStanding],
+    bytes_by_tenant: &BTreeMap<String, u64>,
+    region_count: usize,
+) -> (Vec<String>, Vec<String>) {
+    let (mut rejections, mut warnings) = (Vec::new(), Vec::new());
+    for standing in quotas {
+        let Some(quota) = &standing.quota else { continue };
+        let Some(&bytes) = bytes_by_tenant.get(&quota.tenant) else { continue };
+        let usage = standing.used.clone().unwrap_or_default();
+        let mirrored = bytes.saturating_mul(region_count.saturating_sub(1) as u64);
+        for (kind, limit, used, added) in [
+            ("stored", quota.stored_bytes, usage.stored_bytes, bytes),
+            ("mirrored", quota.mirrored_bytes, usage.mirrored_bytes, mirrored),
+        ] {
+            let (Some(limit), used) = (limit, used.unwrap_or(0)) else { continue };
+            let reason = format!(
+                "tenant {}: it has used {used} of its {limit} {kind} bytes, and needs about {added} more; raise the \
+                 quota with `meridian quota set`",
+                quota.tenant
+            );
+            if used >= limit {
+                rejections.push(format!("the restore would stop at {reason}"));
+            } else if added > limit - used {
+                warnings.push(format!("the restore may stop at {reason}"));
+            }
+        }
+    }
+    (rejections, warnings)
+}
+
 /// Describes a paused link, if such links let fewer than `required` of `regions` receive the events of `origins`.
 pub(super) fn find_blocking_pause(
     links: &[v1::LinkSettings],
@@ -152,6 +204,22 @@ mod tests {
             let nodes = vec![v1::Node { cut_off, ..Default::default() }];
             let topology = v1::GetTopologyResponse { nodes, ..Default::default() };
             assert_eq!([0, 1, 2].map(|count| lacks_catalog_quorum(&down(count), &topology)), expected);
+        }
+    }
+
+    #[test]
+    fn byte_quota_rejects_if_used_up_and_warns_if_too_small() {
+        let stored =
+            |bytes| v1::Quota { tenant: "shop".into(), stored_bytes: Some(bytes), ..Default::default() };
+        let bytes = BTreeMap::from([("shop".to_owned(), 50)]);
+        for (used, expected) in [(10, (0, 0)), (60, (0, 1)), (120, (1, 0))] {
+            let quotas = [v1::QuotaStanding {
+                quota: Some(stored(100)),
+                used: Some(stored(used)),
+                ..Default::default()
+            }];
+            let (rejections, warnings) = check_byte_quotas(&quotas, &bytes, 3);
+            assert_eq!((rejections.len(), warnings.len()), expected);
         }
     }
 

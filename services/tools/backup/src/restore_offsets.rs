@@ -10,6 +10,7 @@ use meridian_types::{Clock as _, Lane, NodeId, Offset, Origin, StreamId, SystemC
 use meridian_wire::parse_origin;
 use tokio::time::timeout;
 
+use super::limits::lacks_catalog_quorum;
 use super::{
     ExistingEvents, RestoreOptions, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream,
 };
@@ -27,6 +28,8 @@ use crate::restored_order::{exceeds_final_cuts, last_stream_era, restored_order}
 const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A shard rejects a batch from the future. The client's retries outlast this much.
 const MAX_CLOCK_LEAD_MS: u64 = 2_000;
+/// The backup id in the source of a merged stream, which has an era but no placed lanes.
+const MERGED_BACKUP_ID: &str = "merged";
 
 pub(super) struct ExactPlanner<'a> {
     manifest: &'a Manifest,
@@ -106,13 +109,7 @@ impl<'a> ExactPlanner<'a> {
             (result, _) => result?,
         };
         let order = restored_order(entry, settings, &origins)?;
-        let last_era =
-            entry.lanes.iter().map(|lane| lane.end_position.next_offset.era()).fold(entry.era, u32::max);
-        let last_era = last_stream_era(entry, last_era, manifest.regions.len());
-        if last_era >= max_era(topology, settings.home.is_some()) {
-            return Err("earlier restores have used up the stream's offsets".to_owned());
-        }
-        let era = era_after_backup(last_era, topology, settings.home.is_some());
+        let era = self.era_of_new_events(entry, settings)?;
         let mut earlier_sources = Vec::new();
         if let Some(saved) = &entry.restored_from {
             earlier_sources.push(v1::StreamSource { earlier: Vec::new(), ..saved.0.clone() });
@@ -138,6 +135,60 @@ impl<'a> ExactPlanner<'a> {
             earlier: earlier_sources,
         };
         Ok(ExactRestore { source, origins, order, stored_ends: LaneOffsets::new() })
+    }
+
+    fn era_of_new_events(&self, entry: &StreamEntry, settings: &v1::StreamSettings) -> Result<u32, String> {
+        let last_era =
+            entry.lanes.iter().map(|lane| lane.end_position.next_offset.era()).fold(entry.era, u32::max);
+        let last_era = last_stream_era(entry, last_era, self.manifest.regions.len());
+        if last_era >= max_era(self.topology, settings.home.is_some()) {
+            return Err("earlier restores have used up the stream's offsets".to_owned());
+        }
+        Ok(era_after_backup(last_era, self.topology, settings.home.is_some()))
+    }
+
+    /// Plans a restore without lanes, which moves a stream whose lanes cannot be placed to a later era before it is
+    /// merged. Every position from the source then precedes the merged events.
+    pub async fn plan_merge_source(
+        &self,
+        target: &RestoreTarget<'_>,
+        stream: &StreamRestorePlan,
+        existing: Option<&v1::Stream>,
+        regions: &[String],
+    ) -> Result<Option<v1::StreamSource>, BackupError> {
+        let (entry, settings) =
+            (target.stream_entry, stream.existing_settings.as_ref().unwrap_or(&stream.settings));
+        let is_unused = stream.state.needs_events() && stream.existing_events == ExistingEvents::default();
+        if !is_unused || self.topology.active_feature_level < FeatureLevel::V0_4.number() {
+            return Ok(None);
+        }
+        // The era must not need a majority that the merge itself does not need.
+        let needs_majority = existing.is_some() || settings.min_regions > 1 || settings.home.is_some();
+        let has_majority = self.unreachable_regions.len() * 2 < regions.len()
+            && !lacks_catalog_quorum(&self.unreachable_regions, self.topology);
+        let starts_era = !self.options.merges_lanes
+            && (has_majority || !needs_majority)
+            && existing.is_none_or(|row| row.restored_from.is_none())
+            && self.plan(entry, settings, regions, None).is_err()
+            // Release 0.3.0 merges a home stream in its order, which can keep its Kafka offsets.
+            && (entry.order.is_some() || !entry.is_home_stream());
+        let is_needed = starts_era || existing.is_some_and(|row| row.restoring);
+        let resource = format!("{}/{}", stream.tenant, stream.name);
+        if !is_needed
+            || (existing.is_some()
+                && !Box::pin(target.client.admin().check_access(None, "manage-streams", &resource))
+                    .await?
+                    .allowed)
+        {
+            return Ok(None);
+        }
+        Ok(self.era_of_new_events(entry, settings).ok().map(|era| v1::StreamSource {
+            cluster_uuid: self.manifest.cluster_id.clone(),
+            stream_id: entry.id.0,
+            era,
+            backup: MERGED_BACKUP_ID.to_owned(),
+            ..Default::default()
+        }))
     }
 
     /// Plans the restore of a stream into which no lanes were placed. `Ok(None)` means that it needs no events.
@@ -261,7 +312,10 @@ impl<'a> ExactPlanner<'a> {
                 Ok(None)
             };
         }
-        if settings.partitions != entry.partitions || !regions.contains(&self.topology.region) {
+        if earlier.backup == MERGED_BACKUP_ID
+            || settings.partitions != entry.partitions
+            || !regions.contains(&self.topology.region)
+        {
             return Ok(None);
         }
         let (admin, id) = (client.admin(), StreamId(stream.id));

@@ -127,7 +127,7 @@ pub async fn verify_backup(
             .stream_problems
             .extend(findings.into_iter().map(|message| StreamProblem { stream: stream.clone(), message }));
     }
-    if let Some(entry) = &manifest.audit {
+    for entry in manifest.audit_logs() {
         match Box::pin(crate::audit::visit_audit_records(&archive, entry, &mut |_| {})).await {
             Err(BackupError::Damaged(message)) => {
                 report.is_damaged = true;

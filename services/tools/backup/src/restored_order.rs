@@ -45,7 +45,9 @@ pub(crate) fn restored_order(
         return Ok(Bytes::new());
     }
     let order = map_order(source_order(entry)?, origins);
-    if is_ordered_stream(settings) && order.segments.iter().any(|segment| segment.origin.is_none()) {
+    let hole_count =
+        |segments: &[v1::SavedSegment]| segments.iter().filter(|segment| segment.origin.is_none()).count();
+    if is_ordered_stream(settings) && hole_count(&order.segments) > hole_count(entry.segments()) {
         return Err("the ordered stream has offsets that none of its regions can take".to_owned());
     }
     Ok(order.encode_to_vec().into())
@@ -117,28 +119,44 @@ pub(crate) async fn restore_cuts(
     }
     let (id, ends) = (StreamId(stream.id), cut_ends(entry));
     let packs = if entry.order.is_some() { entry.order_packs.as_slice() } else { &[] };
+    let mut holes = Cursor::start(entry.id);
     for &index in packs {
         let mut cuts = Vec::new();
         for bytes in read_cuts(archive, entry, index).await?.cuts {
-            cuts.extend(map_cut(&parse_cut(entry, &bytes)?, &ends, id, origins));
+            let cut = parse_cut(entry, &bytes)?;
+            for (lane, length) in cut.lanes().filter(|(lane, _)| lane.origin == HOLE_ORIGIN) {
+                holes.advance(HOLE_ORIGIN, lane.partition, length);
+            }
+            cuts.extend(map_cut(&cut, &ends, id, origins));
         }
         Box::pin(admin.restore_cuts(name, &cuts)).await?;
     }
     if stream.home.as_ref().is_some_and(|home| !home.voters.is_empty()) {
-        // The stream is not converted, so each later segment becomes a cut.
-        let mut cuts = Vec::new();
-        for segment in source_order(entry).map_err(BackupError::InvalidInput)?.segments {
-            if segment.term > 0
-                && let Ok(origin) = parse_origin(segment.origin.as_ref())
-            {
-                let mut cut = Cursor::start(entry.id);
-                (0..).zip(segment.ends).for_each(|(no, end)| cut.set(origin, Partition(no), Offset(end)));
-                cuts.extend(map_cut(&cut, &ends, id, origins));
-            }
-        }
+        let order = source_order(entry).map_err(BackupError::InvalidInput)?;
+        let cuts: Vec<Cursor> =
+            segments_to_cuts(&order, holes).iter().flat_map(|cut| map_cut(cut, &ends, id, origins)).collect();
         Box::pin(admin.restore_cuts(name, &cuts)).await?;
     }
     Ok(())
+}
+
+/// Returns a cut for each segment after a conversion, for a target that is not converted. `holes` are the last cut's.
+fn segments_to_cuts(order: &v1::SavedOrder, mut holes: Cursor) -> Vec<Cursor> {
+    let mut cuts = Vec::new();
+    for segment in order.segments.iter().filter(|segment| segment.term > 0) {
+        let ends = (0..).map(Partition).zip(&segment.ends);
+        if let Ok(origin) = parse_origin(segment.origin.as_ref()) {
+            let mut cut = holes.clone();
+            ends.for_each(|(partition, &end)| cut.set(origin, partition, Offset(end)));
+            cuts.push(cut);
+        } else {
+            for (partition, &length) in ends {
+                let total = holes.next(HOLE_ORIGIN, partition).0.saturating_add(length);
+                holes.set(HOLE_ORIGIN, partition, Offset(total));
+            }
+        }
+    }
+    cuts
 }
 
 /// Converts a cut, up to `ends`. A cut orders its events by origin, so it is split where the new origins descend.
@@ -190,6 +208,15 @@ mod tests {
         let map = |us, eu| map_cut(&cut, &ends, StreamId(1), &OriginMap::from([(US, us), (EU, eu)]));
         assert_eq!(map(US, EU), [cursor(&[(US, 3), (EU, 5)])]);
         assert_eq!(map(EU, US), [cursor(&[(EU, 3)]), cursor(&[(US, 5)])]);
+    }
+
+    #[test]
+    fn hole_of_a_converted_stream_adds_to_those_of_its_cuts() {
+        let saved = order(&[(Some(US), 6), (None, 200), (Some(EU), 3)]);
+        assert_eq!(
+            segments_to_cuts(&saved, cursor(&[(HOLE_ORIGIN, 100)])),
+            [cursor(&[(US, 6), (HOLE_ORIGIN, 100)]), cursor(&[(EU, 3), (HOLE_ORIGIN, 300)])]
+        );
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::home_changes::{
     begin_domain_move, check_automatic_failover, end_home_move, regions_of_domain, start_journalled_term,
     store_domain, stream_home_error,
 };
+use super::order_resets::{add_hole_after_conversion, record_lost_voters};
 use super::reply::{CommandOutcome, Reply};
 use super::rows::{StreamRow, StreamSettings};
 use super::state::Catalog;
@@ -384,7 +385,9 @@ fn convert_ordered_stream(
     ordered.finish_move(new_home, &order_ends, now);
     // Even a region without events needs a segment, because it may store a batch past the cut.
     let writers = catalog.origins_of(row).filter(|origin| !catalog.origin_has_ended(*origin)).collect();
-    let home = ordered.to_home_stream(&writers, &last_cut, &ends, now);
+    let mut home = ordered.to_home_stream(&writers, &last_cut, &ends, now);
+    record_lost_voters(catalog, row.id);
+    add_hole_after_conversion(catalog, row, &mut home);
     catalog.homes.remove(row.id);
     catalog.homes.converted_streams.insert_mut(row.id);
     if home.frozen_segments().next().is_some() {

@@ -1,7 +1,7 @@
 //! Tests of failover domains: their moves, copies, quarantined tails and open transactions. `apply` also checks each
 //! command's snapshot.
 
-use meridian_types::home::HOLE_LENGTH;
+use meridian_types::home::{HOLE_LENGTH, ORDER_PARTITION, StreamHome};
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, ProducerId, RegionId, StreamId, TenantId};
 use meridian_wire::v1;
 
@@ -213,6 +213,50 @@ fn first_move_converts_an_ordered_stream_and_quarantines_later_local_writes() {
     assert_eq!(homes.home_of_cuts(stream).unwrap().ordered_end(Partition(0), US), Offset(2));
     assert_eq!(homes.get(stream).unwrap().frozen_end(Partition(0), US), Offset(5));
     assert_eq!(homes.quarantined_tail_start(Lane { origin: EU, ..test.lane() }), Some(Offset::ZERO));
+}
+
+#[test]
+fn conversion_skips_the_offsets_of_lost_cuts() {
+    for (is_shard_restored, is_voter_lost, hole) in
+        [(false, false, 0), (true, false, HOLE_LENGTH), (false, true, HOLE_LENGTH)]
+    {
+        let mut test = TestDomain::with_kind(true);
+        let Lane { stream, partition, .. } = test.lane();
+        let ordered = StreamHome::clone(test.catalog.homes().home_of_ordered_stream(stream).unwrap());
+        test.catalog.homes.insert(stream, StreamHome { origin: EU, voters: [EU].into(), ..ordered });
+        if is_shard_restored {
+            let shard =
+                test.catalog.shard_of(Lane { stream, partition: ORDER_PARTITION, origin: EU }).unwrap();
+            apply(&mut test.catalog, CatalogChange::RaiseShardEra(shard)).unwrap();
+        }
+        if is_voter_lost {
+            std::sync::Arc::make_mut(test.catalog.regions.get_mut(&EU.region).unwrap()).incarnation.0 += 1;
+        }
+        let cursor = |origin: Origin, end: u64| {
+            let mut cursor = Cursor::start(stream);
+            cursor.set(origin, partition, Offset(end));
+            cursor.to_bytes()
+        };
+        let frozen = v1::CatalogFrozenOrder {
+            stream_id: stream.0,
+            order_ends: cursor(EU, 2).into(),
+            last_cut: cursor(US, 5).into(),
+        };
+        let end =
+            v1::CatalogEndMove { stream_id: stream.0, ends: cursor(US, 8).into(), ..Default::default() };
+        let cut =
+            v1::CatalogDomainCut { streams: vec![end], frozen_orders: vec![frozen], ..Default::default() };
+        test.change(DomainChange::EndMove(cut)).unwrap();
+
+        let home = test.catalog.homes().get(stream).unwrap();
+        let jump =
+            u64::from(test.catalog.era_of(Lane { stream, partition, origin: EU })) * Offset::ERA_LENGTH;
+        assert_eq!(home.stream_offset(partition, US, Offset(5)), Some(Offset(5 + hole + jump)));
+        if hole > 0 {
+            assert_eq!(home.lane_positions(partition, Offset(7 + jump))[&US], Offset(5));
+            assert_eq!(home.end_of_term(partition, 1), Some(Offset(5)));
+        }
+    }
 }
 
 #[test]

@@ -1,13 +1,14 @@
 //! Records the order records that mirror repairs and lost regions discard (docs/internals/ordered-streams.md#lost-cuts).
 
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::home::{Move, StreamHome};
-use meridian_types::{Lane, Origin, Partition, StreamId};
+use meridian_types::home::{HOLE_LENGTH, HOLE_ORIGIN, Move, Segment, SegmentKind, StreamHome};
+use meridian_types::{Lane, Offset, Origin, Partition, StreamId};
 use meridian_wire::v1;
 
 use super::domains::origin_from_wire;
 use super::error::CatalogError;
 use super::fields::parse_cursor;
+use super::rows::StreamRow;
 use super::state::Catalog;
 
 /// Begins or finishes the reset of a mirror repair. Returns `false` if that is done already, or the stream is deleted.
@@ -76,4 +77,26 @@ pub(super) fn record_lost_voters(catalog: &mut Catalog, stream: StreamId) {
         };
         catalog.restores.record_order_reset(reset);
     }
+}
+
+/// Adds a hole after the last cut of a stream that has just been converted, if it has ever lost cuts. The cuts have holes
+/// only in the partitions that they advanced after a loss.
+pub(super) fn add_hole_after_conversion(catalog: &Catalog, row: &StreamRow, home: &mut StreamHome) {
+    let (loss_count, index) = (catalog.restores.order_loss_count(row.id), home.frozen_segments().count());
+    let Some(first) = home.segments.get(index).filter(|_| loss_count > 0) else { return };
+    let partitions = || (0..row.settings.partitions).map(Partition);
+    let lengths = partitions().map(|partition| {
+        // The lost cuts may have had an earlier hole, or a lane's jump to its era.
+        let jumps = catalog.origins_of(row).map(|origin| {
+            let end = home.frozen_end(partition, origin);
+            end.advanced_to_era(catalog.era_of(Lane { stream: row.id, partition, origin })).0 - end.0
+        });
+        Offset(loss_count * (HOLE_LENGTH + jumps.sum::<u64>()))
+    });
+    let hole = Segment { origin: HOLE_ORIGIN, kind: SegmentKind::Late, ends: lengths.collect(), ..*first };
+    // A term ends with its first segment, so an empty one ends the ordered stream's Kafka leader epoch at the last cut.
+    let ends = partitions().map(|partition| home.frozen_end(partition, first.origin)).collect();
+    let empty = Segment { ends, ..*first };
+    home.segments.insert(index, empty);
+    home.segments.insert(index + 1, hole);
 }

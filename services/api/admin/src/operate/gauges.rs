@@ -55,7 +55,10 @@ fn update_shard_gauges(admin: &Admin) {
     let (mut damaged_shards, mut quarantined_frames, mut repaired_frames, mut stored_bytes) = (0, 0, 0, 0);
     for shard in admin.shard_host().all_shards() {
         let progress = shard.progress();
-        damaged_shards += i64::from(progress.is_in_doubt && !admin.is_placed_elsewhere(shard.id));
+        // A mirror's fault has its own gauge.
+        let has_diverged = progress.fault.is_some() && shard.id.origin == admin.shard_host().local_origin();
+        damaged_shards +=
+            i64::from((progress.is_in_doubt || has_diverged) && !admin.is_placed_elsewhere(shard.id));
         stored_bytes += progress.totals.payload_bytes;
         let (shard_quarantined, shard_repaired) = shard.damaged_and_repaired_counts();
         quarantined_frames += shard_quarantined;

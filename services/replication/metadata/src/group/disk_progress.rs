@@ -127,6 +127,13 @@ impl DiskProgress {
         is_intact
     }
 
+    /// Records a rollback that lost only writes which no reported count covers.
+    pub(super) fn record_lost_writes(&self) {
+        let mut state = self.state.lock();
+        state.earlier_count = state.earlier_count.max(state.local.count.saturating_add(1));
+        self.rollback_detected.notify_one();
+    }
+
     /// Compares this node's progress with what a peer has seen.
     pub(super) fn check_local(&self, seen: Option<RaftDiskProgress>) {
         let mut state = self.state.lock();

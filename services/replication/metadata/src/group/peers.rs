@@ -1,5 +1,6 @@
 //! Connects to the other nodes, and builds and validates the headers of Raft messages.
 
+use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -7,6 +8,7 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};
 use meridian_wire::v1::RaftHeader;
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::{ApiError, Reason};
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -15,7 +17,7 @@ use uuid::Uuid;
 use super::disk_progress::DiskProgress;
 use super::misaddressed::MisaddressedMessage;
 use crate::machine::StateMachine;
-use crate::raft::LogId;
+use crate::raft::{LogId, Vote};
 use crate::store::{NodeIdentity, RaftStore};
 
 /// Size limit of a Raft RPC message. It is larger than any snapshot chunk. It is also larger than any batch of entries,
@@ -135,6 +137,18 @@ impl<M: StateMachine> RaftPeers<M> {
         let message =
             format!("the disk of node {node} was rolled back; it recovers once the other voters respond");
         Err(ApiError::new(Reason::NotReady, message))
+    }
+
+    /// Records a rollback if a peer's log ends with an entry that this node wrote as the leader of `vote`, but lacks.
+    /// A leader syncs each entry before it sends it, and truncates nothing until its vote changes.
+    pub(super) async fn check_for_lost_entry(&self, vote: Vote, peer_log_end: LogId) -> io::Result<()> {
+        let mut log = self.store.log_store();
+        let log_end = log.get_log_state().await?.last_log_id;
+        let is_leader = log.read_vote().await? == Some(vote);
+        if is_leader && peer_log_end.leader_id == vote.leader_id && Some(peer_log_end) > log_end {
+            self.disk_progress.record_lost_writes();
+        }
+        Ok(())
     }
 
     pub(super) fn local_node(&self) -> NodeId {

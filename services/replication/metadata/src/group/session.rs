@@ -155,7 +155,6 @@ impl<M: StateMachine> SharedGroupState<M> {
             enable_leader_restore: Some(self.peers.rollback_phase().is_none()),
             ..self.config.to_openraft_config(M::RAFT_GROUP_NAME)?
         });
-        let network = RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         let id = u64::from(self.config.node.0);
         let (mut log, mut machine) = (self.store.log_store(), self.store.state_machine_store());
         // Recovery may write. Run it before writes start to wait for disk space, because `Raft::new` cannot be stopped.
@@ -168,6 +167,10 @@ impl<M: StateMachine> SharedGroupState<M> {
             .leader_id
             .term;
         self.startup_term.store(term, Ordering::SeqCst);
+        // The count is zero below feature level 14, where the peers may not support a recovery.
+        let resumed_term = (self.config.disk_progress.count() > 0).then_some(term);
+        let network =
+            RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout, resumed_term);
         self.store.files.waits_for_space.store(true, Ordering::SeqCst);
         let raft = Raft::new(id, config, network, log, machine)
             .await

@@ -128,10 +128,22 @@ async fn follower_restored_from_disk_snapshot_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_leader_waits_for_the_voter_with_its_lost_entries() {
-    let (_net, mut nodes) = start_cluster(3, |config| {
-        config.heartbeat_interval /= 4;
-        config.min_election_timeout /= 4;
-        config.max_election_timeout /= 4;
+    Box::pin(roll_back_leader(true)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_log_reveals_a_rollback_within_one_progress_count() {
+    Box::pin(roll_back_leader(false)).await;
+}
+
+/// The lagging follower knows of either a later progress count or a later entry than the snapshot has.
+async fn roll_back_leader(is_count_lost: bool) {
+    let (_net, mut nodes) = start_cluster(3, move |config| {
+        // An entry is evidence only if the leader keeps its term while the snapshot is taken.
+        let speedup: u32 = if is_count_lost { 4 } else { 1 };
+        config.heartbeat_interval /= speedup;
+        config.min_election_timeout /= speedup;
+        config.max_election_timeout /= speedup;
     })
     .await;
     wait_for_convergence(&nodes).await;
@@ -145,6 +157,10 @@ async fn rolled_back_leader_waits_for_the_voter_with_its_lost_entries() {
     nodes[leader].config.disk_progress.advance_to(1);
     let lagging_id = NodeId(nodes[lagging].id);
     nodes[leader].handle().quorum_status_of(lagging_id, TEST_TIMEOUT).await.unwrap();
+    if !is_count_lost {
+        create_stream(&nodes[leader].handle(), "on-all-nodes").await;
+        wait_for_convergence(&nodes).await;
+    }
     nodes[lagging].stop().await;
     create_stream(&nodes[leader].handle(), "after-the-snapshot").await;
     nodes[leader].stop().await;
@@ -152,7 +168,8 @@ async fn rolled_back_leader_waits_for_the_voter_with_its_lost_entries() {
 
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(&snapshot, &dir).unwrap();
-    let progress = std::sync::Arc::new(meridian_metadata::DiskProgress::decode(&[], 2));
+    let file = nodes[leader].config.disk_progress.encode(u64::from(!is_count_lost));
+    let progress = std::sync::Arc::new(meridian_metadata::DiskProgress::decode(&file, 2));
     nodes[leader].config.disk_progress = progress.clone();
     nodes[leader].restart().await;
     nodes[lagging].restart().await;

@@ -391,12 +391,14 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
             StreamRestoreState::Damaged(_) | StreamRestoreState::Unsupported(_) => false,
             _ => true,
         });
+    let retention_check = check_retention_not_shorter(plan);
     if as_json {
+        let is_possible = can_restore && retention_check.is_ok();
         let streams = plan.streams.iter().map(|stream| {
             json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.event_count, "what": state_to_json(&stream.state) })
         });
         output::print_json(&json!({
-            "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
+            "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": is_possible, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
             "lacking": plan.gap_messages, "inconsistent": plan.inconsistencies, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
             "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
@@ -426,7 +428,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
         }
     }
     if can_restore {
-        check_retention_not_shorter(plan)?;
+        retention_check?;
         return Ok(CommandExitCode::Ok);
     }
     if let Some(message) = plan.schemas.conflict_message() {
@@ -447,7 +449,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
              restore the others"
         }
         (false, _) => {
-            check_retention_not_shorter(plan)
+            retention_check
                 .map_err(|failure| CommandFailure { exit_code: CommandExitCode::CheckFailed, ..failure })?;
             "some streams or settings cannot be restored; the others would be restored"
         }

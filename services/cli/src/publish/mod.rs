@@ -30,6 +30,9 @@ const NO_MAJORITY_ADVICE: &str = "a region accepts events only while a majority 
  (see `meridian tenant list`) and a majority of the regions is running. If that setting does not cover the stream and \
  its home is down, move it with `meridian stream move STREAM --to REGION --force`. If all nodes are running, \
  `meridian check` shows whether a shard is damaged";
+/// Advice for a stream whose restore has not finished.
+const RESTORE_ADVICE: &str =
+    "if `meridian backup restore` was interrupted, run it again to finish the restore";
 /// Advice for a publisher that is blocked by a quota.
 const QUOTA_ADVICE: &str =
     "publishing is throttled by a quota (see `meridian quota list`). Raise the quota, or increase --timeout";
@@ -281,8 +284,8 @@ async fn open_publisher(
     Ok((publisher, EventEncoder::new(&admin, &args.stream, &args.encoding, args.text).await?))
 }
 
-/// Adds advice to a timeout failure: to raise the quota if throttling caused the timeout, and otherwise to try another
-/// region.
+/// Adds advice to a timeout failure: to raise the quota or finish the restore that caused the timeout, and otherwise to
+/// try another region.
 fn add_timeout_advice(mut failure: CommandFailure) -> CommandFailure {
     if failure.exit_code == CommandExitCode::Unreachable
         && failure.message.contains(Reason::QuotaExceeded.as_str())
@@ -290,7 +293,9 @@ fn add_timeout_advice(mut failure: CommandFailure) -> CommandFailure {
         failure.exit_code = CommandExitCode::Rejected;
         failure.message += &format!("\n{QUOTA_ADVICE}");
     } else if failure.exit_code == CommandExitCode::Unreachable {
-        failure.message += &format!("\n{NO_MAJORITY_ADVICE}");
+        let is_restoring = failure.message.contains("is being restored from a backup");
+        let advice = if is_restoring { RESTORE_ADVICE } else { NO_MAJORITY_ADVICE };
+        failure.message += &format!("\n{advice}");
     }
     failure
 }
@@ -528,6 +533,15 @@ mod tests {
                 failure.message
             );
         }
+    }
+
+    #[test]
+    fn suggests_finishing_an_interrupted_restore() {
+        let failure = add_timeout_advice(CommandFailure {
+            exit_code: CommandExitCode::Unreachable,
+            message: "NOT_READY: the stream is being restored from a backup".to_owned(),
+        });
+        assert!(failure.message.ends_with(RESTORE_ADVICE), "{failure:?}");
     }
 
     #[test]

@@ -70,7 +70,7 @@ fn inspects_disk_without_modifying_it() {
     let stdout = run_expecting(0, &["disk", "check", "--data", &node]).0;
     assert!(
         stdout.contains("the node is running (process ")
-            && stdout.contains("all completed writes are intact"),
+            && stdout.contains("no damage found; the newest volume file was not checked"),
         "{stdout}"
     );
     dev_cluster.stop();

@@ -413,8 +413,12 @@ pub async fn plan_restore(
             (settings.regions, settings.priority) = (source.regions, source.priority);
         }
         let stream_regions = regions.regions_of(&tenant, existing_settings.as_ref().unwrap_or(&settings));
+        // An override that the existing stream has too is needed to compare their retention.
+        settings.region_retention.retain(|region, _| {
+            stream_regions.contains(region)
+                || existing_settings.as_ref().is_some_and(|own| own.region_retention.contains_key(region))
+        });
         if state == StreamRestoreState::Missing {
-            settings.region_retention.retain(|region, _| stream_regions.contains(region));
             if let Err(reason) = regions.check_min_regions(&tenant, &settings) {
                 state = StreamRestoreState::Unsupported(reason);
             } else if homes::is_ordered_stream(&settings)
@@ -582,7 +586,7 @@ pub async fn plan_restore(
         let note = if topology.active_feature_level >= FeatureLevel::V0_4.number()
             && Box::pin(client.admin().check_access(None, "manage-access", "cluster")).await?.allowed
         {
-            "the audit log will be restored; read it with `meridian audit --restored`"
+            "the backup has an audit log; once it is restored, read it with `meridian audit --restored`"
         } else {
             (manifest.audit, manifest.restored_audit) = (None, None);
             "the audit log is not restored, because that needs the owner role and a finalised upgrade to 0.4.0; read it \

@@ -209,7 +209,7 @@ impl<'a> ExactPlanner<'a> {
             return Ok(Err("--merge is set".to_owned()));
         }
         if stream.existing_events != ExistingEvents::default() {
-            return Ok(Err("the stream has already had events".to_owned()));
+            return Ok(Err("the stream has already had events, or an earlier run merged it".to_owned()));
         }
         let settings = stream.existing_settings.as_ref().unwrap_or(&stream.settings);
         let plan = self.plan(entry, settings, regions, None);

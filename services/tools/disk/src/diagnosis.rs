@@ -127,8 +127,8 @@ pub fn diagnose_running_node(
     findings.add(
         Verdict::Ok,
         format!(
-            "the node is running ({}), so this check is partial. Stop the node to also check in-progress \
-             writes, the index, the Raft logs and whether the node can restart",
+            "the node is running ({}), so this check is partial. Stop the node to also check the newest \
+             volume file, the index, the Raft logs and whether the node can restart",
             data_dir.lock_holder.as_deref().unwrap_or("another process")
         ),
     );
@@ -196,7 +196,8 @@ impl Findings {
 
     fn check_sealed_files(&mut self, sealed_files: &FinishedFilesReport) {
         for damage in &sealed_files.damage {
-            let advice = "The node repairs the damage when the data is next read. Replace the disk if this happens again";
+            let advice = "The node repairs the damage when it reads or scrubs the data, and this check \
+                          passes once it has deleted the file. Replace the disk if this happens again";
             self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL_LINK);
         }
         if !sealed_files.missing_files.is_empty() {
@@ -366,7 +367,7 @@ impl DiagnosisReport {
                 "the node can start with this disk; damaged data will be repaired from other nodes that have an intact \
                  copy. If a shard stays without a leader, run `meridian shard restore REGION --dry-run`"
             }
-            (Verdict::Ok | Verdict::Warning, Some(_)) => "all completed writes are intact",
+            (Verdict::Ok | Verdict::Warning, Some(_)) => "no damage found; the newest volume file was not checked",
             (Verdict::Problem, Some(_)) => "some completed writes are damaged",
             (Verdict::CannotStart, _) => "the node cannot start with this disk",
         });

@@ -181,7 +181,8 @@ fn outcome_warnings(
     let late_events = (!unreachable_nodes.is_empty()).then_some(
         "the region's last writes may be recovered only once the unreachable nodes have returned or been removed. \
          Consumers then receive them late, and twice if a publisher has retried them, even an idempotent one. To \
-         avoid this, start those nodes before the restore",
+         avoid this, start those nodes before the restore. A new node that is running and waiting for the restore \
+         is listed too, but causes no delay",
     );
     let offsets = (!continue_offsets).then_some(
         "offsets restart at 0; Kafka consumers that store their own offsets need --continue-offsets",

@@ -10,7 +10,7 @@ use meridian_types::TenantName;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{TestUser, first_node_endpoint};
+use super::{DevCluster, READY_TIMEOUT, TestUser, first_node_endpoint};
 
 /// A stream's events in order, by partition and origin, without the fields that a merging restore changes.
 type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
@@ -281,6 +281,37 @@ fn incremental_backup_verifies_and_restores() {
     // A backup with a newer format version is rejected, regardless of its other contents.
     std::fs::write(backups.join("meridian-backup.json"), r#"{"format":9,"cluster":"x"}"#).unwrap();
     assert!(user.run_err("backup verify backups").contains("format 9"));
+}
+
+#[test]
+fn restore_ignores_retention_of_missing_regions() {
+    let user = TestUser(TempDir::new().unwrap());
+    let dev_cluster = user.start_cluster(&user.0.path().join("data"), "");
+    let source = "--cluster data/cluster.json --region us";
+    user.run_ok(&format!("stream create orders --retention 7d --region-retention eu=30d {source}"));
+    publish(&user, "orders", 0..5, source);
+    user.run_ok(&format!("backup create backups {source}"));
+    dev_cluster.stop();
+
+    let dir = user.0.path().join("other");
+    let dev_cluster = DevCluster::start(&mut user.command("dev --regions us"), &dir, READY_TIMEOUT);
+    let target = "--cluster other/cluster.json";
+    let restore_command = format!("backup restore backups --stream orders --json {target}");
+    for run in ["first", "repeated"] {
+        assert_eq!(
+            parse_json(&user.run_ok(&restore_command))["retention_commands"]["default/orders"],
+            "meridian stream update orders --tenant default --retention 7d",
+            "{run} run"
+        );
+    }
+    for (name, retention, is_possible) in [("same", "7d", true), ("shorter", "1d", false)] {
+        user.run_ok(&format!("stream create {name} --retention {retention} {target}"));
+        let output = user.run(&format!("{restore_command} --as {name} --dry-run"));
+        let plan = parse_json(&String::from_utf8_lossy(&output.stdout));
+        assert_eq!(plan["possible"], is_possible, "{plan}");
+        assert_eq!(output.status.success(), is_possible, "{plan}");
+    }
+    dev_cluster.stop();
 }
 
 #[test]

@@ -319,9 +319,7 @@ impl Archive {
             if divided_lanes.is_empty() {
                 continue;
             }
-            let previous_hash = stream.packs[..number].last().map(|previous| previous.blake3.clone());
-            let bytes = self.location.read(&name).await?;
-            let pack = verify_and_parse_pack(stream.id, entry, previous_hash, bytes).map_err(damaged)?;
+            let pack = self.read_pack(stream, number).await?.map_err(damaged)?;
             for batch in pack.batches() {
                 let batch = batch.map_err(damaged)?;
                 if !stream.is_in_cut(batch.lane, &batch.bytes) && divided_lanes.contains(&batch.lane) {
@@ -330,6 +328,18 @@ impl Archive {
             }
         }
         Ok(count)
+    }
+
+    /// Reads the pack at index `number` of the stream's packs. The inner `Result` reports damage.
+    pub async fn read_pack(
+        &self,
+        stream: &StreamEntry,
+        number: usize,
+    ) -> Result<Result<Pack, String>, BackupError> {
+        let entry = &stream.packs[number];
+        let previous_hash = stream.packs[..number].last().map(|previous| previous.blake3.clone());
+        let bytes = self.location.read(&pack_name(stream.id, entry)).await?;
+        Ok(verify_and_parse_pack(stream.id, entry, previous_hash, bytes))
     }
 
     /// Reads the packs of a stream in order. The outer `Result` reports a failure to read from the backup location. The

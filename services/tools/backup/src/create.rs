@@ -16,6 +16,7 @@ use crate::audit_restore::RESTORED_AUDIT_STREAM;
 use crate::billing::BillingConfig;
 use crate::cluster_settings::{ClusterSettings, read_links, read_replication_factors};
 use crate::consistency::inconsistency_messages;
+use crate::divergence::has_diverged;
 use crate::expiry::has_lost_events;
 use crate::extents::LaneRanges;
 use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
@@ -40,6 +41,9 @@ const MIN_CUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reason reported if only a full backup can fill a gap in an earlier backup without losing other events.
 const FULL_BACKUP_NEEDED_MESSAGE: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
  Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
+ cluster no longer stores";
+const DIVERGED_MESSAGE: &str = "the cluster has other events than the previous backup at the same offsets, as after a disk \
+ rollback, so the stream was copied again. Keep the earlier backups, because they contain events that the \
  cluster no longer stores";
 const GAP_CHECK_FAILED_MESSAGE: &str =
     "cannot check whether the events missing from an earlier backup are now available; run the command again";
@@ -232,9 +236,17 @@ pub async fn create_backup(
         }
         let settings = row.settings.clone().unwrap_or_default();
         // A restore in place has appended copies of the previous backup's events.
-        let incremental_base_entry = previous_entry
+        let mut incremental_base_entry = previous_entry
             .as_ref()
             .filter(|previous| !is_full_backup && !in_place::was_restored_since(previous, &settings));
+        if let (Some(base), Ok(end)) = (incremental_base_entry, &stream_end)
+            && archive.find_missing_pack(base, &stored_packs).is_none()
+            && Box::pin(has_diverged(&archive, &client, base, &end.cursor)).await?
+        {
+            omission_messages.push(format!("{tenant}/{name}: {DIVERGED_MESSAGE}"));
+            summary.incomplete_stream_count += 1;
+            incremental_base_entry = None;
+        }
         if let Some((cut, base)) = cuts.get_mut(&tenant).zip(incremental_base_entry) {
             cut.build_on(base);
         }

@@ -435,6 +435,30 @@ async fn next_backup_skips_trailing_transaction_offsets() {
 }
 
 #[tokio::test]
+async fn compares_the_last_batch_below_a_changed_lane_end() {
+    let dir = TempDir::new().unwrap();
+    let archive = open_archive(&dir).await;
+    let mut copier = new_copier(&archive, STREAM, 1, None).await;
+    copier.store_pack(&[batch(0, 0, 3)]).await;
+    copier.store_pack(&[batch(0, 3, 3), batch(0, 6, 3)]).await;
+    copier.store_pack(&[batch(1, 0, 1)]).await;
+    let entry = copier.into_entry().await;
+    let mut ends = entry.lane_positions().cursor(STREAM);
+    for (end, expected) in [
+        (12, vec![(6, 9)]),
+        (9, vec![]),
+        (4, vec![(3, 6)]),
+        (3, vec![(0, 3)]),
+        (Offset::ERA_LENGTH + 4, vec![]),
+    ] {
+        ends.set(batch(0, 0, 1).lane.origin, Partition(0), Offset(end));
+        let batches = crate::divergence::last_shared_batches(&archive, &entry, &ends).await.unwrap();
+        let ranges: Vec<(u64, u64)> = batches.iter().map(|(range, _)| (range.start.0, range.end.0)).collect();
+        assert_eq!(ranges, expected, "the lane ends at {end}");
+    }
+}
+
+#[tokio::test]
 async fn refuses_to_build_on_corrupt_pack() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;

@@ -26,6 +26,7 @@ mod contract_suspension;
 mod create;
 mod cut_reader;
 mod dead_letters;
+mod divergence;
 mod eras;
 mod error;
 mod exact_restore;

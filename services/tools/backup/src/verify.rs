@@ -266,7 +266,7 @@ impl LiveCluster {
 
 /// Returns whether a batch has the header that marks late events. That header is added on delivery, and is not stored
 /// in the cluster.
-fn has_late_event_header(batch: &PackedBatch) -> bool {
+pub(crate) fn has_late_event_header(batch: &PackedBatch) -> bool {
     let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
     first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))
 }

@@ -66,7 +66,9 @@ for stream in orders ordered; do
     for region in us eu; do record . consume "$stream" --until-latest --region "$region"; done
 done
 record . audit --restored
-record . backup verify backup
+meridian backup create second-backup --region us
+for field in restored_audit replication_factors; do require "$field" second-backup/backups/*.json; done
+for backup in backup second-backup; do record . backup verify "$backup"; done
 stop_dev
 
 require MRDNMRK2 us-1/volume/volume.mark

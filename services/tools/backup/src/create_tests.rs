@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::num::NonZeroUsize;
 
 use futures::TryStreamExt as _;
-use meridian_sdk::{ApiError, Gap, Mark, StoredBatch, StoredItem};
+use meridian_sdk::{ApiError, Gap, Mark, RangeDigest, StoredBatch, StoredItem};
 use meridian_types::{Cursor, Offset, Partition};
 use tempfile::TempDir;
 
@@ -485,6 +485,20 @@ async fn newer_format_is_rejected_and_not_pruned() {
     assert!(message.contains("format 3") && message.contains("Do not remove the file"), "{message}");
     assert!(plan_prune(&dir_location(&dir), BackupRetentionPolicy::default()).await.is_err());
     assert_eq!(archive.require_backup(Some(1)).await.unwrap().backup_number, 1);
+}
+
+#[tokio::test]
+async fn defers_the_rest_of_a_damaged_stream() {
+    let dir = TempDir::new().unwrap();
+    let archive = open_archive(&dir).await;
+    let mut pending = HashMap::from([(batch(0, 0, 1).lane, Offset(10))]);
+    let mut copier = new_copier(&archive, STREAM, 1, None).await;
+    copier.add_item(StoredItem::Batch(batch(0, 0, 4)), &mut pending);
+    let digest = |damaged| RangeDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged };
+    assert!(!copier.defer_damaged_stream(&[Ok(digest(None))], &mut pending));
+    assert!(copier.defer_damaged_stream(&[Ok(digest(Some((Offset(4), String::new()))))], &mut pending));
+    let gaps = copier.into_entry().await.gaps_to_retry;
+    assert_eq!((gaps[0].first_offset, gaps[0].next_offset), (Offset(4), Offset(10)));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use meridian_batch::BatchView;
-use meridian_sdk::{Client, ConsumerOptions, StartFrom, StoredItem, v1};
+use meridian_sdk::{Client, ConsumerOptions, LaneRange, RangeDigest, SdkError, StartFrom, StoredItem, v1};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,6 +22,8 @@ const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transactio
  reachable, or after `meridian transaction skip`";
 pub(crate) const OPEN_TRANSACTION_REASON: &str =
     "the events are blocked by an open transaction; back up again once it has ended";
+const DAMAGED_EVENTS_REASON: &str =
+    "the stream has damaged events in this region; run `meridian check`, and back up again after the repair";
 
 /// Copies one stream into packs.
 pub(crate) struct StreamCopier<'a> {
@@ -244,6 +246,12 @@ impl<'a> StreamCopier<'a> {
                     break;
                 }
                 let admin = client.admin();
+                let unread = unread_ranges(consumer.cursor(), &pending_lane_ends);
+                let digests =
+                    Box::pin(timeout(idle_timeout, admin.batch_digests(name, &unread, &|_| {}))).await;
+                if self.defer_damaged_stream(&digests.unwrap_or_default(), &mut pending_lane_ends) {
+                    break;
+                }
                 let stream = Box::pin(timeout(idle_timeout, admin.get_stream(name))).await;
                 let settings = stream.ok().and_then(Result::ok).and_then(|stream| stream.settings);
                 if !settings.as_ref().is_some_and(homes::is_ordered_stream) {
@@ -323,6 +331,20 @@ impl<'a> StreamCopier<'a> {
             self.defer_all_pending_lanes(pending_lane_ends, OPEN_TRANSACTION_REASON);
         }
         waits_for_open_transaction
+    }
+
+    /// Defers all unfinished lanes if `digests` show damage, so that the other streams are still backed up. Returns
+    /// whether lanes were deferred.
+    pub fn defer_damaged_stream(
+        &mut self,
+        digests: &[Result<RangeDigest, SdkError>],
+        pending_lane_ends: &mut HashMap<Lane, Offset>,
+    ) -> bool {
+        let is_damaged = digests.iter().flatten().any(|digest| digest.damaged.is_some());
+        if is_damaged {
+            self.defer_all_pending_lanes(pending_lane_ends, DAMAGED_EVENTS_REASON);
+        }
+        is_damaged
     }
 
     fn defer_all_pending_lanes(&mut self, pending_lane_ends: &mut HashMap<Lane, Offset>, reason: &str) {
@@ -440,6 +462,14 @@ impl<'a> StreamCopier<'a> {
             ..StreamEntry::default()
         })
     }
+}
+
+fn unread_ranges(read: Option<&Cursor>, pending_lane_ends: &HashMap<Lane, Offset>) -> Vec<LaneRange> {
+    let start = |lane: Lane| read.map_or(Offset::ZERO, |read| read.next(lane.origin, lane.partition));
+    pending_lane_ends
+        .iter()
+        .map(|(&lane, &end)| LaneRange { lane, start: start(lane).min(end), end })
+        .collect()
 }
 
 /// Removes `lane` from `pending_lane_ends` if `next` has reached its end.

@@ -342,18 +342,27 @@ const (
 	MirrorRepair_PHASE_ORIGIN MirrorRepair_Phase = 2
 	// The mirrors can be rewound.
 	MirrorRepair_PHASE_PUBLISHED MirrorRepair_Phase = 3
-	// The mirrors are left as they are, because of `obstacle`.
+	// Never sent.
 	MirrorRepair_PHASE_REFUSED MirrorRepair_Phase = 4
+	// Waiting until the rewound replicas have mirrored the published events.
+	MirrorRepair_PHASE_REWOUND MirrorRepair_Phase = 310
+	// The mirrors are repaired, so the reordered streams can resume.
+	MirrorRepair_PHASE_ORDER_RESET MirrorRepair_Phase = 311
+	// No step remains.
+	MirrorRepair_PHASE_DONE MirrorRepair_Phase = 312
 )
 
 // Enum value maps for MirrorRepair_Phase.
 var (
 	MirrorRepair_Phase_name = map[int32]string{
-		0: "PHASE_UNSPECIFIED",
-		1: "PHASE_MIRRORS",
-		2: "PHASE_ORIGIN",
-		3: "PHASE_PUBLISHED",
-		4: "PHASE_REFUSED",
+		0:   "PHASE_UNSPECIFIED",
+		1:   "PHASE_MIRRORS",
+		2:   "PHASE_ORIGIN",
+		3:   "PHASE_PUBLISHED",
+		4:   "PHASE_REFUSED",
+		310: "PHASE_REWOUND",
+		311: "PHASE_ORDER_RESET",
+		312: "PHASE_DONE",
 	}
 	MirrorRepair_Phase_value = map[string]int32{
 		"PHASE_UNSPECIFIED": 0,
@@ -361,6 +370,9 @@ var (
 		"PHASE_ORIGIN":      2,
 		"PHASE_PUBLISHED":   3,
 		"PHASE_REFUSED":     4,
+		"PHASE_REWOUND":     310,
+		"PHASE_ORDER_RESET": 311,
+		"PHASE_DONE":        312,
 	}
 )
 
@@ -757,7 +769,9 @@ type Node struct {
 	Joining bool `protobuf:"varint,9,opt,name=joining,proto3" json:"joining,omitempty"`
 	// True if the node is running but has no contact with a cluster leader, because the network is partitioned, other
 	// nodes reject its certificate or most nodes are down. Set only in the responding node's own entry.
-	CutOff        bool `protobuf:"varint,10,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
+	CutOff bool `protobuf:"varint,10,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
+	// ID of the node that this node was added to replace, or 0.
+	Replaces      uint32 `protobuf:"varint,330,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -860,6 +874,13 @@ func (x *Node) GetCutOff() bool {
 		return x.CutOff
 	}
 	return false
+}
+
+func (x *Node) GetReplaces() uint32 {
+	if x != nil {
+		return x.Replaces
+	}
+	return 0
 }
 
 // Request message for `GetLag`.
@@ -4265,6 +4286,8 @@ type Shard struct {
 	Version uint32 `protobuf:"varint,7,opt,name=version,proto3" json:"version,omitempty"`
 	// True while the replica set is being changed.
 	Changing bool `protobuf:"varint,8,opt,name=changing,proto3" json:"changing,omitempty"`
+	// Draining nodes that cannot be removed yet, because they may have the only copy of events from before a region restore.
+	NeededDrainingNodes []uint32 `protobuf:"varint,331,rep,packed,name=needed_draining_nodes,json=neededDrainingNodes,proto3" json:"needed_draining_nodes,omitempty"`
 	// Role of the responding node's replica.
 	Role Shard_Role `protobuf:"varint,9,opt,name=role,proto3,enum=meridian.v1.Shard_Role" json:"role,omitempty"`
 	// Last sequence number appended to the responding node's replica.
@@ -4366,6 +4389,13 @@ func (x *Shard) GetChanging() bool {
 		return x.Changing
 	}
 	return false
+}
+
+func (x *Shard) GetNeededDrainingNodes() []uint32 {
+	if x != nil {
+		return x.NeededDrainingNodes
+	}
+	return nil
 }
 
 func (x *Shard) GetRole() Shard_Role {
@@ -4866,7 +4896,7 @@ type RestoredShard struct {
 	RecoveredSeq uint64 `protobuf:"varint,6,opt,name=recovered_seq,json=recoveredSeq,proto3" json:"recovered_seq,omitempty"`
 	// ID of the node with that log. Unset if no frame survives.
 	SourceNode *uint32 `protobuf:"varint,7,opt,name=source_node,json=sourceNode,proto3,oneof" json:"source_node,omitempty"`
-	// What may be lost or left partial, as lines for an operator. Each names up to 20 streams or tenants.
+	// Warnings for the operator, such as which streams may lose events. Each names up to 20 streams or tenants.
 	Risks         []string `protobuf:"bytes,8,rep,name=risks,proto3" json:"risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5096,12 +5126,22 @@ type MirrorRepair struct {
 	OriginEndSeq uint64 `protobuf:"varint,7,opt,name=origin_end_seq,json=originEndSeq,proto3" json:"origin_end_seq,omitempty"`
 	// The lanes found so far in which the mirrors have diverged events.
 	Lanes []*RepairedLane `protobuf:"bytes,8,rep,name=lanes,proto3" json:"lanes,omitempty"`
-	// Describes the data that prevents the repair.
+	// Never set.
 	Obstacle string `protobuf:"bytes,9,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
 	// Whether a dry run has advanced this repair, so that only dry runs may continue it.
-	IsSimulated   bool `protobuf:"varint,10,opt,name=is_simulated,json=isSimulated,proto3" json:"is_simulated,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IsSimulated bool `protobuf:"varint,10,opt,name=is_simulated,json=isSimulated,proto3" json:"is_simulated,omitempty"`
+	// The last frame that the repair has added to the origin's log. Unset until the new era has started.
+	PublishedEnd *FrameIdentity `protobuf:"bytes,310,opt,name=published_end,json=publishedEnd,proto3" json:"published_end,omitempty"`
+	// Whether the repair has begun a shard restore in the origin, which starts the new era. A dry run only sets this field.
+	StartsEra bool `protobuf:"varint,311,opt,name=starts_era,json=startsEra,proto3" json:"starts_era,omitempty"`
+	// IDs of the ordered streams whose order records have diverged.
+	ReorderedStreams []uint64 `protobuf:"varint,312,rep,packed,name=reordered_streams,json=reorderedStreams,proto3" json:"reordered_streams,omitempty"`
+	// Warnings for the operator about duplicates, order and transactions.
+	Effects []string `protobuf:"bytes,313,rep,name=effects,proto3" json:"effects,omitempty"`
+	// For each of `reordered_streams`, a lower bound on the offset of its first diverged order record.
+	ReorderedOffsets []uint64 `protobuf:"varint,314,rep,packed,name=reordered_offsets,json=reorderedOffsets,proto3" json:"reordered_offsets,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *MirrorRepair) Reset() {
@@ -5204,6 +5244,96 @@ func (x *MirrorRepair) GetIsSimulated() bool {
 	return false
 }
 
+func (x *MirrorRepair) GetPublishedEnd() *FrameIdentity {
+	if x != nil {
+		return x.PublishedEnd
+	}
+	return nil
+}
+
+func (x *MirrorRepair) GetStartsEra() bool {
+	if x != nil {
+		return x.StartsEra
+	}
+	return false
+}
+
+func (x *MirrorRepair) GetReorderedStreams() []uint64 {
+	if x != nil {
+		return x.ReorderedStreams
+	}
+	return nil
+}
+
+func (x *MirrorRepair) GetEffects() []string {
+	if x != nil {
+		return x.Effects
+	}
+	return nil
+}
+
+func (x *MirrorRepair) GetReorderedOffsets() []uint64 {
+	if x != nil {
+		return x.ReorderedOffsets
+	}
+	return nil
+}
+
+// Identifies a frame, and the log before it.
+type FrameIdentity struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Position in the shard's log.
+	Seq uint64 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	// The frame's chain hash, of 16 bytes.
+	ChainHash     []byte `protobuf:"bytes,2,opt,name=chain_hash,json=chainHash,proto3" json:"chain_hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FrameIdentity) Reset() {
+	*x = FrameIdentity{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FrameIdentity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FrameIdentity) ProtoMessage() {}
+
+func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FrameIdentity.ProtoReflect.Descriptor instead.
+func (*FrameIdentity) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *FrameIdentity) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+func (x *FrameIdentity) GetChainHash() []byte {
+	if x != nil {
+		return x.ChainHash
+	}
+	return nil
+}
+
 // A replica of a mirror that has diverged from its origin.
 type DivergedCopy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5214,14 +5344,16 @@ type DivergedCopy struct {
 	// The replica's last frame.
 	EndSeq uint64 `protobuf:"varint,3,opt,name=end_seq,json=endSeq,proto3" json:"end_seq,omitempty"`
 	// Chain hash of that frame.
-	EndChain      []byte `protobuf:"bytes,4,opt,name=end_chain,json=endChain,proto3" json:"end_chain,omitempty"`
+	EndChain []byte `protobuf:"bytes,4,opt,name=end_chain,json=endChain,proto3" json:"end_chain,omitempty"`
+	// The replica's last applied frame, on which the outcomes of its transactions depend.
+	AppliedSeq    uint64 `protobuf:"varint,310,opt,name=applied_seq,json=appliedSeq,proto3" json:"applied_seq,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DivergedCopy) Reset() {
 	*x = DivergedCopy{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5233,7 +5365,7 @@ func (x *DivergedCopy) String() string {
 func (*DivergedCopy) ProtoMessage() {}
 
 func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5246,7 +5378,7 @@ func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
 func (*DivergedCopy) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *DivergedCopy) GetNode() uint32 {
@@ -5277,10 +5409,17 @@ func (x *DivergedCopy) GetEndChain() []byte {
 	return nil
 }
 
+func (x *DivergedCopy) GetAppliedSeq() uint64 {
+	if x != nil {
+		return x.AppliedSeq
+	}
+	return 0
+}
+
 // The events of one lane that a repair publishes again.
 type RepairedLane struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The lane, which also receives the events.
+	// The lane, which also receives the events unless `home_region` is set.
 	Lane *Lane `protobuf:"bytes,1,opt,name=lane,proto3" json:"lane,omitempty"`
 	// Name of the lane's stream.
 	Stream string `protobuf:"bytes,2,opt,name=stream,proto3" json:"stream,omitempty"`
@@ -5292,13 +5431,19 @@ type RepairedLane struct {
 	OriginEvents uint64 `protobuf:"varint,5,opt,name=origin_events,json=originEvents,proto3" json:"origin_events,omitempty"`
 	// Whether a copy has already deleted events from after the divergence.
 	HasDeletedEvents bool `protobuf:"varint,6,opt,name=has_deleted_events,json=hasDeletedEvents,proto3" json:"has_deleted_events,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Number of the mirrors' events that are saved to a file instead, because they may not be committed.
+	WithheldMirrorEvents uint64 `protobuf:"varint,310,opt,name=withheld_mirror_events,json=withheldMirrorEvents,proto3" json:"withheld_mirror_events,omitempty"`
+	// Number of the origin's events that only stay at their offsets, for the same reason.
+	WithheldOriginEvents uint64 `protobuf:"varint,311,opt,name=withheld_origin_events,json=withheldOriginEvents,proto3" json:"withheld_origin_events,omitempty"`
+	// Name of the region that receives the events, if the stream's home is not the lane's origin.
+	HomeRegion    string `protobuf:"bytes,312,opt,name=home_region,json=homeRegion,proto3" json:"home_region,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RepairedLane) Reset() {
 	*x = RepairedLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5310,7 +5455,7 @@ func (x *RepairedLane) String() string {
 func (*RepairedLane) ProtoMessage() {}
 
 func (x *RepairedLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5323,7 +5468,7 @@ func (x *RepairedLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairedLane.ProtoReflect.Descriptor instead.
 func (*RepairedLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RepairedLane) GetLane() *Lane {
@@ -5368,6 +5513,27 @@ func (x *RepairedLane) GetHasDeletedEvents() bool {
 	return false
 }
 
+func (x *RepairedLane) GetWithheldMirrorEvents() uint64 {
+	if x != nil {
+		return x.WithheldMirrorEvents
+	}
+	return 0
+}
+
+func (x *RepairedLane) GetWithheldOriginEvents() uint64 {
+	if x != nil {
+		return x.WithheldOriginEvents
+	}
+	return 0
+}
+
+func (x *RepairedLane) GetHomeRegion() string {
+	if x != nil {
+		return x.HomeRegion
+	}
+	return ""
+}
+
 // Request message for `MoveShard`.
 type MoveShardRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5385,7 +5551,7 @@ type MoveShardRequest struct {
 
 func (x *MoveShardRequest) Reset() {
 	*x = MoveShardRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5397,7 +5563,7 @@ func (x *MoveShardRequest) String() string {
 func (*MoveShardRequest) ProtoMessage() {}
 
 func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5410,7 +5576,7 @@ func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardRequest.ProtoReflect.Descriptor instead.
 func (*MoveShardRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *MoveShardRequest) GetOrigin() *Origin {
@@ -5450,7 +5616,7 @@ type MoveShardResponse struct {
 
 func (x *MoveShardResponse) Reset() {
 	*x = MoveShardResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5462,7 +5628,7 @@ func (x *MoveShardResponse) String() string {
 func (*MoveShardResponse) ProtoMessage() {}
 
 func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5475,7 +5641,7 @@ func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardResponse.ProtoReflect.Descriptor instead.
 func (*MoveShardResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 // Request message for `SetReplication`.
@@ -5489,7 +5655,7 @@ type SetReplicationRequest struct {
 
 func (x *SetReplicationRequest) Reset() {
 	*x = SetReplicationRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5501,7 +5667,7 @@ func (x *SetReplicationRequest) String() string {
 func (*SetReplicationRequest) ProtoMessage() {}
 
 func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5514,7 +5680,7 @@ func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicationRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *SetReplicationRequest) GetReplicas() uint32 {
@@ -5533,7 +5699,7 @@ type SetReplicationResponse struct {
 
 func (x *SetReplicationResponse) Reset() {
 	*x = SetReplicationResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5545,7 +5711,7 @@ func (x *SetReplicationResponse) String() string {
 func (*SetReplicationResponse) ProtoMessage() {}
 
 func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5558,7 +5724,7 @@ func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationResponse.ProtoReflect.Descriptor instead.
 func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 // Request message for `FinalizeUpgrade`.
@@ -5572,7 +5738,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5584,7 +5750,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5597,7 +5763,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -5622,7 +5788,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5634,7 +5800,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5647,7 +5813,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
@@ -5700,7 +5866,7 @@ type RestoreRegionRequest struct {
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5712,7 +5878,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5725,7 +5891,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -5795,7 +5961,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5807,7 +5973,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5820,7 +5986,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -5862,7 +6028,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05state\x18\x1e \x01(\x0e2\x18.meridian.v1.RegionStateR\x05state\x12\x1e\n" +
 	"\vadded_at_ms\x18\x1f \x01(\x04R\taddedAtMs\x12&\n" +
 	"\x0fhistory_from_ms\x18  \x01(\x04R\rhistoryFromMs\x12\x1a\n" +
-	"\bfounders\x18! \x03(\rR\bfounders\"\xcf\x02\n" +
+	"\bfounders\x18! \x03(\rR\bfounders\"\xec\x02\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1a\n" +
@@ -5874,7 +6040,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\tunreached\x18\b \x03(\v2\x1d.meridian.v1.UnreachedAddressR\tunreached\x12\x18\n" +
 	"\ajoining\x18\t \x01(\bR\ajoining\x12\x17\n" +
 	"\acut_off\x18\n" +
-	" \x01(\bR\x06cutOffB\v\n" +
+	" \x01(\bR\x06cutOff\x12\x1b\n" +
+	"\breplaces\x18\xca\x02 \x01(\rR\breplacesB\v\n" +
 	"\t_drainingB\a\n" +
 	"\x05_liveB\t\n" +
 	"\a_joined\"\x0f\n" +
@@ -6186,7 +6353,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x12ListShardsResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\rR\x04node\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12*\n" +
-	"\x06shards\x18\x03 \x03(\v2\x12.meridian.v1.ShardR\x06shards\"\xb4\x04\n" +
+	"\x06shards\x18\x03 \x03(\v2\x12.meridian.v1.ShardR\x06shards\"\xe9\x04\n" +
 	"\x05Shard\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x14\n" +
@@ -6195,7 +6362,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\amembers\x18\x05 \x03(\rR\amembers\x12\x1d\n" +
 	"\alearner\x18\x06 \x01(\rH\x01R\alearner\x88\x01\x01\x12\x18\n" +
 	"\aversion\x18\a \x01(\rR\aversion\x12\x1a\n" +
-	"\bchanging\x18\b \x01(\bR\bchanging\x12+\n" +
+	"\bchanging\x18\b \x01(\bR\bchanging\x123\n" +
+	"\x15needed_draining_nodes\x18\xcb\x02 \x03(\rR\x13neededDrainingNodes\x12+\n" +
 	"\x04role\x18\t \x01(\x0e2\x17.meridian.v1.Shard.RoleR\x04role\x12\x1a\n" +
 	"\bappended\x18\n" +
 	" \x01(\x04R\bappended\x12\x1c\n" +
@@ -6256,7 +6424,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x03(\v2\x19.meridian.v1.MirrorRepairR\x06shards\"c\n" +
 	"\x15RepairMirrorsResponse\x121\n" +
 	"\x06shards\x18\x01 \x03(\v2\x19.meridian.v1.MirrorRepairR\x06shards\x12\x17\n" +
-	"\ais_done\x18\x02 \x01(\bR\x06isDone\"\xf3\x03\n" +
+	"\ais_done\x18\x02 \x01(\bR\x06isDone\"\x8a\x06\n" +
 	"\fMirrorRepair\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
@@ -6269,26 +6437,46 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05lanes\x18\b \x03(\v2\x19.meridian.v1.RepairedLaneR\x05lanes\x12\x1a\n" +
 	"\bobstacle\x18\t \x01(\tR\bobstacle\x12!\n" +
 	"\fis_simulated\x18\n" +
-	" \x01(\bR\visSimulated\"k\n" +
+	" \x01(\bR\visSimulated\x12@\n" +
+	"\rpublished_end\x18\xb6\x02 \x01(\v2\x1a.meridian.v1.FrameIdentityR\fpublishedEnd\x12\x1e\n" +
+	"\n" +
+	"starts_era\x18\xb7\x02 \x01(\bR\tstartsEra\x12,\n" +
+	"\x11reordered_streams\x18\xb8\x02 \x03(\x04R\x10reorderedStreams\x12\x19\n" +
+	"\aeffects\x18\xb9\x02 \x03(\tR\aeffects\x12,\n" +
+	"\x11reordered_offsets\x18\xba\x02 \x03(\x04R\x10reorderedOffsets\"\xa8\x01\n" +
 	"\x05Phase\x12\x15\n" +
 	"\x11PHASE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rPHASE_MIRRORS\x10\x01\x12\x10\n" +
 	"\fPHASE_ORIGIN\x10\x02\x12\x13\n" +
 	"\x0fPHASE_PUBLISHED\x10\x03\x12\x11\n" +
-	"\rPHASE_REFUSED\x10\x04\"w\n" +
+	"\rPHASE_REFUSED\x10\x04\x12\x12\n" +
+	"\rPHASE_REWOUND\x10\xb6\x02\x12\x16\n" +
+	"\x11PHASE_ORDER_RESET\x10\xb7\x02\x12\x0f\n" +
+	"\n" +
+	"PHASE_DONE\x10\xb8\x02\"@\n" +
+	"\rFrameIdentity\x12\x10\n" +
+	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x1d\n" +
+	"\n" +
+	"chain_hash\x18\x02 \x01(\fR\tchainHash\"\x99\x01\n" +
 	"\fDivergedCopy\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\rR\x04node\x12\x1d\n" +
 	"\n" +
 	"common_seq\x18\x02 \x01(\x04R\tcommonSeq\x12\x17\n" +
 	"\aend_seq\x18\x03 \x01(\x04R\x06endSeq\x12\x1b\n" +
-	"\tend_chain\x18\x04 \x01(\fR\bendChain\"\xd7\x01\n" +
+	"\tend_chain\x18\x04 \x01(\fR\bendChain\x12 \n" +
+	"\vapplied_seq\x18\xb6\x02 \x01(\x04R\n" +
+	"appliedSeq\"\xe7\x02\n" +
 	"\fRepairedLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x10\n" +
 	"\x03era\x18\x03 \x01(\rR\x03era\x12#\n" +
 	"\rmirror_events\x18\x04 \x01(\x04R\fmirrorEvents\x12#\n" +
 	"\rorigin_events\x18\x05 \x01(\x04R\foriginEvents\x12,\n" +
-	"\x12has_deleted_events\x18\x06 \x01(\bR\x10hasDeletedEvents\"{\n" +
+	"\x12has_deleted_events\x18\x06 \x01(\bR\x10hasDeletedEvents\x125\n" +
+	"\x16withheld_mirror_events\x18\xb6\x02 \x01(\x04R\x14withheldMirrorEvents\x125\n" +
+	"\x16withheld_origin_events\x18\xb7\x02 \x01(\x04R\x14withheldOriginEvents\x12 \n" +
+	"\vhome_region\x18\xb8\x02 \x01(\tR\n" +
+	"homeRegion\"{\n" +
 	"\x10MoveShardRequest\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
@@ -6373,7 +6561,7 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
@@ -6441,23 +6629,24 @@ var file_meridian_v1_cluster_proto_goTypes = []any{
 	(*RepairMirrorsRequest)(nil),     // 63: meridian.v1.RepairMirrorsRequest
 	(*RepairMirrorsResponse)(nil),    // 64: meridian.v1.RepairMirrorsResponse
 	(*MirrorRepair)(nil),             // 65: meridian.v1.MirrorRepair
-	(*DivergedCopy)(nil),             // 66: meridian.v1.DivergedCopy
-	(*RepairedLane)(nil),             // 67: meridian.v1.RepairedLane
-	(*MoveShardRequest)(nil),         // 68: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 69: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 70: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 71: meridian.v1.SetReplicationResponse
-	(*FinalizeUpgradeRequest)(nil),   // 72: meridian.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),  // 73: meridian.v1.FinalizeUpgradeResponse
-	(*RestoreRegionRequest)(nil),     // 74: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 75: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 76: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 77: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 78: meridian.v1.Origin
-	(*StreamRef)(nil),                // 79: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 80: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 81: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 82: meridian.v1.PastShards
+	(*FrameIdentity)(nil),            // 66: meridian.v1.FrameIdentity
+	(*DivergedCopy)(nil),             // 67: meridian.v1.DivergedCopy
+	(*RepairedLane)(nil),             // 68: meridian.v1.RepairedLane
+	(*MoveShardRequest)(nil),         // 69: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 70: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 71: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 72: meridian.v1.SetReplicationResponse
+	(*FinalizeUpgradeRequest)(nil),   // 73: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 74: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 75: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 76: meridian.v1.RestoreRegionResponse
+	(*UnreachedAddress)(nil),         // 77: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 78: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 79: meridian.v1.Origin
+	(*StreamRef)(nil),                // 80: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 81: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 82: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 83: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
@@ -6466,16 +6655,16 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
 	10, // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	76, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	77, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
 	13, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
 	13, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
 	15, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
 	14, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
 	16, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	77, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	78, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
-	78, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	79, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
 	19, // 16: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
 	21, // 17: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
 	25, // 18: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
@@ -6499,83 +6688,84 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	31, // 36: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
 	32, // 37: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
 	30, // 38: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
-	79, // 39: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	80, // 39: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	36, // 40: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	80, // 41: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	79, // 42: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	81, // 43: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	81, // 41: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	80, // 42: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	82, // 43: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
 	39, // 44: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	80, // 45: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	79, // 46: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	77, // 47: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	81, // 45: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	80, // 46: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	78, // 47: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
 	44, // 48: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	80, // 49: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	79, // 50: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	80, // 51: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	80, // 52: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	79, // 53: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	81, // 49: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	80, // 50: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	81, // 51: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	81, // 52: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	80, // 53: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	47, // 54: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
 	50, // 55: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
 	46, // 56: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
 	53, // 57: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	78, // 58: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	79, // 58: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
 	4,  // 59: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
 	62, // 60: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
-	78, // 61: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	79, // 61: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
 	65, // 62: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
 	65, // 63: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
-	78, // 64: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
-	66, // 65: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
+	79, // 64: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	67, // 65: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
 	5,  // 66: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
-	67, // 67: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
-	80, // 68: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
-	78, // 69: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	82, // 70: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	6,  // 71: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	11, // 72: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	17, // 73: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	27, // 74: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	34, // 75: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	37, // 76: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	42, // 77: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	40, // 78: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	45, // 79: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	48, // 80: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	51, // 81: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	54, // 82: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	56, // 83: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	58, // 84: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	68, // 85: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	70, // 86: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	74, // 87: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	60, // 88: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
-	63, // 89: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
-	72, // 90: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	7,  // 91: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	12, // 92: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	18, // 93: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	28, // 94: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	35, // 95: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	38, // 96: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	43, // 97: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	41, // 98: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	46, // 99: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	49, // 100: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	52, // 101: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	55, // 102: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	57, // 103: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	59, // 104: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	69, // 105: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	71, // 106: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	75, // 107: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	61, // 108: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
-	64, // 109: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
-	73, // 110: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	91, // [91:111] is the sub-list for method output_type
-	71, // [71:91] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	68, // 67: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
+	66, // 68: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
+	81, // 69: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	79, // 70: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	83, // 71: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	6,  // 72: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	11, // 73: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	17, // 74: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	27, // 75: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	34, // 76: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	37, // 77: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	42, // 78: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	40, // 79: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	45, // 80: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	48, // 81: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	51, // 82: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	54, // 83: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	56, // 84: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	58, // 85: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	69, // 86: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	71, // 87: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	75, // 88: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	60, // 89: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	63, // 90: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	73, // 91: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	7,  // 92: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	12, // 93: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	18, // 94: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	28, // 95: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	35, // 96: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	38, // 97: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	43, // 98: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	41, // 99: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	46, // 100: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	49, // 101: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	52, // 102: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	55, // 103: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	57, // 104: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	59, // 105: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	70, // 106: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	72, // 107: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	76, // 108: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	61, // 109: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	64, // 110: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	74, // 111: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	92, // [92:112] is the sub-list for method output_type
+	72, // [72:92] is the sub-list for method input_type
+	72, // [72:72] is the sub-list for extension type_name
+	72, // [72:72] is the sub-list for extension extendee
+	0,  // [0:72] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -6615,7 +6805,7 @@ func file_meridian_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   70,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -107,7 +107,7 @@ type ClusterServiceClient interface {
 	// store one of the shards is unreachable. Idempotent. Requires feature level 14.
 	RestoreShards(ctx context.Context, in *RestoreShardsRequest, opts ...grpc.CallOption) (*RestoreShardsResponse, error)
 	// Takes one step of repairing the mirrors that have diverged from this region. Call it first without `shards`, and
-	// then with those of each response until it is done. The last step restarts the diverged nodes. Repeating a step can
+	// then with those of each response until it is done. One step restarts the diverged nodes. Repeating a step can
 	// publish events twice. Requires feature level 14.
 	RepairMirrors(ctx context.Context, in *RepairMirrorsRequest, opts ...grpc.CallOption) (*RepairMirrorsResponse, error)
 	// Raises the cluster to the highest feature level of the responding node's release. Afterwards, nodes of earlier
@@ -397,7 +397,7 @@ type ClusterServiceServer interface {
 	// store one of the shards is unreachable. Idempotent. Requires feature level 14.
 	RestoreShards(context.Context, *RestoreShardsRequest) (*RestoreShardsResponse, error)
 	// Takes one step of repairing the mirrors that have diverged from this region. Call it first without `shards`, and
-	// then with those of each response until it is done. The last step restarts the diverged nodes. Repeating a step can
+	// then with those of each response until it is done. One step restarts the diverged nodes. Repeating a step can
 	// publish events twice. Requires feature level 14.
 	RepairMirrors(context.Context, *RepairMirrorsRequest) (*RepairMirrorsResponse, error)
 	// Raises the cluster to the highest feature level of the responding node's release. Afterwards, nodes of earlier

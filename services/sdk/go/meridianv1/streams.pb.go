@@ -657,8 +657,10 @@ type HomeStatus struct {
 	// Whether the tenant's `Survival` covers the stream. Its groups and queues are then global. A home stream also has the
 	// tenant's home, and stores a retried batch once, whichever region receives it.
 	FailsOverWithTenant bool `protobuf:"varint,170,opt,name=fails_over_with_tenant,json=failsOverWithTenant,proto3" json:"fails_over_with_tenant,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The last term that a forced move ended, or 0.
+	LastForcedTerm uint32 `protobuf:"varint,340,opt,name=last_forced_term,json=lastForcedTerm,proto3" json:"last_forced_term,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HomeStatus) Reset() {
@@ -724,6 +726,13 @@ func (x *HomeStatus) GetFailsOverWithTenant() bool {
 		return x.FailsOverWithTenant
 	}
 	return false
+}
+
+func (x *HomeStatus) GetLastForcedTerm() uint32 {
+	if x != nil {
+		return x.LastForcedTerm
+	}
+	return 0
 }
 
 // A finished part of a home stream: the events that one region wrote between two moves.
@@ -2338,14 +2347,15 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\fHomeSettings\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12-\n" +
 	"\x12automatic_failover\x18\x02 \x01(\bR\x11automaticFailover\x12!\n" +
-	"\fglobal_order\x18\x03 \x01(\bR\vglobalOrder\"\xc1\x01\n" +
+	"\fglobal_order\x18\x03 \x01(\bR\vglobalOrder\"\xec\x01\n" +
 	"\n" +
 	"HomeStatus\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\rR\x04term\x12\x1b\n" +
 	"\tmoving_to\x18\x02 \x01(\tR\bmovingTo\x124\n" +
 	"\bsegments\x18\x03 \x03(\v2\x18.meridian.v1.HomeSegmentR\bsegments\x12\x16\n" +
 	"\x06voters\x18\x04 \x03(\tR\x06voters\x124\n" +
-	"\x16fails_over_with_tenant\x18\xaa\x01 \x01(\bR\x13failsOverWithTenant\"\x82\x02\n" +
+	"\x16fails_over_with_tenant\x18\xaa\x01 \x01(\bR\x13failsOverWithTenant\x12)\n" +
+	"\x10last_forced_term\x18\xd4\x02 \x01(\rR\x0elastForcedTerm\"\x82\x02\n" +
 	"\vHomeSegment\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.meridian.v1.HomeSegment.KindR\x04kind\x12\x16\n" +

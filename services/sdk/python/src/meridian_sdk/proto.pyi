@@ -186,7 +186,8 @@ class HomeStatus(Message):
     segments: RepeatedCompositeFieldContainer[HomeSegment]
     voters: RepeatedScalarFieldContainer[str]
     fails_over_with_tenant: bool
-    def __init__(self, *, term: int | None = ..., moving_to: str | None = ..., segments: Iterable[HomeSegment] | None = ..., voters: Iterable[str] | None = ..., fails_over_with_tenant: bool | None = ...) -> None: ...
+    last_forced_term: int
+    def __init__(self, *, term: int | None = ..., moving_to: str | None = ..., segments: Iterable[HomeSegment] | None = ..., voters: Iterable[str] | None = ..., fails_over_with_tenant: bool | None = ..., last_forced_term: int | None = ...) -> None: ...
 
 class HomeSegment(Message):
     KIND_UNSPECIFIED: int
@@ -461,7 +462,8 @@ class Node(Message):
     unreached: RepeatedCompositeFieldContainer[UnreachedAddress]
     joining: bool
     cut_off: bool
-    def __init__(self, *, id: int | None = ..., region: str | None = ..., endpoint: str | None = ..., disk_uuid: str | None = ..., draining: bool | None = ..., live: bool | None = ..., joined: bool | None = ..., unreached: Iterable[UnreachedAddress] | None = ..., joining: bool | None = ..., cut_off: bool | None = ...) -> None: ...
+    replaces: int
+    def __init__(self, *, id: int | None = ..., region: str | None = ..., endpoint: str | None = ..., disk_uuid: str | None = ..., draining: bool | None = ..., live: bool | None = ..., joined: bool | None = ..., unreached: Iterable[UnreachedAddress] | None = ..., joining: bool | None = ..., cut_off: bool | None = ..., replaces: int | None = ...) -> None: ...
 
 class Header(Message):
     key: str

@@ -190,10 +190,13 @@ fn hole_covers_an_era_that_the_new_home_has_not_mirrored() {
         assert!(end(&mut catalog, stream, revision, Some(cut)));
         let first_new = home(&catalog, stream).stream_offset(partition, Origin::first(EU), Offset::ZERO);
         assert_eq!(first_new, Some(Offset(Offset::ERA_LENGTH + 5 + HOLE_LENGTH)));
-        // A later restore under this name starts above both lanes and the hole.
+        // A later restore under this name starts above both lanes and the longest hole. Partition 0 is in the same
+        // shard and was cut at offset 0, so its hole spans an era in both cases.
+        let empty_lane = meridian_types::Lane { stream, partition: Partition(0), origin: Origin::first(US) };
+        assert_eq!(catalog.shard_of(empty_lane), Some(shard));
         let last_era =
             crate::catalog::stream_restores::last_offset_era(&catalog, catalog.stream(stream).unwrap());
-        assert_eq!(last_era, 3 - Offset(cut).era());
+        assert_eq!(last_era, 3);
     }
 }
 

@@ -74,6 +74,7 @@ impl<'a> ExactPlanner<'a> {
         if topology.active_feature_level < FeatureLevel::V0_4.number() {
             return Err("the cluster's upgrade to release 0.4.0 is not finalised".to_owned());
         }
+        let era = self.era_of_new_events(entry, settings)?;
         let mut writers = BTreeMap::new();
         for region in &topology.regions {
             if regions.contains(&region.name)
@@ -109,7 +110,6 @@ impl<'a> ExactPlanner<'a> {
             (result, _) => result?,
         };
         let order = restored_order(entry, settings, &origins)?;
-        let era = self.era_of_new_events(entry, settings)?;
         let mut earlier_sources = Vec::new();
         if let Some(saved) = &entry.restored_from {
             earlier_sources.push(v1::StreamSource { earlier: Vec::new(), ..saved.0.clone() });

@@ -170,13 +170,13 @@ fn restored_region_copies_the_longer_log_of_a_skipped_node() {
     for name in survivors {
         cluster.terminate(name);
     }
-    cluster.publish("us", STREAM, &["mirrored".to_owned()], &[]);
+    cluster.publish("us", STREAM, &["mirrored".to_owned()], &["--text"]);
     wait_for_event(&cluster, "eu");
     for name in ["us-1", "us-2", eu[0].as_str(), eu[1].as_str()] {
         cluster.kill_with_sigkill(name);
     }
     restore_from_survivors(&mut cluster, &runtime, &survivors);
-    cluster.publish("us", STREAM, &["new".to_owned()], &[]);
+    cluster.publish("us", STREAM, &["new".to_owned()], &["--text"]);
     assert!(!count_values(&cluster, "us").contains_key("mirrored"));
     cluster.spawn_node(&eu[0]);
     wait_for_event(&cluster, "us");
@@ -187,11 +187,11 @@ fn salvage_recovers_events_that_only_a_lost_disk_has() {
     let runtime = new_runtime();
     let mut cluster = start_with_paused_mirror();
     cluster.terminate("us-3");
-    cluster.publish("us", STREAM, &["lost".to_owned()], &[]);
+    cluster.publish("us", STREAM, &["lost".to_owned()], &["--text"]);
     cluster.kill_with_sigkill("us-1");
     cluster.kill_with_sigkill("us-2");
     restore_from_survivors(&mut cluster, &runtime, &["us-3"]);
-    cluster.publish("us", STREAM, &["new".to_owned()], &[]);
+    cluster.publish("us", STREAM, &["new".to_owned()], &["--text"]);
     assert!(!count_values(&cluster, "us").contains_key("lost"));
 
     let _ = salvage(&cluster, cluster.node_dir("us-1"), "us-3").assert_failed_with(&["the node is running"]);

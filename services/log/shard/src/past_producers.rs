@@ -41,15 +41,12 @@ impl ProducerLoad<'_> {
     ) -> Result<Vec<LaneQuery>, IndexError> {
         let key @ (stream, partition, id) = self.key();
         if replica.must_load_producer(stream, partition, id) {
-            replica.load_producer(
-                stream,
-                partition,
-                id,
-                self.index.producer_state(self.lane, id)?,
-                find_producer_in_past_incarnations(self.index, self.lane, id)?,
-            );
+            let state = self.index.producer_state(self.lane, id)?;
+            let past_state = find_producer_in_past_incarnations(self.index, self.lane, id)?;
+            let predates_region_restore = past_state.is_some();
+            replica.load_producer(stream, partition, id, state, past_state);
             if let Some(producers) = replica.producers_mut() {
-                self.allow_lost_batches(producers);
+                self.allow_lost_batches(producers, predates_region_restore);
             }
         }
         let Some(producers) = replica.producers_mut() else { return Ok(Vec::new()) };
@@ -64,13 +61,15 @@ impl ProducerLoad<'_> {
             } else {
                 self.load_from_earlier_homes(producers, home, queries)?
             };
-        self.allow_lost_batches(producers);
+        self.allow_lost_batches(producers, false);
         Ok(missing)
     }
 
-    fn allow_lost_batches(&self, producers: &mut ProducerCache) {
+    fn allow_lost_batches(&self, producers: &mut ProducerCache, predates_region_restore: bool) {
         // A transaction must not commit without its lost batches.
-        if !self.is_transactional && self.placement.may_have_lost_batches(self.lane) {
+        if !self.is_transactional
+            && (predates_region_restore || self.placement.may_have_lost_batches(self.lane))
+        {
             producers.allow_gap_before_era(self.key(), self.placement.era(self.lane).number);
         }
     }

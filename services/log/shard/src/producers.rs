@@ -126,7 +126,7 @@ impl ProducerCache {
         }
     }
 
-    /// Lets a loaded producer skip the batches that a shard restore has lost, unless it has already written in `era`.
+    /// Lets a loaded producer skip the batches that a restore has lost, unless it has already written in `era`.
     pub(crate) fn allow_gap_before_era(&mut self, key: ProducerKey, era: u32) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
         let last_batch = entry.state.as_ref().and_then(|state| state.batches.last());

@@ -274,7 +274,7 @@ fn incremental_backup_verifies_and_restores() {
     assert!(user.run_ok(&format!("link list --json {cluster}")).contains("10485760"));
     // The old audit log has survived pruning, and is not part of the new one.
     assert!(user.run_ok("backup audit backups").contains("default/again"));
-    assert!(user.run_ok(&format!("audit --restored {other_cluster_eu_args}")).contains("default/again"));
+    assert!(user.run_ok(&format!("audit --restored {cluster}")).contains("default/again"));
     assert!(!user.run_ok(&format!("audit {cluster}")).contains("default/again"));
     dev_cluster.stop();
 

@@ -41,9 +41,14 @@ pub(crate) async fn has_lost_events(
 
 /// Returns the end of each gap of deleted events that `previous` has neither copied nor reported.
 fn new_gap_ends(entry: &StreamEntry, previous: Option<&StreamEntry>) -> Vec<(LaneKey, Offset)> {
+    // In a stream's first backup, a gap among the restored events comes from the backup that was restored.
+    let first_new_era = entry.restored_from.as_ref().map_or(0, |source| source.0.era);
     let is_new = |gap: &&LaneGap| {
         gap.reason.starts_with(DELETED_REASON_PREFIX)
-            && previous.is_none_or(|previous| gap.next_offset > copied_end(previous, gap.lane))
+            && match previous {
+                Some(previous) => gap.next_offset > copied_end(previous, gap.lane),
+                None => gap.next_offset.era() >= first_new_era,
+            }
     };
     entry.gaps.iter().filter(is_new).map(|gap| (gap.lane, gap.next_offset)).collect()
 }
@@ -64,10 +69,11 @@ fn copied_end(entry: &StreamEntry, lane: LaneKey) -> Offset {
 
 #[cfg(test)]
 mod tests {
+    use meridian_sdk::v1::StreamSource;
     use meridian_types::{Incarnation, Partition, RegionId};
 
     use super::*;
-    use crate::manifest::LaneEntry;
+    use crate::manifest::{Base64Protobuf, LaneEntry};
     use crate::pack::LanePosition;
 
     #[test]
@@ -90,5 +96,13 @@ mod tests {
         assert!(starts_beyond(&entry(5, 9), &previous).is_empty());
         assert_eq!(starts_beyond(&entry(6, 9), &previous), [(lane, Offset(6))]);
         assert_eq!(starts_beyond(&entry(1, 9), &StreamEntry::default()), [(lane, Offset(1))]);
+
+        assert_eq!(new_gap_ends(&expired, None), [(lane, Offset(7))]);
+        let source = StreamSource { era: 1, ..StreamSource::default() };
+        let mut restored = StreamEntry { restored_from: Some(Base64Protobuf(source)), ..expired };
+        assert!(new_gap_ends(&restored, None).is_empty());
+        let end_after_restore = Offset(7).advanced_to_era(1);
+        restored.gaps[0].next_offset = end_after_restore;
+        assert_eq!(new_gap_ends(&restored, None), [(lane, end_after_restore)]);
     }
 }

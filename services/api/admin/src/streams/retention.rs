@@ -82,6 +82,14 @@ impl OffsetByTimeSearch {
     }
 }
 
+/// Treats a damaged batch as absent, because damaged events must remain trimmable.
+fn ignore_damage<T>(read: Result<Option<T>, ApiError>) -> Result<Option<T>, ApiError> {
+    match read {
+        Err(error) if error.reason == Reason::Damaged => Ok(None),
+        read => read,
+    }
+}
+
 /// Moves a lane's start to the era of its first batch.
 fn start_in_era_of(start: Offset, first_batch: Offset) -> Offset {
     start.advanced_to_era(first_batch.era()).min(first_batch).max(start)
@@ -190,13 +198,9 @@ impl Admin {
         let mut batches = stream::iter(trims).map(read).buffered(MAX_CONCURRENT_LANE_LOOKUPS);
         let mut times = TrimTimes { stream: row.id, ..TrimTimes::default() };
         while let Some((lane, result)) = batches.next().await {
-            match result {
-                // Damaged events must remain trimmable.
-                Err(error) if error.reason == Reason::Damaged => {}
-                result => {
-                    times.anchors.extend(result?.map(|batch| (lane, (batch.base_offset, Hlc(batch.hlc)))))
-                }
-            }
+            times
+                .anchors
+                .extend(ignore_damage(result)?.map(|batch| (lane, (batch.base_offset, Hlc(batch.hlc)))));
         }
         for part in times.into_parts() {
             self.gateway().propose_change(CatalogChange::RecordTrimTimes(part)).await?;
@@ -366,7 +370,7 @@ impl Admin {
     ) -> Result<LaneRetentionEffect, ApiError> {
         let lane = stored_range.lane;
         let first_batch = if stored_range.start_offset < stored_range.end_offset {
-            self.batch_at(lane, stored_range.start_offset).await?
+            ignore_damage(self.batch_at(lane, stored_range.start_offset).await)?
         } else {
             None
         };
@@ -388,15 +392,16 @@ impl Admin {
         }
         let mut new_start_offset =
             self.start_offset_after_drop(stored_range, trim_offset.max(size_offset)).await?;
-        if let (Some(expire_before), Some(first_batch)) = (bounds.expire_before, first_batch)
-            && first_batch.received_at < expire_before
+        if let Some(expire_before) = bounds.expire_before
+            && first_batch.is_none_or(|batch| batch.received_at < expire_before)
         {
             new_start_offset =
                 new_start_offset.max(self.first_offset_since(stored_range, expire_before).await?);
         }
         let newest_dropped_event_time = match new_start_offset > stored_range.start_offset {
             true => {
-                let last_dropped_batch = self.batch_at(lane, Offset(new_start_offset.0 - 1)).await?;
+                let last_dropped_batch =
+                    ignore_damage(self.batch_at(lane, Offset(new_start_offset.0 - 1)).await)?;
                 Some(last_dropped_batch.map_or(now, |last_dropped_batch| last_dropped_batch.received_at))
             }
             false => None,

@@ -9,8 +9,8 @@ use meridian_types::{Cursor, Offset};
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::manifest::StreamEntry;
+use crate::merge::has_late_event_header;
 use crate::pack::LaneKey;
-use crate::verify::has_late_event_header;
 
 /// Returns whether the stream that ends at `ends` contradicts `entry`. A batch that cannot be compared is no evidence.
 pub(crate) async fn has_diverged(

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use meridian_batch::{BatchLimits, Record, decode_batch};
+use meridian_types::home::LATE_HEADER;
 use meridian_types::merge::{Head, LaneMerge};
 use meridian_types::{Origin, Partition};
 
@@ -71,6 +72,13 @@ impl<'a> MergedBatches<'a> {
 pub(crate) fn decode_records(batch: PackedBatch) -> Result<impl Iterator<Item = Record>, BackupError> {
     decode_batch(batch.bytes, &BatchLimits::FOR_STORED_BATCHES)
         .map_err(|error| BackupError::Damaged(error.to_string()))
+}
+
+/// Returns whether a batch has the header that marks late events. That header is added on delivery, and is not stored
+/// in the cluster.
+pub(crate) fn has_late_event_header(batch: &PackedBatch) -> bool {
+    let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
+    first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))
 }
 
 fn spill_file_error(error: io::Error) -> BackupError {

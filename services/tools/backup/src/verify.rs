@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_sdk::{Client, LaneRange, SdkError};
-use meridian_types::home::LATE_HEADER;
 use meridian_types::{Lane, Offset, RegionId, StreamId};
 
 use crate::archive::Archive;
 use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry};
-use crate::merge::decode_records;
+use crate::merge::has_late_event_header;
 use crate::pack::{LaneKey, LanePositions, PackedBatch};
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback};
 
@@ -262,13 +261,6 @@ impl LiveCluster {
         }
         Ok(matched_events)
     }
-}
-
-/// Returns whether a batch has the header that marks late events. That header is added on delivery, and is not stored
-/// in the cluster.
-pub(crate) fn has_late_event_header(batch: &PackedBatch) -> bool {
-    let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
-    first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))
 }
 
 /// Hashes those batches of a backup whose offsets the region still stores, for comparison with the region.

@@ -93,7 +93,7 @@ impl<M: StateMachine> SharedGroupState<M> {
                 warned_at = Instant::now();
                 tracing::warn!(
                     group,
-                    ?voters,
+                    voters = %meridian_types::listed(&voters),
                     "waiting for the other Raft voters after a disk rollback; start them"
                 );
             }

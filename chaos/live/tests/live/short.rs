@@ -88,7 +88,8 @@ fn detects_disk_that_ignores_syncs() {
             harness.keep_logs_on_failure = false;
             let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
             for index in &all_nodes {
-                harness.cluster.node(*index).power_loss_fs()?.ignore_syncs("volume/volume-");
+                // This includes `volume.mark`, which would otherwise reveal the loss and stop all publishes.
+                harness.cluster.node(*index).power_loss_fs()?.ignore_syncs("volume/volume");
             }
             harness.wait_for_more_acks(300)?;
             harness.cluster.kill(&all_nodes)?;
@@ -97,7 +98,7 @@ fn detects_disk_that_ignores_syncs() {
             }
             harness.log_fault("every disk lied, and lost power");
             harness.restart(&all_nodes)?;
-            Ok(())
+            harness.wait_for_more_acks(1)
         },
     );
     let summary = match result {

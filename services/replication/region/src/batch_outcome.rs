@@ -8,7 +8,7 @@ use meridian_storage::index::TransactionStatus;
 use meridian_storage::{Frame, FrameKind};
 use meridian_types::Offset;
 
-/// What one replica knows about a batch. If replicas disagree, the greatest value applies.
+/// The status of a batch on one replica. If replicas disagree, the greatest value applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BatchOutcome {
     /// The events may not be committed, so they must be neither published nor dropped.

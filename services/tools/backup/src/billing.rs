@@ -152,7 +152,7 @@ async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option
     Ok(settings.and_then(|settings| MeteringWindow::get(&settings.labels)).map(MeteringWindow::as_millis))
 }
 
-/// What a cluster has by the time that its billing configuration is restored.
+/// The state of a cluster just before its billing configuration is restored.
 pub(crate) struct BillingTarget {
     pub tenants: BTreeSet<String>,
     /// `None` if the credentials cannot list them.

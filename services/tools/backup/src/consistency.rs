@@ -10,7 +10,7 @@ use crate::manifest::{GroupEntry, LaneEntry, StreamEntry};
 const NO_CUT_REASON: &str =
     "the backup has no consistent cut, which needs the command of release 0.4.0 and a finalised upgrade";
 
-/// What the cluster reported about a tenant's cut. See [`v1::TakeBackupCutResponse`].
+/// The cluster's report on a tenant's cut. See [`v1::TakeBackupCutResponse`].
 #[derive(Default)]
 pub(crate) struct CutReport {
     pub was_taken: bool,

@@ -138,6 +138,8 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ =
         owner.call_unary("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
     let _ = owner.call_unary("AccessService/SetTenantRegions", v1::SetTenantRegionsRequest::default()).await;
+    let lock_request = v1::SetTenantRegionsLockRequest::default();
+    let _ = owner.call_unary("AccessService/SetTenantRegionsLock", lock_request).await;
     let defaults_request = v1::SetKafkaDefaultsRequest { tenant: "default".into(), defaults: None };
     let _ = owner.call_unary("AccessService/SetKafkaDefaults", defaults_request).await;
     let survival_request = v1::SetSurvivalRequest { tenant: "default".into(), ..Default::default() };

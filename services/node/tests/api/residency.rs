@@ -219,6 +219,13 @@ async fn restricted_tenant_keeps_its_streams_and_groups() {
     let shards = admin.list_shards().await.unwrap().shards;
     assert!(shards.iter().all(|shard| shard.number < 1024), "{shards:?}");
 
+    admin.set_tenant_regions_lock("shop", true).await.unwrap();
+    let tenants = admin.list_tenants().await.unwrap();
+    assert!(tenants.iter().all(|tenant| tenant.regions_locked == (tenant.name == "shop")), "{tenants:?}");
+    let error = admin.set_tenant_regions("shop", &[]).await.unwrap_err();
+    assert!(error.to_string().contains("its regions are locked"), "{error}");
+    admin.set_tenant_regions_lock("shop", false).await.unwrap();
+
     admin.set_tenant_regions("shop", &names(&["us", "eu"])).await.unwrap();
     wait_for_event(&us, "orders").await;
     wait_until("the group is mirrored", async || {

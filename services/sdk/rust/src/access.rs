@@ -84,6 +84,18 @@ impl Admin {
         call!(self.access, set_tenant_regions, request).map(drop)
     }
 
+    /// Locks or unlocks a restricted tenant's regions. A locked tenant can lose regions, but cannot gain any.
+    /// [`Admin::list_tenants`] reports the lock.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`] if the tenant to lock is not restricted or the upgrade to 0.4.0 is
+    /// not finalised, or [`Reason::VersionUnsupported`] if the node runs an earlier release.
+    pub async fn set_tenant_regions_lock(&self, name: &str, regions_locked: bool) -> Result<(), SdkError> {
+        let request = v1::SetTenantRegionsLockRequest { name: name.to_owned(), regions_locked };
+        let response = call!(self.access, set_tenant_regions_lock, request);
+        response.map(drop).map_err(|error| explain_unimplemented(error, "lock or unlock a tenant's regions"))
+    }
+
     /// Returns the regions that store a tenant's data, or once did. The result is empty if the tenant is not restricted,
     /// or if this client cannot see it.
     ///

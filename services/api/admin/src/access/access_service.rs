@@ -214,6 +214,18 @@ impl AccessApi {
         Ok(v1::SetTenantRegionsResponse {})
     }
 
+    async fn store_region_lock(
+        &self,
+        request: &v1::SetTenantRegionsLockRequest,
+    ) -> Result<v1::SetTenantRegionsLockResponse, ApiError> {
+        let name: TenantName = parse_arg(&request.name)?;
+        let tenant = self.0.gateway().principal_for_tenant(name)?.tenant;
+        self.0.gateway().raise_feature_level(FeatureLevel::V0_4).await?;
+        let change = ShardSetChange::SetRegionLock { tenant, locked: request.regions_locked };
+        self.0.gateway().commit_change(CatalogChange::ShardSets(change)).await?;
+        Ok(v1::SetTenantRegionsLockResponse {})
+    }
+
     async fn store_kafka_defaults(
         &self,
         request: v1::SetKafkaDefaultsRequest,
@@ -246,6 +258,7 @@ impl AccessApi {
         let rows = rows.map(|row| v1::Tenant {
             name: row.name.to_string(),
             regions: regions_to_wire(&state, row.shard_set_shards),
+            regions_locked: row.regions_locked,
             kafka_defaults: state.homes().kafka_defaults(row.id),
             survival: state.homes().domain(row.id).map(|domain| survival_to_wire(&state, domain)),
             survival_status: state.homes().domain(row.id).map(|domain| {
@@ -472,6 +485,13 @@ impl v1::access_service_server::AccessService for AccessApi {
         request: Request<v1::SetTenantRegionsRequest>,
     ) -> Result<Response<v1::SetTenantRegionsResponse>, Status> {
         self.0.gateway().to_grpc_response(self.restrict_tenant_regions(request.get_ref()).await)
+    }
+
+    async fn set_tenant_regions_lock(
+        &self,
+        request: Request<v1::SetTenantRegionsLockRequest>,
+    ) -> Result<Response<v1::SetTenantRegionsLockResponse>, Status> {
+        self.0.gateway().to_grpc_response(self.store_region_lock(request.get_ref()).await)
     }
 
     async fn set_kafka_defaults(

@@ -131,7 +131,7 @@ impl Catalog {
             return Ok(CommandOutcome::AccessChanged(false));
         }
         self.billing.fact_outbox.check_capacity()?;
-        let row = TenantRow { id: TenantId(self.next_tenant_id), name, shard_set_shards: None };
+        let row = TenantRow::unrestricted(TenantId(self.next_tenant_id), name);
         self.next_tenant_id += 1;
         self.billing.record_tenant_fact(&row, LifecycleChange::Created, now);
         self.insert_tenant(row);
@@ -169,7 +169,7 @@ impl Catalog {
         self.schemas.remove_tenant(id);
         self.billing.remove_tenant_quota(id);
         self.billing.remove_tenant_from_organisation(id, now);
-        let row = TenantRow { id, name: name.clone(), shard_set_shards: None };
+        let row = TenantRow::unrestricted(id, name.clone());
         self.billing.record_tenant_fact(&row, LifecycleChange::Deleted, now);
         Ok(CommandOutcome::AccessChanged(true))
     }

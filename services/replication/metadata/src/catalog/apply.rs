@@ -26,6 +26,7 @@ use super::home_changes::{add_stream_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
 use super::nodes::check_node;
 use super::quotas::{check_stream_quota, update_tenant_partition_count};
+use super::region_locks::{check_region_lock, set_region_lock};
 use super::regions::change_region;
 use super::removal::remove_region;
 use super::reply::{CommandOutcome, Reply};
@@ -72,6 +73,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
             FeatureLevel::V0_4
         }
         CatalogChange::Failovers(_) => FeatureLevel::V0_4,
+        CatalogChange::ShardSets(ShardSetChange::SetRegionLock { .. }) => FeatureLevel::V0_4,
         CatalogChange::ShardSets(_) => FeatureLevel::V0_3,
         CatalogChange::Schemas(_) | CatalogChange::Homes(_) => FeatureLevel::V0_3,
         CatalogChange::BootstrapCluster(_)
@@ -225,8 +227,7 @@ impl Catalog {
                 Arc::new(NodeRow { added_after_bootstrap: false, replaced_node: None, ..node }),
             );
         }
-        let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default(), shard_set_shards: None };
-        self.insert_tenant(tenant);
+        self.insert_tenant(TenantRow::unrestricted(TenantId::DEFAULT, TenantName::default()));
         self.next_tenant_id = TenantId::DEFAULT.0 + 1;
         self.next_stream_id = first_stream_id(genesis.cluster, genesis.feature_level);
         Ok(CommandOutcome::Bootstrapped(genesis.cluster))
@@ -261,8 +262,10 @@ impl Catalog {
                 return self.insert_stream(CreateStream { tenant, name, settings }, Some(&source), at);
             }
             ShardSetChange::RestrictTenant { tenant, regions } => {
+                check_region_lock(self, tenant, &regions)?;
                 restrict_tenant(self, tenant, &regions, at)?
             }
+            ShardSetChange::SetRegionLock { tenant, locked } => set_region_lock(self, tenant, locked)?,
             ShardSetChange::SetDefaultShardCount(count) => set_default_shard_count(self, count)?,
             ShardSetChange::FinishDraining { set, region, expected_version } => {
                 finish_shard_set_draining(self, set, region, expected_version)
@@ -285,11 +288,7 @@ impl Catalog {
         at: Timestamp,
     ) -> Reply {
         let name = StreamName::new(name).map_err(|error| invalid_name_error(&error))?;
-        self.insert_tenant(TenantRow {
-            id: TenantId::SYSTEM,
-            name: TenantName::system(),
-            shard_set_shards: None,
-        });
+        self.insert_tenant(TenantRow::unrestricted(TenantId::SYSTEM, TenantName::system()));
         let settings = StreamSettings { partitions: 1, ..settings };
         self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, None, at)
     }

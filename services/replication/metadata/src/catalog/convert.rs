@@ -434,6 +434,7 @@ impl From<&TenantRow> for v1::CatalogTenant {
             id: tenant.id.0,
             name: tenant.name.to_string(),
             shards: tenant.shard_set_shards.map(shard_range_to_wire),
+            regions_locked: tenant.regions_locked,
         }
     }
 }
@@ -445,6 +446,7 @@ impl TryFrom<v1::CatalogTenant> for TenantRow {
         Ok(Self {
             id: TenantId(wire.id),
             name: TenantName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
+            regions_locked: wire.regions_locked,
             shard_set_shards: wire.shards.map(shard_range_from_wire).transpose()?,
         })
     }

@@ -37,6 +37,7 @@ mod outbox;
 mod past_incarnation;
 mod quotas;
 mod region_change;
+mod region_locks;
 mod region_state;
 mod regions;
 mod removal;

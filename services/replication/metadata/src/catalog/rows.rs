@@ -147,6 +147,14 @@ pub struct TenantRow {
     pub name: TenantName,
     /// The tenant's shard set. `None` if the tenant has never been restricted to regions.
     pub shard_set_shards: Option<ShardRange>,
+    /// Whether the catalog rejects adding regions to the tenant.
+    pub regions_locked: bool,
+}
+
+impl TenantRow {
+    pub(super) const fn unrestricted(id: TenantId, name: TenantName) -> Self {
+        Self { id, name, shard_set_shards: None, regions_locked: false }
+    }
 }
 
 /// The identity of an application.

@@ -124,6 +124,42 @@ fn rejects_impossible_placements() {
 }
 
 #[test]
+fn locked_tenant_loses_regions_but_gains_none() {
+    let lock = |locked| ShardSetChange::SetRegionLock { tenant: TenantId::DEFAULT, locked };
+    let mut catalog = three_regions();
+    assert_rejected(change(&mut catalog, lock(true)), "it is not restricted");
+    restrict(&mut catalog, &["eu", "uk"]).unwrap();
+    let mut unfinalised = Catalog { feature_level: FeatureLevel::V0_3.number(), ..catalog.clone() };
+    assert_rejected(change(&mut unfinalised, lock(true)), "needs feature level 14");
+    assert_eq!([true, true].map(|locked| change(&mut catalog, lock(locked))), [Ok(true), Ok(false)]);
+
+    assert_rejected(restrict(&mut catalog, &[]), "in all regions: its regions are locked");
+    assert_rejected(restrict(&mut catalog, &["eu", "us"]), "in us: its regions are locked");
+    assert_rejected(create(&mut catalog, "orders", in_regions(&["us"])), "among the tenant's");
+    let id = create(&mut catalog, "orders", in_regions(&["eu"])).unwrap().id;
+    assert_rejected(update(&mut catalog, id, in_regions(&["eu", "us"])), "among the tenant's");
+    let stream = update(&mut catalog, id, in_regions(&[])).unwrap();
+    assert_eq!(BTreeSet::from_iter(catalog.regions_of(&stream)), names(&["eu", "uk"]));
+
+    assert_eq!(restrict(&mut catalog, &["eu", "uk"]), Ok(false));
+    assert_eq!(restrict(&mut catalog, &["eu"]), Ok(true));
+    assert_rejected(restrict(&mut catalog, &["eu", "uk"]), "in uk: its regions are locked");
+    assert_eq!(change(&mut catalog, lock(false)), Ok(true));
+    assert_eq!(restrict(&mut catalog, &[]), Ok(true));
+}
+
+#[test]
+fn region_lock_encoding_is_stable() {
+    use meridian_wire::v1::{CatalogShardSetChange, CatalogTenant};
+
+    let lock = ShardSetChange::SetRegionLock { tenant: TenantId(5), locked: true };
+    assert_eq!(CatalogShardSetChange::from(&lock).encode_to_vec(), b"\x3a\x04\x08\x05\x10\x01");
+    let row =
+        TenantRow { regions_locked: true, ..TenantRow::unrestricted(TenantId(5), TenantName::default()) };
+    assert_eq!(CatalogTenant::from(&row).encode_to_vec(), b"\x08\x05\x12\x07default\xf0\x02\x01");
+}
+
+#[test]
 fn region_drains_then_erases_and_cannot_return() {
     let mut catalog = three_regions();
     let id = create(&mut catalog, "orders", in_regions(&["eu", "uk"])).unwrap().id;

@@ -20,6 +20,8 @@ use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, Shar
 pub enum ShardSetChange {
     /// Sets the regions that may store a tenant's data. No regions means all.
     RestrictTenant { tenant: TenantId, regions: BTreeSet<RegionName> },
+    /// Locks or unlocks a restricted tenant's regions.
+    SetRegionLock { tenant: TenantId, locked: bool },
     /// Increases the number of shards over which new streams are spread.
     SetDefaultShardCount(u16),
     /// Creates a stream in the tenant of `source`, with the regions and priority of `source`.
@@ -38,6 +40,9 @@ impl From<&ShardSetChange> for v1::CatalogShardSetChange {
             ShardSetChange::RestrictTenant { tenant, regions } => {
                 let regions = regions.iter().map(ToString::to_string).collect();
                 WireChange::RestrictTenant(v1::CatalogRestrictTenant { tenant_id: tenant.0, regions })
+            }
+            &ShardSetChange::SetRegionLock { tenant, locked } => {
+                WireChange::SetRegionLock(v1::CatalogSetRegionLock { tenant_id: tenant.0, locked })
             }
             ShardSetChange::SetDefaultShardCount(count) => WireChange::SetDefaultShardCount((*count).into()),
             ShardSetChange::CreateDeadLetterStream { source, name, settings } => {
@@ -81,6 +86,9 @@ impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
                     tenant: TenantId(restrict.tenant_id),
                     regions: region_names_from_wire(restrict.regions)?,
                 },
+                WireChange::SetRegionLock(lock) => {
+                    Self::SetRegionLock { tenant: TenantId(lock.tenant_id), locked: lock.locked }
+                }
                 WireChange::SetDefaultShardCount(count) => {
                     Self::SetDefaultShardCount(field_to_u16("shards", count)?)
                 }

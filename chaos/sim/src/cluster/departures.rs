@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use meridian_metadata::catalog::{
     CatalogChange, NodeLogReport, RegionRemovalStep, ReplicaLogReport, ShardSetChange, ShardSetMembership,
-    check_region_drained,
+    check_region_drained, check_region_removable,
 };
 use meridian_shard::ShardKind;
 use meridian_types::mutant::{self, Mutant};
@@ -30,6 +30,12 @@ pub(super) fn remove_region(cluster: &mut SimCluster) -> Option<()> {
 /// Removes a random region at once. Its nodes are either destroyed, or keep running until they learn of the removal.
 pub(super) fn force_remove_region(cluster: &mut SimCluster) -> Option<()> {
     let region = cluster.pick_random(&cluster.non_removed_regions())?;
+    let catalog = &cluster.catalog.state;
+    if check_region_removable(catalog, catalog.region(region_id(region))?, true).is_err() {
+        // The clients' only stream must keep a region, so try a planned removal, which cannot take the last one.
+        commit_removal_step(cluster, region, RegionRemovalStep::Begin { discard_history: false });
+        return None;
+    }
     let mut surviving_seqs = cluster.past_incarnations.seqs_reported_to_operator.clone();
     for (shard, seq) in &mut surviving_seqs {
         let nodes = restore::reachable_nodes(cluster)

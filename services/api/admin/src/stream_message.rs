@@ -1,6 +1,8 @@
 //! Converts a catalog row to the API's `Stream` message.
 
-use meridian_metadata::catalog::{Catalog, ShardSetOwner, StreamRow, segment_kind_to_wire};
+use meridian_metadata::catalog::{
+    Catalog, ShardSetMembership, ShardSetOwner, StreamRow, segment_kind_to_wire,
+};
 use meridian_reads::residency::first_shard_in_range;
 use meridian_types::home::{SegmentKind, StreamHome};
 use meridian_types::limits::message_bytes;
@@ -102,7 +104,11 @@ pub(crate) fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> 
     let Some((set, members)) = set.and_then(|set| Some((set, set.regions.as_ref()?))) else {
         return Vec::new();
     };
-    let regions = catalog.event_storing_regions().filter_map(|region| {
+    // Clients read a list without an active region as "all regions", so a set that has lost its last one still lists it.
+    let is_active = |id: RegionId| members.get(&id) == Some(&ShardSetMembership::Active);
+    let is_lost = !catalog.event_storing_regions().any(|row| is_active(row.id));
+    let listed_regions = catalog.regions().filter(|row| !row.is_removed() || (is_lost && is_active(row.id)));
+    let regions = listed_regions.filter_map(|region| {
         let state = v1::stream_region::State::from(*members.get(&region.id)?);
         let nodes = set.nodes_with_corrupt_volume.iter().filter_map(|id| catalog.node(*id));
         let corrupt_nodes = nodes.filter(|node| node.region == region.id).map(|node| node.id.0).collect();

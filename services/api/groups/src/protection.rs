@@ -11,6 +11,7 @@ use futures::future::try_join_all;
 use meridian_coordination::stored::{GroupId, decode_group, tenant_groups_key_prefix};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_reads::residency::stores_tenant;
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::{ApiError, Reason};
 
@@ -52,7 +53,14 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     if !catalog.has_feature_level(FeatureLevel::V0_3) || stream.settings.deletion_protection {
         return Ok(());
     }
-    manager.check_stores_tenant(stream.tenant)?;
+    // The groups were lost with the tenant's last region.
+    if !catalog.event_storing_regions().any(|row| stores_tenant(&catalog, row.id, stream.tenant)) {
+        return Ok(());
+    }
+    manager.check_stores_tenant(stream.tenant).map_err(|mut error| {
+        error.message.push_str(". If its regions are lost, first run `meridian region remove --force`");
+        error
+    })?;
     let mut shards: Vec<ShardId> = Vec::new();
     for region in catalog.regions() {
         shards.extend(catalog.group_state_shards(region.id, stream.tenant));

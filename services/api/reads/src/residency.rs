@@ -53,6 +53,12 @@ pub async fn extents_on_this_node(
 }
 
 fn not_stored_error(subject: &str, region: &RegionName, allowed: &[RegionName]) -> ApiError {
+    if allowed.is_empty() {
+        let message = format!(
+            "{subject} is restricted to regions that were removed from the cluster; update its regions, or delete it"
+        );
+        return ApiError::new(Reason::PlacementRefused, message).with(ALLOWED_REGIONS_DETAIL_KEY, "");
+    }
     let message = format!(
         "{subject} is not stored in region {region}: it is restricted to {}. Connect to a node there",
         listed(allowed)

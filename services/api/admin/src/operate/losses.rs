@@ -1,17 +1,23 @@
-//! Computes which events are lost if a region is removed by force, from the log ends that all nodes report.
+//! Computes what is lost if a region is removed by force, from the catalog and the log ends that all nodes report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use meridian_metadata::catalog::Catalog;
+use meridian_metadata::catalog::{
+    Catalog, CatalogChange, CatalogError, Command, FeatureLevel, RegionRemovalStep,
+};
 use meridian_reads::skipped_history::uncovered_ranges;
-use meridian_types::{Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, TenantId, writer_name};
+use meridian_types::{
+    Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, TenantId, Timestamp, writer_name,
+};
 use meridian_wire::v1;
 
 use super::drain::{LogEndsByNode, node_log_reports_from_wire};
+use crate::consequences::of_change;
 
 /// Maximum number of lanes in a report, so that it fits in one message.
 const MAX_LANES_PER_LOSS_REPORT: usize = 5000;
+const MAX_CONSEQUENCES_PER_LOSS_REPORT: usize = 2000;
 
 /// The offsets of a lane in the leaving region and in the others.
 #[derive(Default)]
@@ -38,11 +44,43 @@ fn retains_less_history(catalog: &Catalog, other: RegionId, region: RegionId, la
         || is_lower(retention.1, bytes)
 }
 
-pub(super) fn compute_removal_losses(
+/// Forces the removal in a copy of the catalog, and returns its refusal or its consequences.
+pub(super) fn forced_removal_consequences(
+    catalog: &Catalog,
+    region: RegionId,
+    now: Timestamp,
+) -> Result<Vec<v1::Consequence>, CatalogError> {
+    let command = |step| Command::new(now, CatalogChange::RemoveRegion(region, step));
+    let mut before = catalog.clone();
+    for level in catalog.feature_level() + 1..=FeatureLevel::V0_3.number() {
+        before.apply(Command::new(now, CatalogChange::RaiseFeatureLevel(level)))?;
+    }
+    let mut after = before.clone();
+    after.apply(command(RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() }))?;
+    // Include the effects of the drain that an earlier attempt began, unless the region is closed already.
+    let _ = before.apply(command(RegionRemovalStep::Cancel));
+    Ok(of_change(&before, &after))
+}
+
+/// Reports everything that forcing the removal of `region` loses or weakens.
+pub(super) fn removal_report(
     catalog: &Catalog,
     region: RegionId,
     survey: &LogEndsByNode,
-) -> v1::RemovalLosses {
+    now: Timestamp,
+) -> Result<v1::RemovalLosses, CatalogError> {
+    let mut consequences = forced_removal_consequences(catalog, region, now)?;
+    consequences.sort_by_key(|consequence| consequence.kind);
+    let omitted_consequences = consequences.len().saturating_sub(MAX_CONSEQUENCES_PER_LOSS_REPORT) as u64;
+    consequences.truncate(MAX_CONSEQUENCES_PER_LOSS_REPORT);
+    Ok(v1::RemovalLosses {
+        consequences,
+        omitted_consequences,
+        ..compute_removal_losses(catalog, region, survey)
+    })
+}
+
+fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsByNode) -> v1::RemovalLosses {
     let mut ends: BTreeMap<Lane, LaneOffsetsAtRemoval> = BTreeMap::new();
     for (node, response) in survey {
         let Some(node_region) = catalog.node(*node).map(|node| node.region) else { continue };
@@ -107,6 +145,7 @@ pub(super) fn compute_removal_losses(
         omitted_lanes,
         unreachable_nodes: silent_nodes.into_iter().map(|node| node.0).collect(),
         unreachable_other_nodes: silent_other_nodes.into_iter().map(|node| node.0).collect(),
+        ..v1::RemovalLosses::default()
     }
 }
 
@@ -167,10 +206,10 @@ pub(super) fn is_node_in_region(catalog: &Catalog, node: NodeId, region: RegionI
 #[cfg(test)]
 mod tests {
     use meridian_metadata::catalog::{
-        AddRegion, BootstrapCluster, CatalogChange, Command, CreateStream, MAX_FEATURE_LEVEL, NodeRow,
-        RegionChange, RegionRow, StreamSettings,
+        AddRegion, BootstrapCluster, CreateStream, MAX_FEATURE_LEVEL, NodeRow, RegionChange, RegionRow,
+        StreamSettings,
     };
-    use meridian_types::{Origin, RegionName, StreamName, Timestamp};
+    use meridian_types::{Origin, RegionName, StreamName};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use meridian_types::{NodeId, RegionId, ShardId, ShardNo, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::drain::{check_region_drained, query_log_ends};
-use super::losses::{compute_removal_losses, is_node_in_region, last_surviving_seqs};
+use super::losses::{forced_removal_consequences, is_node_in_region, last_surviving_seqs, removal_report};
 use super::topology_messages::region_to_wire;
 use crate::admin::Admin;
 
@@ -43,9 +43,11 @@ pub(super) async fn remove_region(
     if region.is_removed() {
         return Ok(removal_to_wire(&region));
     }
-    let discard_history = request.discard_history || request.force;
-    if region.removal.is_none() {
-        // Check before raising the feature level, which rules out a downgrade.
+    let discard_history = request.discard_history;
+    // Check before raising the feature level, which rules out a downgrade.
+    if request.force {
+        forced_removal_consequences(&state, region.id, admin.clock().now())?;
+    } else if region.removal.is_none() {
         check_region_removable(&state, &region, discard_history)?;
         if !discard_history {
             check_not_only_copy_of_gaps(admin, &region).await?;
@@ -87,18 +89,22 @@ async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRe
     if !running_nodes.is_empty() {
         // Stop the region's publishes first, so that the loss report is final. Its running nodes must also stop being
         // catalog voters first, because a removed node exits.
-        commit_removal_step(admin, id, RegionRemovalStep::Begin { discard_history: true }).await?;
+        let begin = match state.has_feature_level(FeatureLevel::V0_4) {
+            true => RegionRemovalStep::BeginForced,
+            false => RegionRemovalStep::Begin { discard_history: true },
+        };
+        commit_removal_step(admin, id, begin).await?;
         reports = query_log_ends(admin, |_| true, Some(id)).await;
         if may_be_catalog_voter(admin, |node| running_nodes.contains(&node)) {
             let message = format!(
                 "region {} has stopped accepting publishes, but its running nodes still vote in the catalog; \
-                 check that the nodes of the other regions are running, then try again",
+                 check that the nodes of the other regions are running, remove any lost region first, then try again",
                 region.name
             );
             return Err(ApiError::new(Reason::NotReady, message).retry_after(REMOVAL_POLL_INTERVAL));
         }
     }
-    let losses = compute_removal_losses(&state, id, &reports);
+    let losses = removal_report(&state, id, &reports, admin.clock().now())?;
     let step = RegionRemovalStep::Force { surviving_seqs: last_surviving_seqs(&state, id, &reports) };
     let row = commit_removal_step(admin, id, step).await?;
     tracing::warn!(region = %row.name, known_lost_events = losses.events, "removed a region by force");
@@ -117,12 +123,8 @@ pub(super) async fn get_region_removal(
         return Ok(response);
     }
     if request.preview_force {
-        check_region_removable(&state, &region, true)?;
-        response.losses = Some(compute_removal_losses(
-            &state,
-            region.id,
-            &query_log_ends(admin, |_| true, Some(region.id)).await,
-        ));
+        let reports = query_log_ends(admin, |_| true, Some(region.id)).await;
+        response.losses = Some(removal_report(&state, region.id, &reports, admin.clock().now())?);
     } else if let Some(removal) = region.removal {
         response.waiting_for =
             check_removal_can_advance(admin, region.id, removal).await.err().unwrap_or_default();
@@ -227,7 +229,7 @@ fn removal_to_wire(region: &RegionRow) -> v1::RegionRemoval {
         region: Some(region_to_wire(region)),
         removed: region.is_removed(),
         closed: removal.has_stopped_writes,
-        forced: removal.is_forced,
+        forced: removal.is_forced && region.is_removed(),
         ..v1::RegionRemoval::default()
     }
 }

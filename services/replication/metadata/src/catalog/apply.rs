@@ -29,6 +29,7 @@ use super::quotas::{check_stream_quota, update_tenant_partition_count};
 use super::region_locks::{check_region_lock, set_region_lock};
 use super::regions::change_region;
 use super::removal::remove_region;
+use super::removal_step::RegionRemovalStep;
 use super::reply::{CommandOutcome, Reply};
 use super::rows::{MAX_PAST_PARTITION_COUNTS, NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::schemas::change_schemas;
@@ -56,6 +57,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::RecordTrimTimes(times) if !times.anchors.is_empty() => FeatureLevel::V0_4,
         CatalogChange::RecordTrimTimes(_) => FeatureLevel::V0_3,
         CatalogChange::PutShareGroup(_) => FeatureLevel::V0_3,
+        CatalogChange::RemoveRegion(_, RegionRemovalStep::BeginForced) => FeatureLevel::V0_4,
         CatalogChange::Region(_) | CatalogChange::RemoveRegion(..) => FeatureLevel::V0_3,
         CatalogChange::UpdateLink(_) => FeatureLevel::V0_3,
         CatalogChange::Homes(command)

@@ -107,7 +107,10 @@ pub(super) fn check_regions_include_home(
     let Some(home) = catalog.homes.home_of_any_stream(stream.id) else { return Ok(()) };
     let needed =
         [home.origin.region].into_iter().chain(home.pending_move.map(|pending_move| pending_move.to));
-    match needed.filter(|id| !regions.contains(id)).find_map(|id| catalog.region(id)) {
+    // A removed home is taken over by whichever region the stream has.
+    let is_needed =
+        |region: &&Arc<RegionRow>| !region.is_removed() || !catalog.has_feature_level(FeatureLevel::V0_4);
+    match needed.filter(|id| !regions.contains(id)).filter_map(|id| catalog.region(id)).find(is_needed) {
         Some(region) => Err(stream_home_error(format!(
             "cannot remove region {0} from stream {1}: it is the stream's home. Move the home first, with `meridian \
              stream move {1} --to REGION`, or all of the region's homes with `meridian region failover {0} --to REGION`",

@@ -3,13 +3,18 @@
 //! A planned removal first rejects clients' events, but lets transactions end and groups commit. It then stops all
 //! writes in the region, and ends once the other regions have every frame. The region's row stays, so its lanes remain
 //! readable.
+//!
+//! A forced removal never changes a restriction, and deletes no stream or tenant, because a client could create it again
+//! without the restriction. One that loses its last region stays restricted to that region.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{RegionId, Seq, ShardId, ShardNo, TenantId, Timestamp, counted};
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
+use super::home_changes::possible_homes;
 use super::region_state::RegionState;
 use super::removal_step::{RegionRemoval, RegionRemovalStep};
 use super::reply::{CommandOutcome, Reply};
@@ -74,6 +79,13 @@ pub(super) fn remove_region(catalog: &mut Catalog, id: RegionId, step: RegionRem
         RegionRemovalStep::Begin { discard_history: true } => {
             update_region_row(catalog, id, |row| row.removal.get_or_insert(next).discards_history = true);
         }
+        RegionRemovalStep::BeginForced if region.state != RegionState::Witness => {
+            check_removal_can_be_forced(catalog, &region)?;
+            let next = RegionRemoval { is_forced: true, discards_history: true, ..next };
+            update_region_row(catalog, id, |row| {
+                (row.state, row.removal) = (RegionState::Draining, Some(next))
+            });
+        }
         RegionRemovalStep::StopWrites { expected_revision } if is_at(expected_revision, false) => {
             update_region_row(catalog, id, |row| {
                 row.removal = Some(RegionRemoval { has_stopped_writes: true, ..next })
@@ -83,11 +95,12 @@ pub(super) fn remove_region(catalog: &mut Catalog, id: RegionId, step: RegionRem
             finish_region_removal(catalog, id, next)?
         }
         RegionRemovalStep::Force { surviving_seqs } => {
-            check_region_removable(catalog, &region, true)?;
+            check_removal_can_be_forced(catalog, &region)?;
             finish_region_removal(catalog, id, RegionRemoval { is_forced: true, ..next })?;
             lower_recovery_targets(catalog, &surviving_seqs);
         }
         RegionRemovalStep::Begin { .. }
+        | RegionRemovalStep::BeginForced
         | RegionRemovalStep::StopWrites { .. }
         | RegionRemovalStep::Finish { .. } => {}
     }
@@ -127,6 +140,10 @@ fn finish_region_removal(
     for node in nodes {
         catalog.remove_node(node)?;
     }
+    if removal.is_forced && catalog.has_feature_level(FeatureLevel::V0_4) && !catalog.is_witness(id) {
+        lower_min_regions(catalog, id);
+        restart_drain_checks(catalog);
+    }
     update_region_row(catalog, id, |row| {
         row.removal = Some(RegionRemoval { has_stopped_writes: true, ..removal });
         if row.state != RegionState::Witness {
@@ -134,6 +151,28 @@ fn finish_region_removal(
         }
     });
     Ok(())
+}
+
+/// Lowers each `min_regions` that cannot be met without `region`, which has just lost its nodes.
+fn lower_min_regions(catalog: &mut Catalog, region: RegionId) {
+    for stream in catalog.streams.clone().values().filter(|stream| stream.settings.min_regions > 0) {
+        let no = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
+        let remaining = possible_homes(catalog, stream).count() as u32;
+        if catalog.may_store_shard(region, no) && remaining < stream.settings.min_regions {
+            let mut row = StreamRow::clone(stream);
+            (row.settings.min_regions, row.version) = (remaining, row.version + 1);
+            catalog.streams.insert_mut(row.id, Arc::new(row));
+        }
+    }
+}
+
+/// Invalidates the steps that are being proposed for planned removals, which may rely on a copy that has just been lost.
+fn restart_drain_checks(catalog: &mut Catalog) {
+    let last_step_revision = catalog.revision() + 1;
+    for region in catalog.regions.clone().values().filter(|row| row.state == RegionState::Draining) {
+        let removal = region.removal.map(|removal| RegionRemoval { last_step_revision, ..removal });
+        update_region_row(catalog, region.id, |row| row.removal = removal);
+    }
 }
 
 /// Lowers the seqs that restored regions must recover before they accept publishes, so that they do not wait for frames
@@ -169,6 +208,41 @@ fn has_region_never_started(catalog: &Catalog, region: &RegionRow) -> bool {
         && region.founders.iter().any(|node| catalog.node(*node).is_none() && !catalog.is_node_removed(*node))
 }
 
+fn not_removable_error(region: &RegionRow, problem: &str) -> CatalogError {
+    catalog_error(Code::RegionNotRemovable, format!("cannot remove region {}: {problem}", region.name))
+}
+
+/// Returns the other active regions that have nodes. The catalog needs one of them for its voters.
+fn require_other_active_regions<'a>(
+    catalog: &'a Catalog,
+    region: &RegionRow,
+) -> Result<Vec<&'a RegionRow>, CatalogError> {
+    let has_nodes = |id: RegionId| catalog.nodes.values().any(|node| node.region == id);
+    let others: Vec<&RegionRow> = catalog
+        .active_regions()
+        .filter(|row| row.id != region.id && has_nodes(row.id))
+        .map(Arc::as_ref)
+        .collect();
+    if others.is_empty() && region.state != RegionState::Witness {
+        return Err(not_removable_error(
+            region,
+            "no other region is active; add a region with `meridian region add`, and wait until it is active",
+        ));
+    }
+    Ok(others)
+}
+
+fn check_removal_can_be_forced(catalog: &Catalog, region: &RegionRow) -> Result<(), CatalogError> {
+    require_other_active_regions(catalog, region)?;
+    if catalog.has_feature_level(FeatureLevel::V0_4) {
+        return Ok(());
+    }
+    check_region_removable(catalog, region, true).map_err(|mut error| {
+        error.message.push_str(". --force overrides this only after `meridian upgrade finalize`");
+        error
+    })
+}
+
 /// Checks that the cluster can do without `region`.
 ///
 /// # Errors
@@ -179,22 +253,8 @@ pub fn check_region_removable(
     region: &RegionRow,
     discard_history: bool,
 ) -> Result<(), CatalogError> {
-    let reject = |problem: String| {
-        let message = format!("cannot remove region {}: {problem}", region.name);
-        Err(catalog_error(Code::RegionNotRemovable, message))
-    };
-    let has_nodes = |id: RegionId| catalog.nodes.values().any(|node| node.region == id);
-    let others: Vec<&RegionRow> = catalog
-        .active_regions()
-        .filter(|row| row.id != region.id && has_nodes(row.id))
-        .map(Arc::as_ref)
-        .collect();
-    if others.is_empty() && region.state != RegionState::Witness {
-        return reject(
-            "no other region is active; add a region with `meridian region add`, and wait until it is active"
-                .to_owned(),
-        );
-    }
+    let reject = |problem: String| Err(not_removable_error(region, &problem));
+    let others = require_other_active_regions(catalog, region)?;
     let remaining_for = |no: ShardNo| -> Vec<&RegionRow> {
         let is_member =
             |row: &&RegionRow| catalog.shard_set_membership(row.id, no) == Some(ShardSetMembership::Active);

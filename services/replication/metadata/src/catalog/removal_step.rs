@@ -18,7 +18,7 @@ pub struct RegionRemoval {
     pub last_step_revision: u64,
     /// Whether a cancellation returns the region to the state `Joining`, instead of `Active`.
     pub was_joining: bool,
-    /// Whether the region was removed without waiting until the other regions had its events.
+    /// Whether the removal need not wait until the other regions have the region's events.
     pub is_forced: bool,
     /// Whether the removal may lose older events that only the region retains.
     pub discards_history: bool,
@@ -33,6 +33,8 @@ pub enum RegionRemovalStep {
         /// Whether to go ahead even if the region retains events that no other region does.
         discard_history: bool,
     },
+    /// Starts draining a running region before `Force`, whatever depends on the region.
+    BeginForced,
     Cancel,
     /// Stops all writes in a draining region.
     StopWrites {
@@ -79,6 +81,7 @@ impl From<v1::CatalogRemoval> for RegionRemoval {
 pub(super) fn removal_to_wire(region: RegionId, step: &RegionRemovalStep) -> v1::CatalogRemoveRegion {
     let step = match step {
         RegionRemovalStep::Begin { discard_history } => Step::Begin(*discard_history),
+        RegionRemovalStep::BeginForced => Step::BeginForced(true),
         RegionRemovalStep::Cancel => Step::Cancel(true),
         RegionRemovalStep::StopWrites { expected_revision } => Step::Close(*expected_revision),
         RegionRemovalStep::Finish { expected_revision } => Step::Finish(*expected_revision),
@@ -95,6 +98,7 @@ pub(super) fn removal_from_wire(
 ) -> Result<(RegionId, RegionRemovalStep), CatalogError> {
     let step = match wire.step.ok_or_else(|| malformed_error("the command contains no change"))? {
         Step::Begin(discard_history) => RegionRemovalStep::Begin { discard_history },
+        Step::BeginForced(_) => RegionRemovalStep::BeginForced,
         Step::Cancel(_) => RegionRemovalStep::Cancel,
         Step::Close(revision) => RegionRemovalStep::StopWrites { expected_revision: revision },
         Step::Finish(revision) => RegionRemovalStep::Finish { expected_revision: revision },

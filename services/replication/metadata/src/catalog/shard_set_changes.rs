@@ -65,6 +65,11 @@ fn active_regions_of_shard_set(catalog: &Catalog, set: &ShardSetRow) -> RegionRe
         .map(|_| catalog.event_storing_regions().map(|row| row.id).filter(is_active).collect())
 }
 
+/// Whether every region that stored the set was removed from the cluster.
+fn is_stored_nowhere(catalog: &Catalog, set: &ShardSetRow) -> bool {
+    !catalog.event_storing_regions().any(|row| catalog.may_store_shard(row.id, set.id()))
+}
+
 fn tenant_shard_set(catalog: &Catalog, tenant: TenantId) -> Option<&Arc<ShardSetRow>> {
     catalog.shard_set(ShardNo(catalog.tenant(tenant)?.shard_set_shards?.first))
 }
@@ -218,9 +223,13 @@ fn shard_set_with_active_regions(
         let is_wanted = wanted.as_ref().is_none_or(|wanted| wanted.contains(&region.id));
         match (members.get(&region.id).copied(), is_wanted) {
             (Some(ShardSetMembership::Erasing | ShardSetMembership::Erased), true) => {
+                let remedy = match is_stored_nowhere(catalog, set) {
+                    true => "delete the lost streams first",
+                    false => "copy the events to a new stream",
+                };
                 return Err(shard_set_error(format!(
                     "region {} was removed from {subject} and cannot be added again; list the regions without it, or \
-                     copy the events to a new stream",
+                     {remedy}",
                     region.name
                 )));
             }
@@ -254,6 +263,12 @@ pub(super) fn assign_shards_to_stream(
     let (name, settings) = (stream.name.as_str(), &stream.settings);
     let tenant_set = tenant_shard_set(catalog, stream.tenant).cloned();
     let allowed = tenant_set.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
+    if allowed.as_ref().is_some_and(BTreeSet::is_empty) {
+        return Err(shard_set_error(format!(
+            "cannot create stream {name}: its tenant's regions were removed from the cluster; give the tenant a region \
+             with `meridian tenant update --regions`"
+        )));
+    }
     let regions =
         resolve_stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?;
     check_min_regions(catalog, name, settings, &regions)?;
@@ -340,8 +355,11 @@ pub(super) fn restrict_tenant(
         return Err(catalog_error(Code::TenantNotFound, message));
     };
     let allowed = resolve_regions(catalog, names)?;
-    let Some(set) = tenant_shard_set(catalog, tenant) else {
-        if allowed.is_none() {
+    // A tenant that has lost everything gets a new set, which the regions that erased the old one can store too.
+    let current_set = tenant_shard_set(catalog, tenant)
+        .filter(|set| catalog.stream_count(tenant) > 0 || !is_stored_nowhere(catalog, set));
+    let Some(set) = current_set else {
+        if allowed.is_none() && row.shard_set_shards.is_none() {
             return Ok(false);
         }
         if catalog.stream_count(tenant) > 0 {
@@ -375,6 +393,10 @@ pub(super) fn restrict_tenant(
         let own_set = catalog.shard_set_of(stream).filter(|own_set| own_set.id() != set.id());
         let requested = own_set.filter(|_| !stream.settings.regions.is_empty());
         let requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
+        if requested.as_ref().is_some_and(BTreeSet::is_empty) {
+            // The stream's own regions were removed from the cluster.
+            continue;
+        }
         let regions = resolve_stream_regions(catalog, name, requested, &allowed)?;
         check_min_regions(catalog, name, &stream.settings, &regions)?;
         check_stream_keeps_home_and_history(catalog, stream, &regions, now)?;
@@ -462,7 +484,9 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
         ShardSetOwner::Streams(ids) => {
             ids.iter().any(|id| catalog.stream(*id).is_some() || catalog.stream_deletion(*id).is_some())
         }
-        ShardSetOwner::Tenant(tenant) => catalog.tenant(*tenant).is_some(),
+        ShardSetOwner::Tenant(tenant) => {
+            catalog.tenant(*tenant).is_some_and(|row| row.shard_set_shards == shards)
+        }
         ShardSetOwner::Shared { min_stream_id } => {
             catalog.default_shards() == shards
                 || catalog.streams.range(*min_stream_id..).any(|(_, row)| row.shard_set_shards == shards)

@@ -18,14 +18,16 @@ use serde_json::{Value, json};
 /// Subcommands of `meridian context`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Save a cluster's address, CA and credential files under a name. The first context you add becomes the current
+    /// Save a cluster's address, CA and credential files under a name. The first context you create becomes the current
     /// context.
-    Add(AddArgs),
+    #[command(alias = "add")]
+    Create(CreateArgs),
     /// Set the current context, which commands use when you do not specify a cluster.
     Use(ContextNameArgs),
     /// List all contexts. An asterisk marks the current context.
     List(ListArgs),
     /// Show a context's settings.
+    #[command(aliases = ["get", "describe"])]
     Show(ShowArgs),
     /// Rename a context.
     Rename(RenameArgs),
@@ -33,9 +35,9 @@ pub enum Command {
     Delete(ContextNameArgs),
 }
 
-/// Arguments for `context add`.
+/// Arguments for `context create`.
 #[derive(Debug, Args)]
-pub struct AddArgs {
+pub struct CreateArgs {
     /// Name of the new context.
     #[arg(value_name = "NAME")]
     name: ContextName,
@@ -86,7 +88,7 @@ pub struct RenameArgs {
 
 pub fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Add(args) => add_context(args),
+        Command::Create(args) => add_context(args),
         Command::Use(ContextNameArgs { name }) => {
             update_contexts(&env_var, |contexts| contexts.select(&name))?;
             print_current_context(&name);
@@ -117,7 +119,7 @@ fn print_current_context(name: &ContextName) {
     }
 }
 
-fn add_context(AddArgs { name, replace, options }: AddArgs) -> CommandOutcome {
+fn add_context(CreateArgs { name, replace, options }: CreateArgs) -> CommandOutcome {
     let base_context =
         options.context.as_ref().map(|name| contexts::load(&env_var)?.get(name).cloned()).transpose()?;
     let context = context_from_options(options, base_context.unwrap_or_default())?;
@@ -237,7 +239,7 @@ fn explain_current_context(current: &CurrentContextResult, env_override: Option<
             "no current context: the environment variable {env_override} overrides all contexts"
         )),
         (Ok(None), None) => Some(
-            "no current context; create one with `meridian context add`, or select one with `meridian \
+            "no current context; create one with `meridian context create`, or select one with `meridian \
              context use`"
                 .to_owned(),
         ),

@@ -33,7 +33,7 @@ pub enum Command {
     /// List all nodes.
     List(ListNodesArgs),
     /// Show a node's version, disk usage and effective configuration.
-    #[command(visible_alias = "describe")]
+    #[command(aliases = ["get", "describe"])]
     Show(show::ShowNodeArgs),
     /// Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
     #[command(long_about = ADD_NODE_HELP)]

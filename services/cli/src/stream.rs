@@ -34,8 +34,8 @@ pub enum Command {
     /// Create a stream. Succeeds if the stream already exists with the same settings.
     Create(CreateStreamArgs),
     /// Show a stream's settings.
-    #[command(alias = "show", visible_alias = "describe")]
-    Get(GetStreamArgs),
+    #[command(aliases = ["get", "describe"])]
+    Show(GetStreamArgs),
     /// List all streams.
     List(ListStreamsArgs),
     /// Change a stream's settings. Settings that you omit are unchanged. The partition count can only increase.
@@ -105,7 +105,7 @@ pub struct CreateStreamArgs {
     connection: ConnectionFlags,
 }
 
-/// Arguments for `stream get`.
+/// Arguments for `stream show`.
 #[derive(Debug, Args)]
 pub struct GetStreamArgs {
     /// Name of the stream.
@@ -213,7 +213,7 @@ pub struct DeleteStreamArgs {
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Create(args) => Box::pin(create_stream(args)).await,
-        Command::Get(args) => {
+        Command::Show(args) => {
             let admin = args.connection.any_region_client(args.timeout_args.timeout)?.admin();
             let stream =
                 suggest::with_stream_suggestions(&admin, &args.stream, admin.get_stream(&args.stream).await)

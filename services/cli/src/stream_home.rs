@@ -211,7 +211,7 @@ impl StreamHomeRow {
         self.moving_to_region.as_deref().filter(|region| *region != self.region)
     }
 
-    /// Formats the home for `stream get`.
+    /// Formats the home for `stream show`.
     pub fn to_text_lines(&self) -> Vec<String> {
         let activity = match self.move_destination() {
             Some(destination) => format!(", moving to {destination}"),

@@ -50,7 +50,7 @@ func (c contexts) get(name string) (*savedContext, error) {
 	if len(c.Contexts) > 0 {
 		available = strings.Join(slices.Sorted(maps.Keys(c.Contexts)), ", ")
 	}
-	return nil, settingsError("context %s does not exist; available contexts: %s (create one with `meridian context add`)", name, available)
+	return nil, settingsError("context %s does not exist; available contexts: %s (create one with `meridian context create`)", name, available)
 }
 
 // loadContexts reads the user's contexts. A missing file counts as empty.

@@ -26,7 +26,7 @@ type Settings struct {
 	Endpoints []string
 	// Cluster is the path of a cluster.json file, as written by `meridian dev`.
 	Cluster string
-	// Context is the name of a context created with `meridian context add`.
+	// Context is the name of a context created with `meridian context create`.
 	Context string
 	// Region selects one region of Cluster. If it is empty, the client uses the first reachable region and fails over to the others.
 	Region string
@@ -110,7 +110,7 @@ func (s Settings) resolveWith(getenv func(string) string, load func(func(string)
 		}
 	}
 	if target.isEmpty() {
-		return none, settingsError("no cluster specified; set Settings.Endpoints or Cluster, set %s or %s, or create a context with `meridian context add`",
+		return none, settingsError("no cluster specified; set Settings.Endpoints or Cluster, set %s or %s, or create a context with `meridian context create`",
 			endpointEnv, clusterEnv)
 	}
 

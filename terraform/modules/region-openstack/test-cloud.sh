@@ -68,7 +68,7 @@ apply
 [[ "$(terraform output -json endpoints)" == '["https://bus.example.com:7401"]' ]] || fail 'clients are told to go elsewhere'
 keys=("$work"/cloud/volume-*/owner.key) # Every founder has the owner's key.
 cp "${keys[0]}" .
-meridian context add prod --endpoint https://10.0.0.100:7401 --tls-ca pki/ca.crt --api-key-file owner.key
+meridian context create prod --endpoint https://10.0.0.100:7401 --tls-ca pki/ca.crt --api-key-file owner.key
 nodes() { meridian node list | awk 'NR > 1 { printf "%s %s,", $1, $3 }'; }
 [[ "$(nodes)" == '1 live,2 live,3 live,' ]] || fail "the load balancer leads to other nodes: $(nodes)"
 echo "a region on OpenStack: an apply ends when the nodes serve, after $SECONDS s"

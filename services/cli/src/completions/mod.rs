@@ -183,7 +183,7 @@ mod tests {
             ("queue create", "group"),
             ("node add", "node"),
             ("organisation create", "organisation"),
-            ("context add", "name"),
+            ("context create", "name"),
             ("consume", "from"),
         ] {
             assert!(!has_candidates(path, id), "{path} {id}");

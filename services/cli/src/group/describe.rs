@@ -1,4 +1,4 @@
-//! Formats the output of `meridian group describe`: the members and the position of each partition.
+//! Formats the output of `meridian group show`: the members and the position of each partition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -39,8 +39,8 @@ pub enum Command {
     /// List all groups, or the groups of one stream.
     List(ListGroupsArgs),
     /// Show a group's members, and the position and consumer lag of each partition.
-    #[command(alias = "get", alias = "show")]
-    Describe(DescribeGroupArgs),
+    #[command(aliases = ["get", "describe"])]
+    Show(DescribeGroupArgs),
     /// Make a regional group global, or set its deletion protection or majority lease. The group keeps its positions,
     /// and its members keep running.
     Update(UpdateGroupArgs),
@@ -76,7 +76,7 @@ pub struct CreateGroupArgs {
     json: bool,
 }
 
-/// Arguments for `group describe` and `queue describe`.
+/// Arguments for `group show` and `queue show`.
 #[derive(Debug, Args)]
 pub struct DescribeGroupArgs {
     #[command(flatten)]
@@ -112,7 +112,7 @@ pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Create(args) => create_group(args).await,
         Command::List(args) => list_groups(args, GroupKind::ConsumerGroup).await,
-        Command::Describe(args) => describe_group(args, GroupKind::ConsumerGroup).await,
+        Command::Show(args) => describe_group(args, GroupKind::ConsumerGroup).await,
         Command::Update(args) => update_group(args, GroupKind::ConsumerGroup).await,
         Command::Reset(args) => reset_group(args, GroupKind::ConsumerGroup).await,
         Command::Delete(args) => delete_group(args, GroupKind::ConsumerGroup).await,
@@ -147,12 +147,12 @@ async fn create_group(args: CreateGroupArgs) -> CommandOutcome {
     Ok(CommandExitCode::Ok)
 }
 
-/// Runs `group describe` or `queue describe`.
+/// Runs `group show` or `queue show`.
 pub async fn describe_group(args: DescribeGroupArgs, kind: GroupKind) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let existing_group = args.selector.fetch(&admin).await?;
     if kind == GroupKind::WorkQueue {
-        args.selector.check_kind(kind, &existing_group, "describe")?;
+        args.selector.check_kind(kind, &existing_group, "show")?;
     }
     let view = GroupDetails::new(existing_group, &region_names(&admin).await?);
     if args.json {

@@ -87,11 +87,11 @@ pub struct Args {
     #[arg(long, visible_alias = "compression", value_name = "NAME", default_value = "lz4", value_parser = parse_codec, help = codec_help())]
     codec: Codec,
     /// Acknowledge each event only after N regions have it on disk. The region that you publish to counts as one.
-    #[arg(long, value_name = "N", value_parser = parse_region_count)]
-    regions: Option<u32>,
-    /// How long to wait for an event to reach the number of regions set by `--regions`, at most 30s. An event that
+    #[arg(long, alias = "regions", value_name = "N", value_parser = parse_region_count)]
+    min_regions: Option<u32>,
+    /// How long to wait for an event to reach the number of regions set by `--min-regions`, at most 30s. An event that
     /// times out is still stored, and the summary reports how many events had not reached enough regions.
-    #[arg(long, visible_alias = "regions-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_mirror_wait_timeout, requires = "regions")]
+    #[arg(long, visible_alias = "regions-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_mirror_wait_timeout, requires = "min_regions")]
     regions_within: Duration,
     /// Maximum number of events per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -223,7 +223,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     };
 
     let started_at = Instant::now();
-    let stats = Arc::new(Mutex::new(PublishStats::new().with_required_region_count(args.regions)));
+    let stats = Arc::new(Mutex::new(PublishStats::new().with_required_region_count(args.min_regions)));
     let mut progress = PublishProgress::new(&input);
     let name = input.name.clone();
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
@@ -278,7 +278,7 @@ async fn open_publisher(
     let admin = client.admin();
     let result = client.publisher(&args.stream, options).await;
     let mut publisher = suggest::with_stream_suggestions(&admin, &args.stream, result).await?;
-    if let Some(regions) = args.regions {
+    if let Some(regions) = args.min_regions {
         publisher = publisher.in_regions(regions, args.regions_within);
     }
     Ok((publisher, EventEncoder::new(&admin, &args.stream, &args.encoding, args.text).await?))

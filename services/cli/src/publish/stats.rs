@@ -59,7 +59,7 @@ pub struct PublishStats {
     failure_notify: Arc<Notify>,
     ack_latency_micros: Histogram<u64>,
     lanes: BTreeMap<Lane, LanePublishStats>,
-    /// Number of regions that must store each event, or 0 if unknown. The value comes from `--regions`, or else from
+    /// Number of regions that must store each event, or 0 if unknown. The value comes from `--min-regions`, or else from
     /// the stream's `min_regions`. The publisher learns `min_regions` only after an event has reached too few regions.
     required_region_count: u32,
     /// Events acknowledged before they reached the required number of regions.
@@ -93,7 +93,7 @@ impl PublishStats {
         }
     }
 
-    /// Sets the number of regions that each event must reach (`--regions`).
+    /// Sets the number of regions that each event must reach (`--min-regions`).
     pub fn with_required_region_count(self, regions: Option<u32>) -> Self {
         Self { required_region_count: regions.unwrap_or(0), ..self }
     }
@@ -264,7 +264,7 @@ pub struct PublishSummary {
     /// Acknowledged events that were lost because their stream was deleted.
     #[serde(rename = "deleted")]
     events_in_deleted_stream: u64,
-    /// Number of regions that must store each event, or 0 if unknown. Comes from `--regions` or the stream's
+    /// Number of regions that must store each event, or 0 if unknown. Comes from `--min-regions` or the stream's
     /// `min_regions`, which is learnt only when an event reaches too few regions.
     #[serde(rename = "regions")]
     required_region_count: u32,

@@ -1,4 +1,4 @@
-//! Implements `meridian queue`, which manages work queues. A queue is a kind of group, so `list`, `describe`, `reset`
+//! Implements `meridian queue`, which manages work queues. A queue is a kind of group, so `list`, `show`, `reset`
 //! and `delete` reuse the `group` module.
 
 mod position;
@@ -34,12 +34,12 @@ pub enum Command {
     /// List all queues, or the queues of one stream.
     List(group::ListGroupsArgs),
     /// Show a queue's settings, workers and events in progress, and the position of each partition.
-    #[command(alias = "get", alias = "show")]
-    Describe(group::DescribeGroupArgs),
+    #[command(aliases = ["get", "describe"])]
+    Show(group::DescribeGroupArgs),
     /// Show the state of one event in a queue. For example, the event can be waiting for a worker, a delay, or an
     /// earlier event with the same key.
-    #[command(visible_alias = "inspect")]
-    Why(why::ExplainQueuedEventArgs),
+    #[command(aliases = ["why", "inspect"])]
+    Explain(why::ExplainQueuedEventArgs),
     /// Retry the events in the dead-letter queue.
     Redrive(RedriveArgs),
     /// Move a queue to another position in the stream. Fails if a worker holds a lease.
@@ -148,8 +148,8 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Create(args) => create_queue(args).await,
         Command::Update(args) => update_queue(args).await,
         Command::List(args) => group::list_groups(args, GroupKind::WorkQueue).await,
-        Command::Describe(args) => group::describe_group(args, GroupKind::WorkQueue).await,
-        Command::Why(args) => why::run(args).await,
+        Command::Show(args) => group::describe_group(args, GroupKind::WorkQueue).await,
+        Command::Explain(args) => why::run(args).await,
         Command::Redrive(args) => redrive(args).await,
         Command::Reset(args) => group::reset_group(args, GroupKind::WorkQueue).await,
         Command::Delete(args) => group::delete_group(args, GroupKind::WorkQueue).await,

@@ -1,4 +1,4 @@
-//! Implements `meridian queue why`, which explains an event's state in a queue.
+//! Implements `meridian queue explain`, which explains an event's state in a queue.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::region_names::region_names;
 const UNKNOWN_STATE_MESSAGE: &str = "the node returned an event state that this version does not recognise; use the same version of \
  `meridian` as the node";
 
-/// Arguments for `queue why`.
+/// Arguments for `queue explain`.
 #[derive(Debug, Args)]
 pub struct ExplainQueuedEventArgs {
     #[command(flatten)]
@@ -68,7 +68,7 @@ struct QueuedEventStatus {
     /// Reason for the last failed attempt.
     #[serde(rename = "reason", skip_serializing_if = "String::is_empty")]
     last_failure_reason: String,
-    /// Position of the earlier event with the same key that blocks this one, as `queue why` accepts it.
+    /// Position of the earlier event with the same key that blocks this one, as `queue explain` accepts it.
     #[serde(rename = "behind", skip_serializing_if = "Option::is_none")]
     blocking_event_position: Option<String>,
 }

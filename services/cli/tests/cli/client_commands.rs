@@ -129,7 +129,7 @@ fn server_rejection_exits_3_and_usage_error_exits_2() {
         &["publish", "nope", "--file", path_str(&path)][..],
         &["consume", "nope"],
         &["verify", "nope"],
-        &["stream", "get", "nope"],
+        &["stream", "show", "nope"],
         &["stream", "delete", "nope"],
     ] {
         let output = run_against(&server, args);
@@ -139,7 +139,7 @@ fn server_rejection_exits_3_and_usage_error_exits_2() {
     }
     // A mistyped name gets a suggestion.
     assert_eq!(exit_code(&run_against(&server, &["stream", "create", "flights"])), 0);
-    for command in [&["stream", "get"][..], &["stream", "delete"], &["consume"], &["verify"]] {
+    for command in [&["stream", "show"][..], &["stream", "delete"], &["consume"], &["verify"]] {
         let output = run_against(&server, &[command, &["flihgts"]].concat());
         assert!(stderr(&output).ends_with("(did you mean flights?)\n"), "{command:?}: {}", stderr(&output));
     }

@@ -101,7 +101,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
         );
     }
     assert!(user.run_err(&with_endpoint("region set-replication 1 --region ap")).contains("use one of"));
-    for line in ["stream list", "publish orders --file -", "quota list", "context add saved"] {
+    for line in ["stream list", "publish orders --file -", "quota list", "context create saved"] {
         let error = user.run_err(&with_endpoint(&format!("{line} --region eu")));
         assert!(error.contains("--region needs --cluster"), "{line}: {error}");
     }
@@ -147,7 +147,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     assert!(typo_error.contains("(did you mean service:billing?)"), "{typo_error}");
     user.run_ok("pki issue service billing --dir data/pki");
     let identity_args = "--tls-cert data/pki/service-billing.crt --tls-key data/pki/service-billing.key";
-    user.run_ok(&format!("context add billing --endpoint {endpoint} {ca_args} {identity_args}"));
+    user.run_ok(&format!("context create billing --endpoint {endpoint} {ca_args} {identity_args}"));
     assert!(user.run_ok("auth whoami").starts_with("service:billing\n"));
     user.publish_via_stdin(r#"{"order":2}"#, "publish orders --file -");
     assert!(user.run_err("consume orders --until-caught-up").contains("PERMISSION_DENIED"));

@@ -292,7 +292,7 @@ test('creates a queue with custom settings, updates it and deletes it', async ()
 
   await page.getByLabel('Event', { exact: true }).fill('0/us/0');
   await page.getByText('Waiting for a worker.').waitFor();
-  await page.getByText('meridian queue why parcels labels 0/us/0 --endpoint http://').waitFor();
+  await page.getByText('meridian queue explain parcels labels 0/us/0 --endpoint http://').waitFor();
 
   await page.getByRole('button', { name: 'Settings…' }).click();
   await page.getByLabel('Lease duration', { exact: true }).fill('2m');

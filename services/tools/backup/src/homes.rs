@@ -19,7 +19,7 @@ pub(crate) const REORDERED_BY_FORCED_MOVE_REASON: &str = "the backup has events 
 
 /// The reason reported for an ordered stream's events that are stored, but that readers cannot receive yet.
 pub(crate) const EVENTS_NOT_YET_ORDERED_REASON: &str = "the events have no place in the stream's order yet, or could not be read in time; back up again once a \
- majority of the stream's voters is reachable (see `meridian stream describe`)";
+ majority of the stream's voters is reachable (see `meridian stream show`)";
 
 pub(crate) fn is_ordered_stream(settings: &v1::StreamSettings) -> bool {
     settings.home.as_ref().is_some_and(|home| home.global_order)

@@ -171,7 +171,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             {
                 let warning = format!(
                     "this budget matches no tenant, so it tracks no cost: no tenant of organisation {} \
-                     has the labels {}. Run `meridian organisation describe` to see the existing labels",
+                     has the labels {}. Run `meridian organisation show` to see the existing labels",
                     organisation.name,
                     text::format_labels(&budget.labels)
                 );

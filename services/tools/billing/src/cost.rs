@@ -91,7 +91,7 @@ fn cost_notes(dimension: &str, cost: &v1::GetCostResponse) -> Vec<String> {
                 "the cost consists of minimums, commitments or credits, which do not support this grouping"
             }
             _ if cost.sealed => "a sealed invoice keeps the labels from the time it was sealed",
-            _ => "run `meridian organisation describe` to see the existing labels",
+            _ => "run `meridian organisation show` to see the existing labels",
         };
         notes.push(format!("cannot group the cost by {dimension}: {reason}"));
     }

@@ -27,7 +27,8 @@ pub enum Command {
     /// List the organisations you can access.
     List(ListOrganisationsArgs),
     /// Show an organisation with its owners, tenants and labels.
-    Describe(DescribeOrganisationArgs),
+    #[command(aliases = ["get", "describe"])]
+    Show(DescribeOrganisationArgs),
     /// Delete an organisation and its budgets. Its tenants and invoices are not deleted.
     Delete(DeleteOrganisationArgs),
 }
@@ -111,7 +112,7 @@ pub struct ListOrganisationsArgs {
     connection: ConnectionArgs,
 }
 
-/// Arguments for `organisation describe`.
+/// Arguments for `organisation show`.
 #[derive(Debug, Args)]
 pub struct DescribeOrganisationArgs {
     /// Name of the organisation.
@@ -247,7 +248,7 @@ pub async fn run(command: Command) -> CommandOutcome {
                 false => output::print_text(render_organisation_list(&organisations).as_str())?,
             }
         }
-        Command::Describe(DescribeOrganisationArgs { organisation, json, connection }) => {
+        Command::Show(DescribeOrganisationArgs { organisation, json, connection }) => {
             let details = fetch_organisation(&connection.admin()?, &organisation).await?;
             if json {
                 output::print_json(&organisation_to_json(&details))

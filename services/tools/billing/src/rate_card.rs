@@ -21,13 +21,14 @@ const MAX_RATE_CARD_FILE_BYTES: u64 = 1 << 20;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Validate rate card files. Does not need a cluster. Exits with code 2 if a file is invalid.
-    #[command(visible_alias = "validate")]
+    #[command(alias = "validate")]
     Check(CheckRateCardsArgs),
     /// Create a rate card from a file, or add a new version to an existing rate card. Safe to repeat.
     Apply(ApplyRateCardArgs),
     /// List the rate cards you can access.
     List(ListRateCardsArgs),
     /// Print the TOML source of a rate card.
+    #[command(aliases = ["get", "describe"])]
     Show(ShowRateCardArgs),
     /// Delete a rate card. Fails if an organisation uses the rate card. `invoice replay` still works for invoices that
     /// used it.

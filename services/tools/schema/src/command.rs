@@ -12,8 +12,8 @@ pub enum Command {
     /// List subjects, or the versions of one subject.
     List(versions::ListArgs),
     /// Print a schema, selected by subject or by id.
-    #[command(visible_alias = "show")]
-    Get(versions::GetArgs),
+    #[command(aliases = ["get", "describe"])]
+    Show(versions::GetArgs),
     /// Show the differences between two versions of a subject, or between a version and a file.
     Diff(diff::DiffArgs),
     /// Check whether a schema is compatible with a subject or with other files, without registering it.
@@ -37,7 +37,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Diff(args) => return Box::pin(diff::run(args)).await,
         Command::Register(args) => return Box::pin(versions::register_schema(args)).await,
         Command::List(args) => Box::pin(versions::list_schema_versions(args)).await?,
-        Command::Get(args) => Box::pin(versions::get_schema(args)).await?,
+        Command::Show(args) => Box::pin(versions::get_schema(args)).await?,
         Command::Delete(args) => Box::pin(versions::delete_schema_versions(args)).await?,
         Command::Config(args) => Box::pin(config::run(args)).await?,
         Command::Contract(args) => Box::pin(contract::run(args)).await?,

@@ -1,4 +1,4 @@
-//! Implements `meridian schema register`, `list`, `get` and `delete`.
+//! Implements `meridian schema register`, `list`, `show` and `delete`.
 
 use std::path::PathBuf;
 
@@ -61,7 +61,7 @@ pub struct ListArgs {
     connection: ConnectionArgs,
 }
 
-/// Arguments for `schema get`.
+/// Arguments for `schema show`.
 #[derive(Debug, clap::Args)]
 pub struct GetArgs {
     /// Name of the subject. With `--id`, selects the schema context, such as `:.staging:`.

@@ -33,6 +33,7 @@ pub enum Command {
     /// Revoke certificates. Updates the revocation list ca.crl, which you must then copy to all nodes.
     Revoke(RevokeCertificateArgs),
     /// Show the identity and validity period of certificates.
+    #[command(aliases = ["get", "describe"])]
     Show(ShowCertificatesArgs),
 }
 

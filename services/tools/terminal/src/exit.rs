@@ -144,7 +144,7 @@ impl From<SettingsError> for CommandFailure {
             SettingsError::NoCluster => {
                 "no cluster specified: add --cluster DIR/cluster.json (and --region NAME) or --endpoint \
                  https://HOST:PORT, set MERIDIAN_CLUSTER or MERIDIAN_ENDPOINT, or create a context with \
-                 `meridian context add`"
+                 `meridian context create`"
                     .to_owned()
             }
             SettingsError::NoRegion(names) => {

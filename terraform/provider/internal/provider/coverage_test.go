@@ -29,7 +29,7 @@ var exclusions = map[string]string{
 	"GroupService.ResetGroup":      "A one-time action: `meridian group reset`.",
 	"QueueService.Receive":         "Called by queue workers.",
 	"QueueService.Settle":          "Called by queue workers.",
-	"QueueService.GetQueuedEvent":  "Live data: `meridian queue why`.",
+	"QueueService.GetQueuedEvent":  "Live data: `meridian queue explain`.",
 	"QueueService.Redrive":         "A one-time action: `meridian queue redrive`.",
 
 	"TopologyService.ListExcludedCommits": "Read-only history: `meridian transaction excluded`.",

@@ -17,7 +17,7 @@ fn list_and_show_follow_effective_context() {
         output
     };
     for name in ["prod", "lab"] {
-        run(&format!("context add {name} --endpoint https://{name}.example:7401"), None);
+        run(&format!("context create {name} --endpoint https://{name}.example:7401"), None);
     }
     assert!(stdout(&run("context list", None)).contains("* prod"));
     assert!(stdout(&run("context show", None)).contains("https://prod.example:7401"));

@@ -39,7 +39,7 @@ fn creates_shows_updates_and_deletes_streams() {
     let update_output =
         run_against(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
     assert_eq!(exit_code(&update_output), 0, "{}", stderr(&update_output));
-    let stream = stdout_json(&run_against(&server, &["stream", "get", "t", "--json"]));
+    let stream = stdout_json(&run_against(&server, &["stream", "show", "t", "--json"]));
     assert_eq!((&stream["partitions"], &stream["labels"]["team"]), (&6.into(), &"a".into()));
     assert!(stream["retention_ms"].is_null());
     let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
@@ -48,7 +48,7 @@ fn creates_shows_updates_and_deletes_streams() {
     assert_eq!(names, ["s", "t"]);
     // Without a terminal, there is no confirmation prompt.
     assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "t"])), 0);
-    assert_eq!(exit_code(&run_against(&server, &["stream", "get", "t"])), 3);
+    assert_eq!(exit_code(&run_against(&server, &["stream", "show", "t"])), 3);
     assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "s", "--yes"])), 0);
 }
 

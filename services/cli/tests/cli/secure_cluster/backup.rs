@@ -268,7 +268,7 @@ fn incremental_backup_verifies_and_restores() {
         parse_json(&user.run_ok(&format!("backup restore backups --json {other_cluster_eu_args}")));
     assert_eq!((&restore_summary["streams"], &restore_summary["published"]), (&2.into(), &620.into()));
     assert_restored(&all_events, &read_events(&user, "orders", &other_cluster_eu_args));
-    let stream = parse_json(&user.run_ok(&format!("stream get orders --json {other_cluster_eu_args}")));
+    let stream = parse_json(&user.run_ok(&format!("stream show orders --json {other_cluster_eu_args}")));
     assert!(stream.to_string().contains("team"), "{stream}");
     assert!(user.run_ok(&format!("grant list {cluster}")).contains("service:billing"));
     assert!(user.run_ok(&format!("link list --json {cluster}")).contains("10485760"));
@@ -345,7 +345,7 @@ fn restores_large_event_after_size_limit_is_lowered() {
             "{name} has other events"
         );
         let labels_of = |stream: &str| {
-            parse_json(&user.run_ok(&format!("stream get {stream} --json {us_target_args}")))["labels"]
+            parse_json(&user.run_ok(&format!("stream show {stream} --json {us_target_args}")))["labels"]
                 .clone()
         };
         assert_eq!(labels_of(name), labels_of("big"));

@@ -252,7 +252,7 @@ fn billing_settings_are_updated_exported_and_restored() {
     fixture.assert_exit("org update acme --tenant shpo", 3, "did you mean shop?");
     fixture.assert_exit("budget list acne", 3, "did you mean acme?");
     fixture.run_ok("organization update acme --display-name Acme --tenant-label shop:project=store");
-    let acme_description = fixture.run_json("org describe acme");
+    let acme_description = fixture.run_json("org show acme");
     assert_eq!(
         acme_description["tenants"][1],
         json!({ "name": "shop", "labels": { "project": "store", "team": "web" } })
@@ -294,7 +294,7 @@ fn billing_settings_are_updated_exported_and_restored() {
     let restored_fixture = BillingFixture::start();
     let restore_command = format!("backup restore {backup_dir} --region us");
     restored_fixture.assert_exit(&restore_command, 0, "restarts at INV-000001");
-    let restored_organisation = restored_fixture.run_json("org describe acme");
+    let restored_organisation = restored_fixture.run_json("org show acme");
     for field in ["display_name", "owners", "labels", "tenants", "rate_card"] {
         assert_eq!(restored_organisation[field], acme_description[field], "{field}");
     }

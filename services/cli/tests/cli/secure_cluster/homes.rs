@@ -33,7 +33,7 @@ fn homes_are_created_moved_and_failed_over() {
     run_ok("stream delete carts --yes --region eu");
     let report = run_json("region failover eu --to us --json");
     assert_eq!((&report["forced"], &report["moved"]), (&json!(false), &json!(1)));
-    assert!(run_ok("stream get orders --region us").contains("home:        us (term "));
+    assert!(run_ok("stream show orders --region us").contains("home:        us (term "));
     let transfer = &run_json("region failback eu --dry-run --json")["transfers"][0];
     assert_eq!((&transfer["from"], &transfer["moved"]), (&json!("us"), &json!(1)));
     assert!(run_ok("region failback us --yes").starts_with("No home, group or queue has to return"));

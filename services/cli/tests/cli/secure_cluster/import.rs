@@ -100,7 +100,7 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         user.run_ok(&format!("{import_command} --until-caught-up --global-groups bill.*")),
     );
     assert_eq!(
-        parse_json(&user.run_ok(&format!("group describe copy billing --json {us_target_args}")))["scope"],
+        parse_json(&user.run_ok(&format!("group show copy billing --json {us_target_args}")))["scope"],
         "global"
     );
     assert_eq!(

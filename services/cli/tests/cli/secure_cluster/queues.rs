@@ -29,7 +29,7 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
     let us_target_args = format!("--cluster {} --region us", dir.join("cluster.json").display());
     let run_queue_command = |line: &str| user.run_ok(&format!("queue {line} {us_target_args}"));
     let describe_queue =
-        || parse_json(&user.run_ok(&format!("group describe orders mails --json {us_target_args}")));
+        || parse_json(&user.run_ok(&format!("group show orders mails --json {us_target_args}")));
     user.run_ok(&format!("stream create orders --partitions 4 {us_target_args}"));
     publish(&user, 0..100, &us_target_args);
 
@@ -47,10 +47,10 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
         events.lines().map(parse_json).find(|row| parse_json(row["value"].as_str().unwrap())["n"] == 77);
     let poison_event = poison_event.unwrap();
     let position = format!("{}/us/{}", poison_event["partition"], poison_event["offset"]);
-    let explain_poison_event = || run_queue_command(&format!("why orders mails {position}"));
+    let explain_poison_event = || run_queue_command(&format!("explain orders mails {position}"));
     assert_eq!(explain_poison_event(), "waiting for a worker\n");
     run_queue_command("create orders later --from end");
-    let why_output_before_start = run_queue_command(&format!("why orders later {position}"));
+    let why_output_before_start = run_queue_command(&format!("explain orders later {position}"));
     assert_eq!(why_output_before_start, "not delivered: the event precedes the queue's start position\n");
     run_queue_command("delete orders later");
     user.run_ok(&format!("group create orders readers {us_target_args}"));

@@ -37,7 +37,7 @@ fn restrictions_are_shown_verified_and_restored() {
     std::fs::write(user.0.path().join("reject.sh"), "cat > /dev/null; exit 65").unwrap();
     user.run_ok(&format!("{} -- sh reject.sh", on_cluster("queue work orders mails --limit 1 --region eu")));
     wait_until("the dead-letter stream exists", || {
-        user.run(&on_cluster("stream get failures --region eu")).status.success()
+        user.run(&on_cluster("stream show failures --region eu")).status.success()
     });
     run_ok("consume failures --limit 1 --region eu");
 
@@ -57,7 +57,8 @@ fn restrictions_are_shown_verified_and_restored() {
         run_err("backup restore eu-backups --stream failures --region eu").contains("restore orders first")
     );
     assert_eq!(run_json("backup restore eu-backups --region eu --json")["published"], 3);
-    for line in ["stream get orders --region eu --json", "stream get carts --tenant shop --region eu --json"]
+    for line in
+        ["stream show orders --region eu --json", "stream show carts --tenant shop --region eu --json"]
     {
         assert_eq!(run_json(line)["regions"], json!({ "eu": "active" }), "{line}");
     }
@@ -67,7 +68,7 @@ fn restrictions_are_shown_verified_and_restored() {
     assert_eq!(report["excluded_regions"], json!([{ "region": "us", "status": "empty" }]));
     let widened = run_json("stream update orders --regions us,eu --region eu --wait --json");
     assert_eq!(widened["regions"], json!({ "us": "active", "eu": "active" }));
-    assert_eq!(run_json("stream get failures --region eu --json")["regions"], widened["regions"]);
+    assert_eq!(run_json("stream show failures --region eu --json")["regions"], widened["regions"]);
     assert!(run_ok("verify orders --wait 30s").contains("byte-identical in 2 regions"));
 
     for (line, expects_note) in [

@@ -112,7 +112,7 @@ fn restores_behind_a_paused_link_and_finishes_pending_groups() {
     run("publish again --with-metadata --file events.ndjson");
     run(restore);
     assert_eq!(consume(), 6);
-    assert!(!run("stream get again --json").contains("restoring-group"));
+    assert!(!run("stream show again --json").contains("restoring-group"));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn missing_home_tenants_are_restored_and_existing_ones_stay() {
         "tenant home set service:cleared shop",
         "backup create backups",
         "tenant home set service:moved bank",
-        "tenant home clear service:cleared",
+        "tenant home delete service:cleared",
         "backup restore backups",
     ] {
         user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
@@ -145,7 +145,7 @@ fn restores_group_and_queue_positions_of_all_regions() {
         user.run_ok(&format!("consume {stream} --group {group} --until-caught-up {target}")).lines().count()
     };
     let describe_restored = |kind: &str, name: &str| {
-        parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")))
+        parse_json(&user.run_ok(&format!("{kind} show again {name} --json {US_TARGET_ARGS}")))
     };
     let run_worker = |stream: &str, limit: u32, script: &str| {
         std::fs::write(user.0.path().join("handle.sh"), script).unwrap();
@@ -163,7 +163,7 @@ fn restores_group_and_queue_positions_of_all_regions() {
     assert_eq!(consume_and_count("orders", "billing", US_TARGET_ARGS), 6);
     run_worker("orders", 6, "case $(cat) in *retry*) exit 1;; *reject*) exit 65;; esac");
     wait_until("the letter is written", || {
-        user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
+        user.run(&format!("stream show orders.mails.dead {US_TARGET_ARGS}")).status.success()
     });
     user.run_ok(&format!("consume orders.mails.dead --limit 1 {US_TARGET_ARGS}"));
     publish_keys(&user, 6..9, "\"later\"", US_TARGET_ARGS);
@@ -219,7 +219,7 @@ fn restored_queue_redrives_its_dead_letters_without_writing_them_again() {
     publish_keys(&user, 0..2, "\"reject\"", US_TARGET_ARGS);
     user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
     wait_until("the dead-letter stream exists", || {
-        user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
+        user.run(&format!("stream show orders.mails.dead {US_TARGET_ARGS}")).status.success()
     });
     wait_until("the letters are written", || dead_letter_count() == 2);
     user.run_ok(&format!("group create orders.mails.dead audit {US_TARGET_ARGS}"));
@@ -253,7 +253,7 @@ fn trim_is_no_loss_and_dead_letters_outlive_their_events() {
     publish_keys(&user, 0..2, "\"reject\"", US_TARGET_ARGS);
     user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
     wait_until("the dead-letter stream exists", || {
-        user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
+        user.run(&format!("stream show orders.mails.dead {US_TARGET_ARGS}")).status.success()
     });
     run("consume orders.mails.dead --limit 2");
     run("stream trim orders --before now --yes");
@@ -295,7 +295,7 @@ fn deletion_protection_of_groups_and_queues_is_restored() {
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
     for (kind, name) in kinds_and_names {
         let description =
-            parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
+            parse_json(&user.run_ok(&format!("{kind} show again {name} --json {US_TARGET_ARGS}")));
         assert_eq!(description["deletion_protection"], true);
         let error = user.run_err(&format!("{kind} delete again {name} {US_TARGET_ARGS}"));
         assert!(error.contains(&format!("{kind} update again {name}")), "{error}");

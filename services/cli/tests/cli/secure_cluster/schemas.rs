@@ -116,7 +116,7 @@ fn manages_versions_settings_and_contracts() {
     assert_eq!(user.run_ok(&in_us("schema list orders-value --json")).lines().count(), 2);
     assert!(schema(3, "get orders-valeu").contains("did you mean orders-value"));
     assert_eq!(schema_json(&format!("get --id {}", second["guid"].as_str().unwrap()))["id"], second["id"]);
-    write_file(&user, "printed.avsc", user.run_ok(&in_us("schema get orders-value")));
+    write_file(&user, "printed.avsc", user.run_ok(&in_us("schema show orders-value")));
     assert_eq!(schema_json("register orders-value printed.avsc")["version"], 2);
     let diff = schema(1, "diff orders-value --exit-code");
     assert!(diff.lines().any(|line| line.starts_with('+') && line.contains("\"note\"")), "{diff}");

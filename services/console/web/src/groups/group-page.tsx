@@ -136,7 +136,7 @@ export function GroupPage() {
           onQueryChange={(event) => change({ event }, true)}
         />
       )}
-      {group && !isRemote && <CommandLine words={[kindOf(group), 'describe', stream, name, ...tenantArgs]} />}
+      {group && !isRemote && <CommandLine words={[kindOf(group), 'show', stream, name, ...tenantArgs]} />}
       {group && canChange && (
         <GroupDialog
           source={source}

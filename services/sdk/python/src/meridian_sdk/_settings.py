@@ -26,7 +26,7 @@ class Settings(TypedDict, total=False):
     cluster: FilePath | None
     """The path of a `cluster.json`, as written by `meridian dev`."""
     context: str | None
-    """The name of a context from `meridian context add`."""
+    """The name of a context from `meridian context create`."""
     region: str | None
     """Selects one region of `cluster`."""
     tenant: str | None
@@ -108,7 +108,7 @@ def resolve(endpoints: str | Sequence[str] | None, settings: Settings, env: Mapp
         saved = saved.with_fallback(of_cluster)
     elif not urls:
         raise SettingsError(
-            "no cluster specified; pass endpoints, set MERIDIAN_ENDPOINT, or run `meridian context add`"
+            "no cluster specified; pass endpoints, set MERIDIAN_ENDPOINT, or run `meridian context create`"
         )
     elif region:
         raise SettingsError("a region can be selected only from a cluster.json; list only that region's endpoints")

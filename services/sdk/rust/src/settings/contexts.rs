@@ -18,7 +18,7 @@ const TOP_LEVEL_KEYS: [&str; 2] = ["contexts", "current"];
 pub const CONTEXT_KEYS: [&str; 8] =
     ["cluster", "endpoints", "region", "tenant", "tls_ca", "tls_cert", "tls_key", "api_key_file"];
 
-/// The name of a context, as given to `meridian context add`. Create one with [`str::parse`].
+/// The name of a context, as given to `meridian context create`. Create one with [`str::parse`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ContextName(String);
@@ -122,7 +122,7 @@ impl Contexts {
         let available_names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         SettingsError::Invalid(format!(
             "context {name} does not exist{suggestion}; available contexts: {available_names} (create one with `meridian \
-             context add`)"
+             context create`)"
         ))
     }
 

@@ -9,7 +9,7 @@ pub enum SettingsError {
     /// Neither the settings, the environment nor a context specifies a cluster.
     #[error(
         "no cluster specified: set `endpoints` or `cluster`, set MERIDIAN_ENDPOINT or MERIDIAN_CLUSTER, or \
-         create a context with `meridian context add`"
+         create a context with `meridian context create`"
     )]
     NoCluster,
     /// The `cluster.json` lists several regions, and none is selected. Holds the names of the regions.

@@ -49,7 +49,7 @@ pub struct Settings {
     pub region: Option<String>,
     /// Nodes of one region, as `https://HOST:PORT` or `http://HOST:PORT`. Default: `MERIDIAN_ENDPOINT`.
     pub endpoints: Vec<String>,
-    /// A context created with `meridian context add`. Default: `MERIDIAN_CONTEXT`, or the current context.
+    /// A context created with `meridian context create`. Default: `MERIDIAN_CONTEXT`, or the current context.
     pub context: Option<ContextName>,
     /// The tenant that owns the streams. Default: the context's tenant, the tenant in which the principal has grants, or `default`.
     pub tenant: Option<TenantName>,

@@ -29,7 +29,7 @@ export interface Settings extends CredentialSettings {
   endpoints?: string | readonly string[] | undefined;
   /** Path of a `cluster.json`, as written by `meridian dev`. */
   cluster?: string | undefined;
-  /** Name of a context created with `meridian context add`. */
+  /** Name of a context created with `meridian context create`. */
   context?: string | undefined;
   /** Selects one region of `cluster`. */
   region?: string | undefined;
@@ -85,7 +85,7 @@ export function resolveSettings(options: Settings, environment: Environment = pr
   const list = [file?.endpoints ?? endpoints ?? []].flat().flatMap((urls) => urls.split(','));
   const urls = list.map((url) => parseEndpoint(url.trim(), scheme));
   if (urls.length === 0) {
-    throw settingsError('no cluster specified; pass endpoints, set MERIDIAN_ENDPOINT, or run `meridian context add`');
+    throw settingsError('no cluster specified; pass endpoints, set MERIDIAN_ENDPOINT, or run `meridian context create`');
   }
   for (const url of urls.filter((url) => url.startsWith('http:'))) {
     if (settings.caFile ?? settings.certFile) throw settingsError(`caFile and certFile need TLS, but ${url} has none`);

@@ -35,6 +35,7 @@ pub enum Command {
     /// List the sealed invoices and credit notes you can access, newest first.
     List(ListInvoicesArgs),
     /// Show an invoice or a credit note, or export it as HTML, PDF or CSV.
+    #[command(aliases = ["get", "describe"])]
     Show(ShowInvoiceArgs),
     /// Issue a credit note for all or part of a sealed invoice. Repeating the command returns the same credit note.
     Credit(CreditNoteArgs),

@@ -14,7 +14,8 @@ pub enum Command {
     /// permission.
     Set(SetHomeTenantArgs),
     /// Clear a principal's home tenant. The principal's grants then determine the default tenant.
-    Clear(ClearHomeTenantArgs),
+    #[command(alias = "clear")]
+    Delete(ClearHomeTenantArgs),
     /// List the principals that have a home tenant.
     List(ListArgs),
 }
@@ -31,7 +32,7 @@ pub struct SetHomeTenantArgs {
     connection: ConnectionArgs,
 }
 
-/// Arguments for `tenant home clear`.
+/// Arguments for `tenant home delete`.
 #[derive(Debug, Args)]
 pub struct ClearHomeTenantArgs {
     /// Principal: service:NAME or user:NAME.
@@ -49,7 +50,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             connection.admin()?.set_home_tenant(request).await?;
             eprintln!("the home tenant of {principal} is {home}");
         }
-        Command::Clear(ClearHomeTenantArgs { principal, connection }) => {
+        Command::Delete(ClearHomeTenantArgs { principal, connection }) => {
             let principal = service_principal(&principal);
             let request = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
             connection.admin()?.set_home_tenant(request).await?;

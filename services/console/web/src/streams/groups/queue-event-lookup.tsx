@@ -65,7 +65,7 @@ export function QueueEventLookup({ source, queue, requested, onQueryChange }: Qu
             </p>
           )}
           <CommandLine
-            words={['queue', 'why', source.stream, queue, formatPosition(position), ...tenantArgs]}
+            words={['queue', 'explain', source.stream, queue, formatPosition(position), ...tenantArgs]}
           />
         </>
       )}

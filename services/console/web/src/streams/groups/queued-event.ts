@@ -1,4 +1,4 @@
-// Parses event positions and describes a queued event's state, as `meridian queue why` does.
+// Parses event positions and describes a queued event's state, as `meridian queue explain` does.
 
 import type { MessageInitShape } from '@bufbuild/protobuf';
 import type { Region } from '../../gen/meridian/v1/cluster_pb';

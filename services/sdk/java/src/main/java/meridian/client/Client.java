@@ -145,7 +145,7 @@ public final class Client implements AutoCloseable {
       return set("cluster", path);
     }
 
-    /** Uses a context that was created with {@code meridian context add}. */
+    /** Uses a context that was created with {@code meridian context create}. */
     public Builder context(String name) {
       return set("context", name);
     }

@@ -44,7 +44,7 @@ record Settings(Map<Endpoint, String> endpoints, String tenant, Map<String, Stri
       file = ConfigFiles.ClusterFile.of(Path.of(target.get("cluster")));
     } else if (!target.containsKey("endpoints")) {
       throw Errors.settings("no cluster specified; call Client.builder().endpoints, set MERIDIAN_ENDPOINT or MERIDIAN_CLUSTER, "
-          + "or create a context with `meridian context add`");
+          + "or create a context with `meridian context create`");
     } else if (region != null) {
       throw Errors.settings("a region can be selected only from a cluster.json; list only that region's endpoints instead");
     } else {

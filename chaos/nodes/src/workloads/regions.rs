@@ -133,7 +133,9 @@ impl Operator<'_> {
     async fn add(&self) -> Result<(), Violation> {
         self.first_node.holds.set(0);
         let config = self.first_node.config_path();
-        self.operate("region added", &format!("region add {SPARE_REGION} --config {config} --wait")).await
+        self.operate("region added", &format!("region add {SPARE_REGION} --config {config} --wait"))
+            .await
+            .map(drop)
     }
 
     async fn restore_or_remove(&self, publisher: &Publisher) -> Result<Option<&'static str>, Violation> {
@@ -142,13 +144,10 @@ impl Operator<'_> {
         let mut node = self.first_node;
         sleep_up_to(4000).await;
         if rand::random_bool(0.7) {
-            self.lose_first_node(origin).await;
             if rand::random_bool(0.3) {
-                return self
-                    .operate("region removed by force", &format!("{remove} --force"))
-                    .await
-                    .map(|()| None);
+                return Box::pin(self.lose_and_remove(origin)).await.map(|()| None);
             }
+            self.lose_first_node(origin).await;
             node = self.replacement;
             node.holds.set(0);
             // Replacing a region's only node restores the region.
@@ -169,6 +168,21 @@ impl Operator<'_> {
         self.context.within_bound("the removed node's shutdown", exit).await.map(|()| None)
     }
 
+    /// Loses the spare region while it is the only region of a tenant and its stream, and forces its removal.
+    async fn lose_and_remove(&self, origin: Origin) -> Result<(), Violation> {
+        self.operate("tenant created", "tenant create pinned").await?;
+        self.operate("tenant restricted", &format!("tenant update pinned --regions {SPARE_REGION}")).await?;
+        self.operate("stream restricted", "stream create records --tenant pinned --partitions 1").await?;
+        self.lose_first_node(origin).await;
+        self.operate("region removed by force", &format!("region remove {SPARE_REGION} --force --yes"))
+            .await?;
+        let stream = self.operate("lost stream described", "stream get records --tenant pinned").await?;
+        if stream.lines().any(|line| line.contains("regions:") && line.contains(SPARE_REGION)) {
+            return Ok(());
+        }
+        Err(Invariant::Progress.violated(format!("a forced removal lifted a stream's restriction: {stream}")))
+    }
+
     /// Stops the node for good. Some of its links fail first, so that the other regions' mirrors differ in length.
     async fn lose_first_node(&self, origin: Origin) {
         let (cluster, node) = (&self.context.cluster, self.first_node);
@@ -185,7 +199,7 @@ impl Operator<'_> {
     }
 
     /// Repeats a command in random regions until it succeeds. A command that crashes is not repeated.
-    async fn operate(&self, outcome: &str, args: &str) -> Result<(), Violation> {
+    async fn operate(&self, outcome: &str, args: &str) -> Result<String, Violation> {
         let (context, cluster) = (self.context, &self.context.cluster);
         cluster.add_to_timeline(format_args!("`{args}` starts"));
         let attempts = async {
@@ -198,10 +212,10 @@ impl Operator<'_> {
                 sleep(COMMAND_RETRY_DELAY).await;
             }
         };
-        context.within_bound(&format!("`{args}`"), attempts).await??;
+        let stdout = context.within_bound(&format!("`{args}`"), attempts).await??;
         cluster.add_to_timeline(format_args!("`{args}` succeeded"));
         self.writer.trace(outcome, SPARE_REGION);
-        Ok(())
+        Ok(stdout)
     }
 
     async fn connect(&self) -> Publisher {

@@ -9,8 +9,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_batch::set_transactional_flag;
+use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Client, ClientOptions, Event, Failover, PublisherOptions};
-use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
+use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId, TenantName};
 use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::v1::link_service_client::LinkServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
@@ -143,6 +144,10 @@ async fn forced_removal_reports_the_events_that_only_the_region_has() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (us, eu) = (&nodes[0], &nodes[1]);
     eu.create_stream("a", 1).await;
+    // Both settings rule out a planned removal.
+    let home = Some(v1::HomeSettings { region: "eu".into(), ..Default::default() });
+    let settings = v1::StreamSettings { partitions: 1, min_regions: 2, home, ..Default::default() };
+    client(eu).admin().create_stream("ledger", settings).await.unwrap();
     assert_reason(remove(us, removal("mars")).await, Reason::CatalogRefused, "no such region");
     eu.publish_values("a", 0, &["1"]).await;
     wait_until("us has the first event", async || events_from(us, "eu").await == 1).await;
@@ -157,6 +162,7 @@ async fn forced_removal_reports_the_events_that_only_the_region_has() {
     .await;
     let result = remove_when_ready(us, v1::RemoveRegionRequest { force: true, ..removal("eu") }).await;
     assert!(result.removed && result.forced);
+    assert_eq!(client(us).admin().get_stream("ledger").await.unwrap().settings.unwrap().min_regions, 1);
     assert_eq!(events_from(us, "eu").await, 1);
     wait_until("the catalog works without eu", async || {
         let overview = client(us).admin().world(Duration::ZERO).await.unwrap();
@@ -237,18 +243,34 @@ async fn planned_removal_lets_an_open_transaction_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loss_report_lists_a_restricted_stream_that_was_never_mirrored() {
+async fn forced_removal_reports_restricted_streams_and_keeps_their_restriction() {
     let mut nodes = TestNode::start_regions(&["us", "ap", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), &nodes[0]);
     let regions = Some(v1::StreamRegions { names: vec!["eu".into(), "ap".into()] });
     let settings = v1::StreamSettings { partitions: 1, regions, ..Default::default() };
     client(us).admin().create_stream("solo", settings).await.unwrap();
+    client(us).admin().create_restricted_tenant("clinic", &["eu".to_owned()]).await.unwrap();
+    let options = ClientOptions { tenant: TenantName::new("clinic").unwrap(), ..ClientOptions::default() };
+    let clinic = client(us).with_options(options).unwrap().admin();
+    clinic
+        .create_stream("patients", v1::StreamSettings { partitions: 1, ..Default::default() })
+        .await
+        .unwrap();
     eu.request_stop();
     eu.wait_stopped().await;
 
     wait_until("the preview lists the stream from its first offset", async || {
         let losses = status(us, "eu", true).await.losses.unwrap_or_default();
         losses.lanes.iter().any(|lane| lane.stream == "solo" && lane.origin == "eu" && lane.first_offset == 0)
+            && losses.consequences.iter().any(|row| {
+                row.kind() == v1::consequence::Kind::DataErased && row.object == "stream clinic/patients"
+            })
     })
     .await;
+
+    remove_when_ready(us, v1::RemoveRegionRequest { force: true, ..removal("eu") }).await;
+    assert_eq!(active_regions(&clinic.tenant_regions("clinic").await.unwrap()), ["eu"]);
+    assert_eq!(active_regions(&clinic.get_stream("patients").await.unwrap().regions), ["eu"]);
+    clinic.delete_stream("patients").await.unwrap();
+    wait_until("the tenant is deleted", async || clinic.delete_tenant("clinic").await.is_ok()).await;
 }

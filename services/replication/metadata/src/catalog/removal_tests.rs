@@ -1,5 +1,7 @@
 //! Tests of removing a region: its steps, its rejections, the write fence and the drain check.
 
+use meridian_wire::v1;
+
 use super::*;
 
 const US: RegionId = RegionId(1);
@@ -100,6 +102,12 @@ fn rejects_removing_a_region_that_a_stream_needs() {
         let mut catalog = catalog_with(&[1, 2], settings);
         let message = step(&mut catalog, EU, BEGIN).unwrap_err();
         assert!(message.contains(problem), "{message}");
+        step(&mut catalog.clone(), EU, force()).unwrap();
+        // Replicas of release 0.3.0 must get the same results.
+        catalog.feature_level = FeatureLevel::V0_3.number();
+        assert!(
+            step(&mut catalog, EU, RegionRemovalStep::BeginForced).unwrap_err().contains("feature level")
+        );
         for discarding_step in [RegionRemovalStep::Begin { discard_history: true }, force()] {
             assert_eq!(step(&mut catalog.clone(), EU, discarding_step).is_ok(), may_discard, "{problem}");
         }
@@ -212,4 +220,167 @@ fn drain_waits_while_no_other_region_stores_a_shard() {
     let reports = [(NodeId(2), NodeLogReport { catalog_revision: 0, shards: [(shard, log)].into() })].into();
     let waiting_for = check_region_drained(&catalog, EU, 0, &reports, |_| true).unwrap_err();
     assert!(waiting_for.contains("that only region r2 stores"), "{waiting_for}");
+}
+
+/// Returns the names of the regions whose bits are set, with r1 as the lowest bit.
+fn region_names(bits: u8) -> BTreeSet<RegionName> {
+    let numbers = (0..4).filter(|bit| bits & (1 << bit) != 0);
+    numbers.map(|bit| RegionName::new(format!("r{}", bit + 1)).unwrap()).collect()
+}
+
+fn restrict(bits: u8) -> CatalogChange {
+    CatalogChange::ShardSets(ShardSetChange::RestrictTenant {
+        tenant: TenantId::DEFAULT,
+        regions: region_names(bits),
+    })
+}
+
+fn lock(locked: bool) -> CatalogChange {
+    CatalogChange::ShardSets(ShardSetChange::SetRegionLock { tenant: TenantId::DEFAULT, locked })
+}
+
+fn create_home_stream(name: &str, home: RegionId, settings: &StreamSettings) -> CatalogChange {
+    let home = Some(v1::HomeSettings { region: format!("r{}", home.0), ..Default::default() });
+    CatalogChange::from_home_change(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
+        tenant_id: TenantId::DEFAULT.0,
+        name: name.to_owned(),
+        settings: Some(v1::StreamSettings { home, ..v1::StreamSettings::from(settings) }),
+    }))
+}
+
+fn finish_draining(set: &ShardSetRow, region: RegionId) -> CatalogChange {
+    CatalogChange::ShardSets(ShardSetChange::FinishDraining {
+        set: set.id(),
+        region,
+        expected_version: set.version,
+    })
+}
+
+/// Returns a catalog with four regions, whose default tenant is restricted to those in `bits`.
+fn restricted_catalog(bits: u8) -> Catalog {
+    let mut catalog = Catalog::default();
+    let bootstrap = crate::tests_support::bootstrap_command(&[1, 2, 3, 4]);
+    for change in [CatalogChange::BootstrapCluster(bootstrap), restrict(bits)] {
+        apply(&mut catalog, change).unwrap();
+    }
+    catalog
+}
+
+#[test]
+fn tenant_that_loses_its_last_region_stays_restricted_until_it_is_given_another() {
+    let mut catalog = restricted_catalog(0b11);
+    for change in [create_home_stream("patients", EU, &settings(1)), restrict(0b10), lock(true)] {
+        apply(&mut catalog, change).unwrap();
+    }
+    let stream = catalog.streams().next().cloned().unwrap();
+    let erase_us = finish_draining(catalog.shard_set_of(&stream).unwrap(), US);
+
+    let mut narrowing = catalog.clone();
+    step(&mut narrowing, EU, force()).unwrap();
+    apply(&mut narrowing, erase_us.clone()).unwrap();
+    assert_eq!(narrowing.regions_of(&stream), Vec::from_iter(region_names(0b1)), "the last copy is kept");
+    apply(&mut narrowing, lock(false)).unwrap();
+    apply(&mut narrowing, restrict(0b1)).unwrap();
+
+    apply(&mut catalog, erase_us).unwrap();
+    step(&mut catalog, EU, force()).unwrap();
+    assert_eq!(catalog.tenant_regions(TenantId::DEFAULT), Some(Vec::new()));
+    assert!(apply(&mut catalog, create_stream_change("new", 1)).unwrap_err().contains("were removed"));
+    assert!(apply(&mut catalog, restrict(0b100)).unwrap_err().contains("locked"));
+    apply(&mut catalog, lock(false)).unwrap();
+    apply(&mut catalog.clone(), restrict(0b100)).unwrap();
+    assert!(apply(&mut catalog, restrict(0b1)).unwrap_err().contains("delete the lost streams"));
+    for change in [CatalogChange::DeleteStream(stream.id), restrict(0b1), create_stream_change("new", 1)] {
+        apply(&mut catalog, change).unwrap();
+    }
+    assert_eq!(catalog.regions_of(catalog.streams().next().unwrap()), Vec::from_iter(region_names(0b1)));
+    assert_eq!(catalog.shard_set_of(&stream).unwrap().owner, ShardSetOwner::Retired);
+}
+
+#[test]
+fn planned_removal_checks_its_drain_again_after_a_forced_one() {
+    let mut catalog = catalog_with(&[1, 2, 3], settings(1));
+    step(&mut catalog, EU, BEGIN).unwrap();
+    let expected_revision = revision(&catalog);
+    step(&mut catalog, US, force()).unwrap();
+    step(&mut catalog, EU, RegionRemovalStep::StopWrites { expected_revision }).unwrap();
+    assert_eq!(accepted_writes(&catalog), [false, true]);
+}
+
+/// Builds a change from random numbers. The catalog may reject it.
+fn random_change(catalog: &Catalog, (kind, bits, number): (u8, u8, u16)) -> Option<CatalogChange> {
+    let (region, name) = (RegionId(number + 1), format!("s{}", catalog.revision()));
+    let stream = catalog.streams().nth(usize::from(number));
+    let unrestricted =
+        StreamSettings { min_regions: number.into(), deletion_protection: bits > 7, ..settings(1) };
+    let settings = StreamSettings { regions: region_names(bits), ..unrestricted.clone() };
+    let domain = |change| CatalogChange::from_domain_change(TenantId::DEFAULT, None, change);
+    Some(match kind {
+        0 | 1 => CatalogChange::CreateStream(CreateStream {
+            tenant: TenantId::DEFAULT,
+            name: StreamName::new(name).unwrap(),
+            settings,
+        }),
+        2 => create_home_stream(&name, region, &unrestricted),
+        3 => CatalogChange::UpdateStream(UpdateStream { id: stream?.id, settings, expected_version: None }),
+        4 => CatalogChange::DeleteStream(stream?.id),
+        5 => restrict(bits),
+        6 => lock(bits > 7),
+        7 => finish_draining(
+            catalog.shard_sets().find(|set| set.membership(region) == Some(ShardSetMembership::Draining))?,
+            region,
+        ),
+        8 => domain(DomainChange::Put(v1::CatalogDomainSettings {
+            home_region: region.0.into(),
+            ..Default::default()
+        })),
+        9 => domain(DomainChange::EndMove(Default::default())),
+        10 => CatalogChange::RemoveRegion(region, if bits > 7 { BEGIN } else { force() }),
+        _ => CatalogChange::RemoveRegion(region, RegionRemovalStep::Cancel),
+    })
+}
+
+fn assert_forced_removal_only_narrows(before: &Catalog, region: &RegionRow, is_running: bool) {
+    let mut after = before.clone();
+    if is_running {
+        step(&mut after, region.id, RegionRemovalStep::BeginForced).unwrap();
+        assert!(!shard_accepts_write(&after, shard(region.id), ShardWriteKind::UserEvents));
+    }
+    step(&mut after, region.id, force()).unwrap();
+    assert!(after.region(region.id).unwrap().is_removed());
+    let others = |names: Vec<RegionName>| -> Vec<_> {
+        names.into_iter().filter(|name| *name != region.name).collect()
+    };
+    assert_eq!(after.tenants, before.tenants);
+    assert_eq!(after.tenant_regions(TenantId::DEFAULT), before.tenant_regions(TenantId::DEFAULT).map(others));
+    for old in before.streams() {
+        let new = after.stream(old.id).unwrap();
+        assert_eq!(after.regions_of(new), others(before.regions_of(old)));
+        let mut expected = old.settings.clone();
+        if before.regions_of(old).contains(&region.name) {
+            expected.min_regions = expected.min_regions.min(possible_homes(&after, new).count() as u32);
+        }
+        assert_eq!(new.settings, expected);
+    }
+}
+
+proptest! {
+    #[test]
+    fn forced_removal_always_finishes_and_no_stream_gains_a_region(
+        tenant_regions in prop_oneof![Just(0_u8), 1..16_u8],
+        changes in prop::collection::vec((0..12_u8, 0..16_u8, 0..4_u16), 0..30),
+        is_running in any::<bool>(),
+    ) {
+        let mut catalog = restricted_catalog(tenant_regions);
+        for numbers in changes {
+            if let Some(change) = random_change(&catalog, numbers) {
+                let _ = catalog.apply(command_at(5, change));
+            }
+        }
+        for region in catalog.event_storing_regions() {
+            if catalog.active_regions().any(|other| other.id != region.id) {
+                assert_forced_removal_only_narrows(&catalog, region, is_running);
+            }
+        }
+    }
 }

@@ -8,7 +8,7 @@ use prost::Message as _;
 mod codegen;
 
 /// The files with the services of the client listener, in the order of docs/reference/permissions.md.
-const CLIENT_PROTOS: [&str; 13] = [
+const CLIENT_PROTOS: [&str; 14] = [
     "events.proto",
     "streams.proto",
     "groups.proto",
@@ -22,6 +22,7 @@ const CLIENT_PROTOS: [&str; 13] = [
     "schemas.proto",
     "stats.proto",
     "search.proto",
+    "dry_run.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

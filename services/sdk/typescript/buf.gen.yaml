@@ -8,6 +8,7 @@ inputs:
       - ../../../proto/meridian/v1/billing.proto
       - ../../../proto/meridian/v1/cluster.proto
       - ../../../proto/meridian/v1/common.proto
+      - ../../../proto/meridian/v1/dry_run.proto
       - ../../../proto/meridian/v1/events.proto
       - ../../../proto/meridian/v1/groups.proto
       - ../../../proto/meridian/v1/invoice.proto

@@ -112,11 +112,36 @@ mod tests {
         assert!(unserved_paths.is_empty(), "nobody serves these: {unserved_paths:?}");
     }
 
+    #[test]
+    fn every_change_has_a_dry_run_or_a_reason() {
+        use meridian_wire::dry_run::{DRY_RUN_CHANGES, DRY_RUN_READS};
+        const WITHOUT_DRY_RUN: &[&str] = &[
+            // Delivers events, like the unaudited calls of the data path.
+            "Redrive",
+            // Needs the ledger to follow the catalog. `GetInvoice` returns the draft.
+            "SealInvoices",
+            // Steps of a restore or a repair, which depend on the data that the earlier steps wrote.
+            "BeginStreamRestore",
+            "EndStreamRestore",
+            "RestoreQueue",
+            "RestoreAuditRecords",
+            "RestoreInvoiceNumbers",
+            "RestoreRegion",
+            "RepairMirrors",
+        ];
+        for call in CALLS {
+            let needs_dry_run = call.is_audited_change && !WITHOUT_DRY_RUN.contains(&call.method_name());
+            assert_eq!(DRY_RUN_CHANGES.contains(&call.path), needs_dry_run, "{}", call.path);
+            assert!(!(call.is_audited_change && DRY_RUN_READS.contains(&call.path)), "{}", call.path);
+        }
+    }
+
     /// Every RPC must either be audited or have a name that starts with a read-only verb. Group heartbeats and commits
     /// count as reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
-        const UNAUDITED_VERBS: [&str; 19] = [
+        const UNAUDITED_VERBS: [&str; 20] = [
+            "Validate",
             "Get",
             "Preview",
             "List",

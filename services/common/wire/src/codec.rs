@@ -15,13 +15,15 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-use crate::v1::{LinkResponse, PublishRequest, Word};
+use crate::v1::{LinkResponse, PublishRequest, ValidateChangesRequest, Word};
 use crate::{ApiError, Reason};
 
 /// Maximum number of events in a Publish request.
 pub const MAX_PUBLISH_EVENTS: usize = 10_000;
 /// Maximum total number of event headers in a Publish request.
 pub const MAX_PUBLISH_HEADERS: usize = 100_000;
+/// Maximum number of changes in a ValidateChanges request.
+const MAX_VALIDATED_CHANGES: usize = 20_000;
 
 /// Size of a gRPC message prefix: a flag byte and a four-byte length.
 pub const GRPC_PREFIX_BYTES: usize = 5;
@@ -38,6 +40,8 @@ const LOG_STREAM_BUFFER_BYTES: usize = 128 * 1024;
 const EVENTS_FIELD_NUMBER: u32 = 2;
 /// Field number of `Event.headers`.
 const HEADERS_FIELD_NUMBER: u32 = 3;
+/// Field number of `ValidateChangesRequest.changes`.
+const CHANGES_FIELD_NUMBER: u32 = 1;
 
 /// The codec of streaming calls.
 #[derive(Clone, Debug)]
@@ -100,7 +104,23 @@ pub(crate) fn check_limits<M: 'static>(message: &[u8]) -> Result<(), ApiError> {
     if TypeId::of::<M>() == TypeId::of::<PublishRequest>() {
         count_events_and_headers(message)?;
     }
+    if TypeId::of::<M>() == TypeId::of::<ValidateChangesRequest>() {
+        check_change_count(message)?;
+    }
     Ok(())
+}
+
+fn check_change_count(message: &[u8]) -> Result<(), ApiError> {
+    let mut count = 0;
+    let is_within_limit = for_each_protobuf_field(message, CHANGES_FIELD_NUMBER, |_| {
+        count += 1;
+        count <= MAX_VALIDATED_CHANGES
+    });
+    if is_within_limit != Some(false) {
+        return Ok(());
+    }
+    let message = format!("a dry run can have at most {MAX_VALIDATED_CHANGES} changes; send fewer at once");
+    Err(ApiError::new(Reason::InvalidArgument, message).with("limit", MAX_VALIDATED_CHANGES))
 }
 
 /// Decodes a complete message.

@@ -6,6 +6,7 @@ pub mod backoff;
 mod codec;
 mod connected_node;
 mod convert;
+pub mod dry_run;
 mod endpoint;
 mod error;
 pub mod fault;
@@ -26,6 +27,7 @@ pub use error::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, ERROR_DOMAIN, Reason, is_t
 /// The trait that all generated messages implement.
 pub use prost::Message;
 pub use rpc::Rpc;
+pub use unary::EncodedCodec;
 
 /// Generated code for the `meridian.v1` package.
 #[allow(missing_docs, clippy::all)]

@@ -3,7 +3,7 @@
 //! tonic's framing, bodies and streams are generic over the message type, and would otherwise be compiled for every
 //! method. Hiding the type costs a few small allocations per call, and copies no payload. Streaming calls keep their types.
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::{EncodeError, Message};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::BoxFuture;
@@ -23,7 +23,7 @@ impl<M: Message> Encode for M {
     }
 }
 
-pub(crate) struct OutgoingMessage(Box<dyn Encode>);
+pub struct OutgoingMessage(Box<dyn Encode>);
 
 impl OutgoingMessage {
     pub(crate) fn new(message: impl Message + 'static) -> Self {
@@ -32,7 +32,7 @@ impl OutgoingMessage {
 }
 
 /// Encodes a message of any type, and leaves received messages encoded.
-pub(crate) struct UnaryCodec;
+pub struct UnaryCodec;
 
 impl Codec for UnaryCodec {
     type Encode = OutgoingMessage;
@@ -64,6 +64,34 @@ impl Decoder for UnaryCodec {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+/// The codec of a call whose request is already encoded. It leaves the response encoded too.
+pub struct EncodedCodec;
+
+impl Codec for EncodedCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = UnaryCodec;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> UnaryCodec {
+        UnaryCodec
+    }
+}
+
+impl Encoder for EncodedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
     }
 }
 

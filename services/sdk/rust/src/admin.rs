@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{Cursor, Lane, NodeId, Offset, ShardId, StreamId};
 use meridian_wire::v1::stream_service_client::StreamServiceClient;
 use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 use meridian_wire::v1::{self, StreamSettings};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::{ApiError, Reason, decode_message};
 
 use crate::SdkError;
 use crate::calls::{all_rows, call, call_delete, call_with_deadline};
 use crate::client::{
-    CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, stream_client,
+    CallOutcome, Channel, Client, ClusterClient, Recorder, TargetNodes, cluster_client, stream_client,
 };
 use crate::error::{explain_unimplemented, node_too_old_error};
 use crate::residency::{
@@ -27,6 +28,9 @@ const DIGEST_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 const REPAIR_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Extra time for each attempt of a topology call, because the server may wait for nodes that may be down.
 const TOPOLOGY_CALL_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
+/// Extra time for a dry run, and for each of its changes.
+const DRY_RUN_EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
+const DRY_RUN_TIMEOUT_PER_CHANGE: Duration = Duration::from_millis(50);
 
 /// The administration API: manages streams, groups, queues, nodes, access control and billing. Get one from
 /// [`Client::admin`].
@@ -68,6 +72,18 @@ pub struct RangeDigest {
     pub damaged: Option<(Offset, String)>,
 }
 
+/// The outcome of [`Admin::dry_run`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DryRun<T> {
+    /// What the calls would return. IDs of new objects are not valid outside the dry run.
+    pub value: T,
+    /// What an operator should know before making the changes.
+    pub consequences: Vec<v1::Consequence>,
+    /// The accepted changes, in order.
+    pub changes: Vec<v1::ProposedChange>,
+}
+
 impl Admin {
     pub(crate) fn new(client: Client) -> Self {
         Self { client, target_nodes: None }
@@ -83,6 +99,65 @@ impl Admin {
         let nodes: Vec<NodeId> = nodes.into_iter().collect();
         let target_nodes = (!nodes.is_empty()).then(|| Arc::new(TargetNodes::new(nodes)));
         Self { client: self.client.clone(), target_nodes }
+    }
+
+    /// Runs `calls` with an `Admin` that only validates changes. Returns `None` if the node runs a release before 0.4.0,
+    /// which has no dry runs. Nothing is changed in any case.
+    ///
+    /// Each change, and each read of the catalog, sees the earlier changes. They are sent again with every call, so use
+    /// [`Admin::validate_changes`] for a long list.
+    ///
+    /// # Errors
+    /// The error of `calls`. A refused change fails as it would outside a dry run.
+    pub async fn dry_run<T, E>(
+        &self,
+        calls: impl AsyncFnOnce(Self) -> Result<T, E>,
+    ) -> Result<Option<DryRun<T>>, E> {
+        let recorder = Recorder::default();
+        let client = self.client.with_recorder(recorder.clone());
+        let result = Box::pin(calls(Self { client, target_nodes: self.target_nodes.clone() })).await;
+        let recording = recorder.take();
+        if recording.is_node_too_old {
+            return Ok(None);
+        }
+        Ok(Some(DryRun { value: result?, consequences: recording.consequences, changes: recording.changes }))
+    }
+
+    /// Validates a list of dependent changes without making them, and returns a result for each. Returns `None` if the
+    /// node runs a release before 0.4.0. Build the list with [`v1::ProposedChange::new`]. [`Admin::at`] selects the
+    /// node that runs the whole list.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails. The refusal of a change is part of its result.
+    pub async fn validate_changes(
+        &self,
+        changes: Vec<v1::ProposedChange>,
+    ) -> Result<Option<Vec<v1::ChangeResult>>, SdkError> {
+        let count = changes.len();
+        let extra_time = DRY_RUN_EXTRA_TIMEOUT + DRY_RUN_TIMEOUT_PER_CHANGE * count as u32;
+        let call = v1::ProposedChange::new(&v1::ValidateChangesRequest { changes });
+        let response =
+            Box::pin(self.client.call_encoded(&call, self.target_nodes.as_deref(), extra_time)).await;
+        let results = match response {
+            Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(None),
+            response => decode_message::<v1::ValidateChangesResponse>(response?)?.results,
+        };
+        if results.len() != count {
+            return Err(SdkError::Protocol(format!("{count} changes have {} results", results.len())));
+        }
+        Ok(Some(results))
+    }
+
+    /// Makes a change, with retries, and returns its encoded response.
+    ///
+    /// Unlike the other methods, this does not detect an older node that ignores a field, and a retry fails if an
+    /// interrupted attempt has already deleted the object or changed its version.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn execute_change(&self, change: &v1::ProposedChange) -> Result<Bytes, SdkError> {
+        let targets = self.target_nodes.as_deref().filter(|_| change.is_cluster_call());
+        Box::pin(self.client.call_encoded(change, targets, TOPOLOGY_CALL_EXTRA_TIMEOUT)).await
     }
 
     /// Creates a stream. The returned flag is `false` if the stream already existed with the same settings.

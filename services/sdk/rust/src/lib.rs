@@ -84,7 +84,7 @@ pub mod topology;
 mod trace;
 pub mod verify;
 
-pub use admin::{Admin, LaneExtent, RangeDigest};
+pub use admin::{Admin, DryRun, LaneExtent, RangeDigest};
 pub use api_key::{ApiKeyError, api_key_of_environment, read_api_key};
 pub use batches::StoredAt;
 pub use billing::Resource;
@@ -97,7 +97,7 @@ pub use meridian_access::{ApiKey, KeyError};
 pub use meridian_batch::{BatchError, Codec, Header, NoTraceContext, TraceContext};
 pub use meridian_tls::{CertificateError, TlsOptions};
 pub use meridian_types as types;
-pub use meridian_wire::{ApiError, Reason, v1};
+pub use meridian_wire::{ApiError, Reason, Rpc, v1};
 pub use options::{ClientOptions, ConsumerOptions, PublisherOptions, StartFrom};
 pub use publisher::{Ack, Delivery, Event, Failover, PublishError, Publisher, Stored, TrySendError};
 pub use queue::{Job, JobError, QueueWorker, WorkerOptions};

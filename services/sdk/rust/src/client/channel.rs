@@ -4,13 +4,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use meridian_wire::FALLBACK_METADATA_KEY;
+use futures::future::BoxFuture;
+use meridian_wire::v1::dry_run_service_client::DryRunServiceClient;
+use meridian_wire::{FALLBACK_METADATA_KEY, v1};
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
 
 use super::cluster_pin::PinnedBootstrapId;
 use super::dial::{LazyConnection, SharedConnectError, TLS_REQUIRED_MESSAGE};
+use super::recorder::{MAX_DRY_RUN_RESPONSE_BYTES, Recorder, Validation};
 
 /// A transport channel and the credentials sent on it.
 #[derive(Clone)]
@@ -19,6 +22,7 @@ pub(crate) struct Channel {
     authorization: Option<http::HeaderValue>,
     pinned_bootstrap_id: PinnedBootstrapId,
     fallback_source: Option<http::HeaderValue>,
+    recorder: Option<Recorder>,
 }
 
 impl Channel {
@@ -27,7 +31,17 @@ impl Channel {
         authorization: Option<http::HeaderValue>,
         pinned_bootstrap_id: PinnedBootstrapId,
     ) -> Self {
-        Self { connection, authorization, pinned_bootstrap_id, fallback_source: None }
+        Self { connection, authorization, pinned_bootstrap_id, fallback_source: None, recorder: None }
+    }
+
+    pub(super) fn with_recorder(self, recorder: Option<Recorder>) -> Self {
+        Self { recorder, ..self }
+    }
+
+    fn validate_changes(self, request: tonic::Request<v1::ValidateChangesRequest>) -> Validation {
+        let mut service =
+            DryRunServiceClient::new(self).max_decoding_message_size(MAX_DRY_RUN_RESPONSE_BYTES);
+        Box::pin(async move { service.validate_changes(request).await })
     }
 
     /// Tells the node which endpoint the client has fallen back from.
@@ -40,29 +54,37 @@ impl Channel {
         self.authorization.clone()
     }
 
-    /// Returns a channel on the same connection, with the credentials of `other`.
+    /// Returns a channel on the same connection, with the credentials and the recorder of `other`.
     pub(super) fn with_credentials_of(&self, other: &Self) -> Self {
-        Self { authorization: other.authorization(), ..self.clone() }
+        Self { authorization: other.authorization(), recorder: other.recorder.clone(), ..self.clone() }
     }
 }
 
 /// The pending response of a call on a [`Channel`].
-pub(crate) struct ResponseFuture {
-    inner: <transport::Channel as Service<http::Request<Body>>>::Future,
-    connect_error: SharedConnectError,
-    pinned_bootstrap_id: PinnedBootstrapId,
+pub(crate) enum ResponseFuture {
+    Sent {
+        inner: <transport::Channel as Service<http::Request<Body>>>::Future,
+        connect_error: SharedConnectError,
+        pinned_bootstrap_id: PinnedBootstrapId,
+    },
+    Recorded(BoxFuture<'static, Result<http::Response<Body>, Status>>),
 }
 
 impl Future for ResponseFuture {
     type Output = Result<http::Response<Body>, StdError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = ready!(Pin::new(&mut self.inner).poll(context));
-        let result = result.map_err(|error| explain_transport_error(error, &self.connect_error));
-        Poll::Ready(result.and_then(|response| {
-            self.pinned_bootstrap_id.check_and_pin(response.headers())?;
-            Ok(response)
-        }))
+        match &mut *self {
+            Self::Sent { inner, connect_error, pinned_bootstrap_id } => {
+                let result = ready!(Pin::new(inner).poll(context));
+                let result = result.map_err(|error| explain_transport_error(error, connect_error));
+                Poll::Ready(result.and_then(|response| {
+                    pinned_bootstrap_id.check_and_pin(response.headers())?;
+                    Ok(response)
+                }))
+            }
+            Self::Recorded(answer) => answer.as_mut().poll(context).map_err(StdError::from),
+        }
     }
 }
 
@@ -92,6 +114,13 @@ impl Service<http::Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        if let Some(recorder) =
+            self.recorder.clone().filter(|recorder| recorder.intercepts(request.uri().path()))
+        {
+            let channel = self.clone().with_recorder(None);
+            let answer = recorder.answer(request, move |changes| channel.validate_changes(changes));
+            return ResponseFuture::Recorded(Box::pin(answer));
+        }
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(http::header::AUTHORIZATION, authorization.clone());
         }
@@ -100,7 +129,7 @@ impl Service<http::Request<Body>> for Channel {
         }
         self.pinned_bootstrap_id.add_bootstrap_id_header(request.headers_mut());
         let result = self.connection.transport.call(request);
-        ResponseFuture {
+        ResponseFuture::Sent {
             inner: result,
             connect_error: self.connection.connect_error.clone(),
             pinned_bootstrap_id: self.pinned_bootstrap_id.clone(),

@@ -8,6 +8,7 @@ mod discovery;
 mod in_process;
 mod liveness;
 mod nodes;
+mod recorder;
 mod retries;
 mod routes;
 mod state;
@@ -45,6 +46,7 @@ pub(crate) use self::liveness::LivenessMonitor;
 use self::liveness::configure_keep_alive;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
+pub(crate) use self::recorder::Recorder;
 use self::routes::ShardLeaderCache;
 use self::state::{ClientState, NodeConnection};
 pub(crate) use self::stubs::{
@@ -77,6 +79,8 @@ const HTTPS_SCHEME: &str = "https://";
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// Set in a dry run. It applies to every channel of this client.
+    recorder: Option<Recorder>,
 }
 
 struct Inner {
@@ -157,7 +161,7 @@ impl Client {
             use_principal_tenant: AtomicBool::new(false),
             principal_tenant: OnceCell::new(),
         };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self { inner: Arc::new(inner), recorder: None })
     }
 
     /// Authenticates all later calls with an API key, including calls by clones of this client.
@@ -248,7 +252,8 @@ impl Client {
     /// # Errors
     /// Fails for the same reasons as [`Client::connect`].
     pub fn with_options(&self, options: ClientOptions) -> Result<Self, SdkError> {
-        let new_client = Self::connect(vec![self.inner.endpoint_list.clone()], options)?;
+        let mut new_client = Self::connect(vec![self.inner.endpoint_list.clone()], options)?;
+        new_client.recorder.clone_from(&self.recorder);
         let (tls, scheme, in_process) = {
             let state = self.inner.state.lock();
             (state.tls.clone(), state.discovered_url_scheme, state.in_process_connector.clone())
@@ -283,6 +288,11 @@ impl Client {
             self.inner.credentials.lock().auth_header(),
             self.inner.pinned_bootstrap_id.clone(),
         )
+        .with_recorder(self.recorder.clone())
+    }
+
+    pub(crate) fn with_recorder(&self, recorder: Recorder) -> Self {
+        Self { inner: self.inner.clone(), recorder: Some(recorder) }
     }
 
     /// Makes an authentication failure retryable if the API key or token has changed since `authorization` was sent.
@@ -485,7 +495,10 @@ impl Client {
 
     /// Remembers a stream's shards, so that its events are sent to their leaders.
     pub(crate) fn record_stream_shards(&self, stream: &v1::Stream) {
-        self.inner.state.lock().shard_leaders.record_stream_shards(stream);
+        // A real stream may later get the id of one that exists only in a dry run.
+        if self.recorder.is_none() {
+            self.inner.state.lock().shard_leaders.record_stream_shards(stream);
+        }
     }
 
     /// Whether the region has more than one node.

@@ -8,17 +8,22 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use meridian_types::NodeId;
 use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{ApiError, NODE_METADATA_KEY, Reason, v1};
+use meridian_wire::{ApiError, EncodedCodec, NODE_METADATA_KEY, Reason, v1};
 use parking_lot::Mutex;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
+use super::recorder::MAX_DRY_RUN_RESPONSE_BYTES;
 use super::{Channel, Client, MAX_MESSAGE_BYTES, NodeIndex};
+use crate::SdkError;
 
 /// Connect timeout for an advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,12 +46,38 @@ impl Interceptor for TargetNodeHeader {
 
 /// Creates a client for whichever node the channel leads to.
 pub(crate) fn cluster_client(channel: Channel) -> ClusterClient {
-    cluster_client_for(channel, None)
+    ClusterClient::addressed_to(channel, None)
 }
 
-fn cluster_client_for(channel: Channel, node: Option<NodeId>) -> ClusterClient {
-    ClusterServiceClient::new(InterceptedService::new(channel, TargetNodeHeader(node)))
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+/// A client for any method, whose messages are already encoded.
+type EncodedClient = Grpc<InterceptedService<Channel, TargetNodeHeader>>;
+
+/// A gRPC client that can address a specific node.
+pub(crate) trait TargetedClient {
+    fn addressed_to(channel: Channel, node: Option<NodeId>) -> Self;
+}
+
+impl TargetedClient for ClusterClient {
+    fn addressed_to(channel: Channel, node: Option<NodeId>) -> Self {
+        Self::new(InterceptedService::new(channel, TargetNodeHeader(node)))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+}
+
+impl TargetedClient for EncodedClient {
+    fn addressed_to(channel: Channel, node: Option<NodeId>) -> Self {
+        Self::new(InterceptedService::new(channel, TargetNodeHeader(node)))
+            .max_decoding_message_size(MAX_DRY_RUN_RESPONSE_BYTES)
+    }
+}
+
+async fn send_encoded(
+    mut client: EncodedClient,
+    path: PathAndQuery,
+    request: Bytes,
+) -> Result<Response<Bytes>, Status> {
+    client.ready().await.map_err(Status::from_error)?;
+    client.unary(Request::new(request), path, EncodedCodec).await
 }
 
 /// Returns the ID of the node that served a response. Returns `None` for older releases, which do not report the ID.
@@ -100,11 +131,11 @@ impl TargetNodes {
     }
 
     /// Makes one attempt to call a target node through `connected_node`.
-    pub(crate) async fn call<T, F>(
+    pub(crate) async fn call<C: TargetedClient, T, F>(
         &self,
         client: &Client,
         (connected_node, channel): (NodeIndex, Channel),
-        call: &impl Fn(ClusterClient) -> F,
+        call: &impl Fn(C) -> F,
     ) -> Result<Response<T>, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -121,23 +152,23 @@ impl TargetNodes {
         response
     }
 
-    async fn call_node<T, F>(
+    async fn call_node<C: TargetedClient, T, F>(
         &self,
         client: &Client,
         (connected_node, channel): (NodeIndex, Channel),
         node: NodeId,
-        call: &impl Fn(ClusterClient) -> F,
+        call: &impl Fn(C) -> F,
     ) -> Result<Response<T>, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let forward_error = match client.query_forwarding_support(connected_node, channel.clone()).await? {
             CallForwardingSupport::Unsupported(id) if id == node => {
-                return call(cluster_client(channel)).await;
+                return call(C::addressed_to(channel, None)).await;
             }
             CallForwardingSupport::Unsupported(_) => None,
             CallForwardingSupport::Supported => {
-                match call(cluster_client_for(channel.clone(), Some(node))).await {
+                match call(C::addressed_to(channel.clone(), Some(node))).await {
                     Err(status) if is_node_unreachable(&status) => Some(status),
                     // A node other than the target responded, because a load balancer sent the call to a node that does
                     // not forward calls. Dial the target directly.
@@ -148,7 +179,7 @@ impl TargetNodes {
         };
         match self.dial(client, channel, node).await {
             Ok(channel) => {
-                let response = call(cluster_client(channel)).await;
+                let response = call(C::addressed_to(channel, None)).await;
                 if response.as_ref().is_err_and(is_retryable) {
                     self.direct_channels.lock().remove(&node);
                 }
@@ -202,6 +233,36 @@ fn is_node_unreachable(status: &Status) -> bool {
 }
 
 impl Client {
+    /// Makes an encoded call with retries, on one of `targets` if it is set. An attempt gets `extra_time` on top of the
+    /// configured timeout.
+    pub(crate) async fn call_encoded(
+        &self,
+        call: &v1::ProposedChange,
+        targets: Option<&TargetNodes>,
+        extra_time: Duration,
+    ) -> Result<Bytes, SdkError> {
+        let path = PathAndQuery::try_from(call.method.as_str()).map_err(|_| {
+            let message = format!("invalid method {:?}: expected the path of a gRPC method", call.method);
+            ApiError::new(Reason::InvalidArgument, message)
+        })?;
+        let send = |client: EncodedClient| send_encoded(client, path.clone(), call.request.clone());
+        let timeout = self.options().attempt_timeout + extra_time;
+        let outcome = match targets {
+            Some(targets) => {
+                self.call_with_min_attempt_timeout(timeout, extra_time, |node| {
+                    targets.call(self, node, &send)
+                })
+                .await?
+            }
+            None => {
+                let attempt =
+                    |(_, channel): (NodeIndex, Channel)| send(EncodedClient::addressed_to(channel, None));
+                self.call_with_min_attempt_timeout(timeout, extra_time, attempt).await?
+            }
+        };
+        Ok(outcome.value)
+    }
+
     /// Returns whether the connected node can forward calls to other nodes. The result is cached per connection.
     async fn query_forwarding_support(
         &self,

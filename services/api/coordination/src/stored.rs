@@ -9,6 +9,7 @@
 //! - 5: transactions (`transactions.rs`)
 //! - 6: Kafka group membership (`kafka/stored.rs`)
 //! - 7: the commit journal (`commit_journal.rs`)
+//! - 8: content keys, in the shards of a restricted stream (`content_key.rs`)
 //! - 252 and 253: seals and barriers of added partitions ([`meridian_storage::partition_barrier`])
 //! - 254: the [`barrier_row`]
 
@@ -99,6 +100,11 @@ pub fn tenant_groups_key_prefix(tenant: TenantId) -> Vec<u8> {
 /// Returns the key prefix of the committed positions of a tenant's groups.
 pub fn tenant_positions_key_prefix(tenant: TenantId) -> Vec<u8> {
     tenant_key_prefix(ROW_KIND_POSITIONS, tenant)
+}
+
+/// Returns the key prefix of the jobs of a tenant's queues.
+pub(super) fn tenant_jobs_key_prefix(tenant: TenantId) -> Vec<u8> {
+    tenant_key_prefix(ROW_KIND_JOBS, tenant)
 }
 
 /// Returns the key prefix of a tenant's groups with this name, across all streams.

@@ -41,6 +41,7 @@ use super::errors::{
 use super::lookup::{RowSource, wait_until_commits_applied};
 use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
+use crate::content_keys::{encryption_key, read_or_create_content_key};
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
 use crate::majority_lease::{check_majority_lease, needs_majority_lease};
@@ -97,7 +98,8 @@ impl GroupManager {
         if request.domain_term != 0 && domain_term != Some(request.domain_term) {
             return Err(home_unavailable_error());
         }
-        let LeaderLocation::Local(leader) = self.region().leader_location(self.shard_of_group(&id)) else {
+        let shard = self.shard_of_request(&id, &request)?;
+        let LeaderLocation::Local(leader) = self.region().leader_location(shard) else {
             return Err(not_leader_error());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
@@ -144,6 +146,9 @@ impl GroupManager {
             return Box::pin(self.handle_transaction_request(&coordinator, id.tenant, call))
                 .await
                 .map(Answer::Transaction);
+        }
+        if matches!(request.ask, Some(Ask::ContentKey(_))) {
+            return Box::pin(read_or_create_content_key(self, &coordinator)).await.map(Answer::ContentKey);
         }
         if let Some(Ask::KafkaMembership(request)) = &request.ask {
             return Box::pin(read_or_replace_kafka_membership(self, &coordinator, &id, request))
@@ -233,7 +238,7 @@ impl GroupManager {
                     .await
                     .map(Answer::GroupTerm)
             }
-            Ask::Transaction(_) | Ask::KafkaMembership(_) => {
+            Ask::Transaction(_) | Ask::KafkaMembership(_) | Ask::ContentKey(_) => {
                 Err(invalid_argument("invalid request: this operation must not specify a stream"))
             }
             Ask::Create(create) => call.create(&create).await.map(Answer::Group),
@@ -255,10 +260,10 @@ impl GroupManager {
                 Box::pin(call.queue_handle()?.look_up_event(&event)).await.map(Answer::QueuedEvent)
             }
             Ask::Redrive(redrive) => {
-                Box::pin(call.queue_handle()?.redrive(&redrive)).await.map(Answer::Redriven)
+                Box::pin(call.queue_handle_for_jobs().await?.redrive(&redrive)).await.map(Answer::Redriven)
             }
             Ask::RestoreQueue(state) => {
-                Box::pin(call.queue_handle()?.restore(&state)).await.map(Answer::QueueRestored)
+                Box::pin(call.queue_handle_for_jobs().await?.restore(&state)).await.map(Answer::QueueRestored)
             }
             Ask::HandOver(request) => Box::pin(call.hand_over(request)).await.map(Answer::Handover),
             // The group moves with its domain.
@@ -284,6 +289,7 @@ impl GroupRequestContext<'_> {
             Some(term) => Box::pin(adopt_group(self, term)).await?,
             None => manager.find_group(&self.id).await?,
         };
+        let logs_read_at = Instant::now();
         let Some(group_record) = group_record else {
             return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local)));
         };
@@ -327,6 +333,8 @@ impl GroupRequestContext<'_> {
         };
         let mut state = GroupState::new(group, term, ActiveRegion::Local);
         state.queue_state = queue_state;
+        // The rows of a takeover may have been mirrored while a query to the other regions was timing out.
+        state.mirrored_rows_checked_at = logs_read_at;
         if let Some(group) = &mut state.group {
             let (now, last_hlc) = (manager.now(), |partition| self.latest_hlc(partition));
             group.on_region_votes(&region_votes, TimeAndPartitionHlcs { now, last_hlc: &last_hlc });
@@ -537,6 +545,24 @@ impl GroupRequestContext<'_> {
             ownership_term: queue_state.queue.term,
             created_at: group.created_at,
         })
+    }
+
+    /// Like [`Self::queue_handle`], for a request that can add a job or an error text. The queue of a restricted stream
+    /// first gets a content key.
+    async fn queue_handle_for_jobs(&self) -> Result<QueueHandle, ApiError> {
+        let handle = self.queue_handle()?;
+        let lacks_key =
+            |state: &QueueState| state.queue.term == handle.ownership_term && !state.queue.has_content_key();
+        let needs_key = self.state()?.queue_state.as_ref().is_some_and(lacks_key);
+        if needs_key && let Some(key) = encryption_key(self.manager, &self.id).await? {
+            let mut state = self.state()?;
+            if let Some(queue_state) = &mut state.queue_state
+                && lacks_key(queue_state)
+            {
+                queue_state.queue.start_encrypting(key);
+            }
+        }
+        Ok(handle)
     }
 
     /// Creates a work queue or updates its settings. If `requested_settings` is `None`, an existing queue keeps its

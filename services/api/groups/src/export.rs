@@ -23,6 +23,7 @@ use v1::group_state_page::Part;
 
 use super::errors::group_not_found_error;
 use super::lookup::{GroupRecord, record_to_adopt};
+use crate::content_keys::ContentReader;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::routed_read::read_lane_in_region;
@@ -56,6 +57,7 @@ pub async fn export_group(
             &stored_group,
             &read_replica_rows(manager, shard, query).await?,
         );
+        ContentReader::new(manager, id.stream).decrypt_notes(&mut state.notes).await?;
         None
     } else if part == Part::DeadLetters {
         let dead_letter_records = read_dead_letter_stream_states(manager, id, shard, &stored_group).await?;
@@ -69,12 +71,18 @@ pub async fn export_group(
         if part != Part::Jobs && after_key.is_none() {
             state.handled = export::offset_ranges_before_start(&stored_group);
         }
-        let rows = read_replica_rows(
+        let mut rows = read_replica_rows(
             manager,
             shard,
             StateRowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE },
         )
         .await?;
+        if part == Part::Jobs {
+            let is_ordered_by_key = stored_group.queue.as_ref().is_some_and(|queue| queue.ordered_by_key);
+            ContentReader::new(manager, id.stream)
+                .decrypt_job_rows(&mut rows, term, is_ordered_by_key)
+                .await?;
+        }
         for row in &rows {
             match part {
                 Part::Jobs => state.jobs.extend(export::decode_queue_jobs(term, row).unwrap_or_default()),

@@ -24,6 +24,7 @@ use v1::group_start::From;
 use super::errors::{invalid_argument, parse_group_name};
 use super::lag::subtract_settled_events;
 use super::lookup::{GroupRecord, record_to_adopt};
+use crate::content_keys::{ContentReader, encrypt_notes};
 use crate::domain::is_covered;
 use crate::fallback::{check_fallback, known_fallback_source};
 use crate::manager::GroupManager;
@@ -161,7 +162,7 @@ impl GroupApi {
         }
     }
 
-    async fn handle_commit(&self, request: v1::CommitRequest) -> Result<v1::CommitResponse, ApiError> {
+    async fn handle_commit(&self, mut request: v1::CommitRequest) -> Result<v1::CommitResponse, ApiError> {
         self.0.check_ready()?;
         if let Some(size) =
             request.notes.iter().map(|note| note.note.len()).find(|len| *len > MAX_OFFSET_METADATA_BYTES)
@@ -189,6 +190,8 @@ impl GroupApi {
         }
         parse_cursor(&stream_row, &request.cursor)?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
+        let notes: Vec<&mut String> = request.notes.iter_mut().map(|entry| &mut entry.note).collect();
+        encrypt_notes(&self.0, &id, notes).await?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Commit(request)).await? {
             Answer::Commit(response) => Ok(response),
             other => Err(unexpected_response_error(&other)),
@@ -210,7 +213,10 @@ impl GroupApi {
             Box::pin(check_fallback(&self.0, &id, endpoint, false)).await?;
         }
         match self.0.call_coordinator(&id, start_cursor, Ask::Create(request)).await? {
-            Answer::Group(response) => {
+            Answer::Group(mut response) => {
+                if let Some(group) = &mut response.group {
+                    ContentReader::new(&self.0, id.stream).decrypt_group(group).await?;
+                }
                 if is_global && !response.existed {
                     self.0.wait_for_group_propagation(&id).await;
                 }
@@ -305,13 +311,14 @@ impl GroupApi {
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let remote_region = self.remote_target_region(&metadata)?.filter(|_| !is_covered(&self.0, &id));
-        let group = match remote_region {
+        let mut group = match remote_region {
             Some(region) => Box::pin(self.remote_group(region, &id)).await?,
             None => match self.0.call_coordinator(&id, Vec::new(), Ask::Get(request.clone())).await? {
                 Answer::Group(response) => response.group.unwrap_or_default(),
                 other => return Err(unexpected_response_error(&other)),
             },
         };
+        ContentReader::new(&self.0, id.stream).decrypt_group(&mut group).await?;
         let cursor = if group.cursor.is_empty() {
             Cursor::start(stream_row.id)
         } else {

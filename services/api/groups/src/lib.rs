@@ -6,6 +6,7 @@
 
 pub mod backup_cut;
 pub mod compaction;
+pub mod content_keys;
 mod coordinate;
 mod domain;
 mod domain_resumer;

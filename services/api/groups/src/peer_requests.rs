@@ -18,7 +18,7 @@ pub async fn handle_peer_group_request(
     request: v1::AskGroupRequest,
     is_same_region: bool,
 ) -> v1::AskGroupResponse {
-    if request.in_region > 0 {
+    if request.in_region > 0 && !matches!(request.ask, Some(Ask::ContentKey(_))) {
         return manager.relay_group_query(request).await;
     }
     let (tenant, stream) = (TenantId(request.tenant), StreamId(request.stream_id));
@@ -28,6 +28,9 @@ pub async fn handle_peer_group_request(
             Err(ApiError::new(Reason::BadName, "invalid group name"))
         }
         _ if is_same_region => manager.handle_as_coordinator(id, request).await,
+        Some(Ask::ContentKey(_)) => {
+            Err(ApiError::new(Reason::PeerRefused, "only a node of this region may ask for a content key"))
+        }
         // The coordinator rejects this request unless it is in the home of the group's failover domain.
         _ if request.domain_term > 0 => manager.send_to_coordinator(&id, request).await,
         Some(

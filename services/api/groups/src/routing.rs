@@ -10,7 +10,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FailoverDomain;
 use meridian_region::LeaderLocation;
-use meridian_types::{NodeId, RegionId};
+use meridian_types::{NodeId, RegionId, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use v1::ask_group_request::Ask;
@@ -108,12 +108,26 @@ impl GroupManager {
         }
     }
 
+    /// Returns the shard whose leader handles a request. A content key belongs in the stream's own shards.
+    pub(crate) fn shard_of_request(
+        &self,
+        id: &GroupId,
+        request: &v1::AskGroupRequest,
+    ) -> Result<ShardId, ApiError> {
+        if !matches!(request.ask, Some(Ask::ContentKey(_))) {
+            return Ok(self.shard_of_group(id));
+        }
+        let shards = self.catalog().state().stream(id.stream).and_then(|row| row.shard_set_shards);
+        let no = ShardNo(shards.ok_or_else(not_leader_error)?.first);
+        Ok(ShardId { origin: self.shard_host().local_origin(), no })
+    }
+
     async fn send_to_shard_leader(
         &self,
         id: &GroupId,
         request: &v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
-        match self.region().leader_location(self.shard_of_group(id)) {
+        match self.region().leader_location(self.shard_of_request(id, request)?) {
             LeaderLocation::Local(_) => handle_locally(self, id.clone(), request.clone()).await,
             LeaderLocation::Remote(node) => self.send_to_node(node, request).await,
             LeaderLocation::NoLeader => Err(not_leader_error()),

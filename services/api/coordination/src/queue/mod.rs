@@ -48,6 +48,7 @@ use self::progress::LaneProgress;
 pub use self::retention::QueueBacklog;
 pub use self::string_pool::worker_key;
 use self::workers::RecentWorkers;
+use super::content_key::ContentKey;
 use super::group::CurrentTime;
 use super::queue_settings::QueueSettings;
 
@@ -279,6 +280,7 @@ pub struct Queue {
     unsent_lease_ids: BTreeSet<u64>,
     /// Lanes with progress that is not yet in the log.
     dirty_lanes: BTreeSet<Lane>,
+    content_key: Option<ContentKey>,
 }
 
 impl Queue {
@@ -316,6 +318,7 @@ impl Queue {
             last_lease_id: 0,
             unsent_lease_ids: BTreeSet::new(),
             dirty_lanes: BTreeSet::new(),
+            content_key: None,
         }
     }
 

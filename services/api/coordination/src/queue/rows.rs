@@ -30,6 +30,7 @@ use super::progress::{LaneProgress, chunk_row_key};
 use super::restored_letters::RestoredLetters;
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
+use crate::content_key::ContentKey;
 use crate::group::CurrentTime;
 use crate::queue_settings::{MAX_DELIVERY_DELAY_MS, QueueSettings};
 use crate::stored::{GroupId, encode_row};
@@ -39,6 +40,16 @@ const MAX_RESTORED_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
 const MAX_RESTORED_RETRY_DELAY: Duration = Duration::from_millis(MAX_DELIVERY_DELAY_MS);
 
 impl Queue {
+    pub fn has_content_key(&self) -> bool {
+        self.content_key.is_some()
+    }
+
+    /// Encrypts the jobs' error texts and key hashes from now on, also in the rows that are already stored.
+    pub fn start_encrypting(&mut self, key: ContentKey) {
+        self.content_key = Some(key);
+        self.jobs.mark_all_dirty();
+    }
+
     /// Returns the rows that have changed since the last call, to be written to the log.
     pub fn take_changed_rows(&mut self, id: &GroupId) -> Vec<StateRow> {
         let (term, mut rows) = (self.term, Vec::new());
@@ -63,7 +74,11 @@ impl Queue {
                 continue;
             }
             let jobs = jobs.into_iter().map(|(position, job)| self.encode_job(position, &job)).collect();
-            rows.push(encode_row(key, &v1::StoredJobs { term, jobs, written_ms }));
+            let mut stored = v1::StoredJobs { term, jobs, written_ms, ..v1::StoredJobs::default() };
+            if let Some(content_key) = &self.content_key {
+                content_key.encrypt_jobs(&mut stored);
+            }
+            rows.push(encode_row(key, &stored));
         }
         if std::mem::take(&mut self.dead_letter_state.is_dirty) {
             rows.push(encode_row(id.dead_letters_key(), &self.dead_letter_state.to_stored(term)));
@@ -197,6 +212,11 @@ impl QueueLoader {
         queue.jobs.clock.update(now);
         let row_key_prefixes = [id.settled_rows_key_prefix(), id.jobs_key_prefix(), id.dead_letters_key()];
         Self { queue, group_id: id.clone(), row_key_prefixes, now, settled_bitmap_chunks: BTreeMap::new() }
+    }
+
+    /// Sets the key with which the loaded queue encrypts the jobs that it writes.
+    pub fn set_content_key(&mut self, key: Option<ContentKey>) {
+        self.queue.content_key = key;
     }
 
     /// Returns the estimated memory use so far, in bytes.

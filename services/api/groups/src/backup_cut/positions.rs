@@ -16,6 +16,7 @@ use meridian_types::{Principal, ShardId, StreamName, TenantId};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 
 use super::logs::{Replicas, group_shards};
+use crate::content_keys::ContentReader;
 use crate::coordinate::journalled_commits::correct_stored_positions;
 use crate::lookup::{GroupRecord, is_group_record_superseded, record_to_adopt};
 use crate::manager::GroupManager;
@@ -56,6 +57,7 @@ pub(super) async fn read_groups(
                 Box::pin(correct_stored_positions(manager, &id, &stored_group, shard.origin, rows)).await?;
             let mut state = v1::GroupState::default();
             add_committed_positions(&mut state, &id, &stored_group, &rows);
+            ContentReader::new(manager, id.stream).decrypt_notes(&mut state.notes).await?;
             let (members, owners, start) = Default::default();
             state.settings = Some(v1::StoredGroup { members, owners, start, ..stored_group });
             let origin = catalog.domain_of(id.stream).map_or(shard.origin, |domain| domain.home);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_coordination::content_key::plaintext_note_bytes;
 use meridian_coordination::group::{CommitRequest, CommittedPosition, Group};
 use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
@@ -28,7 +29,7 @@ impl GroupRequestContext<'_> {
             .map(|assignment| (Partition(assignment.partition), assignment.epoch))
             .collect();
         let metadata = parse_offset_metadata(&request.notes)?;
-        if metadata.values().any(|note| note.len() > MAX_METADATA_BYTES_ON_LOW_MEMORY) {
+        if metadata.values().any(|note| plaintext_note_bytes(note) > MAX_METADATA_BYTES_ON_LOW_MEMORY) {
             self.coordinator.memory_budget.check_room_for_group()?;
         }
         let (lost_partitions, ticket) = {
@@ -154,8 +155,8 @@ fn check_offset_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Resul
     let other_lanes =
         group.committed_lane_positions().filter(|position| !metadata.contains_key(&position.lane));
     let total_bytes = other_lanes
-        .map(|position| position.offset_metadata.len())
-        .chain(metadata.values().map(String::len))
+        .map(|position| plaintext_note_bytes(position.offset_metadata))
+        .chain(metadata.values().map(|note| plaintext_note_bytes(note)))
         .sum::<usize>();
     if total_bytes <= MAX_OFFSET_METADATA_BYTES_PER_GROUP {
         return Ok(());

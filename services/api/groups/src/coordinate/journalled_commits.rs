@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_coordination::commit_journal::{CommitJournal, Verdict, journal_key_prefix};
+use meridian_coordination::content_key::plaintext_note_bytes;
 use meridian_coordination::domain_terms::group_term_after_forced_move;
 use meridian_coordination::group::Group;
 use meridian_coordination::stored::GroupId;
@@ -42,7 +43,13 @@ pub(super) async fn apply_journalled_commit(
         }
         let (group, existed) =
             call.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
-        if group.offset_metadata_bytes > MAX_OFFSET_METADATA_BYTES_PER_GROUP {
+        if group.offset_metadata_bytes > MAX_OFFSET_METADATA_BYTES_PER_GROUP
+            && group
+                .committed_lane_positions()
+                .map(|position| plaintext_note_bytes(position.offset_metadata))
+                .sum::<usize>()
+                > MAX_OFFSET_METADATA_BYTES_PER_GROUP
+        {
             commit
                 .positions
                 .values_mut()

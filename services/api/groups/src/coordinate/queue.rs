@@ -45,7 +45,7 @@ impl GroupRequestContext<'_> {
                 self.check_default_dlq_permissions()?;
                 self.put_queue(None).await?;
             }
-            let queue_handle = self.queue_handle()?;
+            let queue_handle = self.queue_handle_for_jobs().await?;
             match queue_handle.receive(&request).await {
                 Err(error)
                     if error.reason == Reason::GroupNotFound
@@ -103,7 +103,7 @@ impl GroupRequestContext<'_> {
     ) -> Result<v1::SettleResponse, ApiError> {
         let active_region = self.state()?.active_region;
         let ActiveRegion::Remote(region, _) = active_region else {
-            return self.queue_handle()?.settle(request).await;
+            return self.queue_handle_for_jobs().await?.settle(request).await;
         };
         if self.manager.group_status_in(region, &self.id).await.is_none() {
             // Ask the worker to retry instead of reporting its leases as lost. The leases stay valid if this region

@@ -7,11 +7,14 @@ use meridian_coordination::queue::Queue;
 use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_storage::StateRow;
 use meridian_types::Cursor;
 use meridian_types::mutant::NodeMutant;
 use meridian_wire::ApiError;
 
+use crate::content_keys::{ContentReader, encryption_key};
+use crate::errors::not_leader_error;
 use crate::lookup::RowSource;
 use crate::manager::GroupManager;
 use crate::runtime::memory::{GroupMemoryBudget, MemoryReservation};
@@ -77,17 +80,31 @@ pub(crate) async fn load_queue_from_log(
     source: RowSource,
     memory: &Arc<GroupMemoryBudget>,
 ) -> Result<Queue, ApiError> {
+    let (is_ordered_by_key, term) = (initial_state.0.ordered_by_key, initial_state.1);
+    let mut content = ContentReader::new(manager, id.stream);
     let (mut loader, mut reservation) =
         (QueueLoader::new(initial_state, id, manager.now()), MemoryReservation::new(memory));
     for prefix in loader.row_key_prefixes.clone() {
+        let has_jobs = prefix == id.jobs_key_prefix();
         let mut pager = RowPager::new(source, prefix);
-        while let Some(page) = pager.next_page(manager).await? {
+        while let Some(mut page) = pager.next_page(manager).await? {
+            if has_jobs {
+                content.decrypt_job_rows(&mut page, term, is_ordered_by_key).await?;
+            }
             page.iter().for_each(|row| loader.load_row(row));
             reservation.resize(loader.memory_bytes());
             if loader.memory_bytes() > LARGE_QUEUE_THRESHOLD_BYTES && !reservation.can_grow() {
                 return Err(memory.memory_limit_error());
             }
         }
+    }
+    if content.has_seen_encrypted_content() {
+        // Encrypted rows prove that the level has been raised. With an older catalog, this node would rewrite them
+        // unencrypted.
+        if !manager.catalog().state().has_feature_level(FeatureLevel::V0_4) {
+            return Err(not_leader_error());
+        }
+        loader.set_content_key(encryption_key(manager, id).await?);
     }
     // Finish on a blocking thread, because this is slow for a queue with a million events.
     let mut queue =

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use meridian_coordination::commit_journal::JOURNAL_KEY_PREFIX;
 use meridian_coordination::group::CurrentTime;
+use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::adoption::{CompletionStage, MAX_TRANSACTION_LANES_PER_DOMAIN};
 use meridian_coordination::transactions::{TRANSACTION_KEY_PREFIX, TransactionTable};
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
@@ -43,6 +44,7 @@ use self::role::{Role, coordinator_id};
 use super::errors::{commit_error_to_api, home_unavailable_error};
 use super::group_service::unexpected_response_error;
 use super::lookup::wait_until_commits_applied;
+use crate::content_keys::encrypt_notes;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::WriteTicket;
@@ -76,8 +78,17 @@ impl GroupManager {
     pub async fn call_transaction_coordinator(
         &self,
         tenant: TenantId,
-        request: v1::TransactionRequest,
+        mut request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
+        if let Some(Operation::Add(add)) = &mut request.ask {
+            for positions in &mut add.positions {
+                let Some(lane) = positions.lanes.first().and_then(|first| first.lane) else { continue };
+                let id = GroupId { tenant, name: positions.group.clone(), stream: StreamId(lane.stream_id) };
+                let notes: Vec<&mut String> =
+                    positions.lanes.iter_mut().map(|position| &mut position.note).collect();
+                encrypt_notes(self, &id, notes).await?;
+            }
+        }
         match self.call_coordinator(&coordinator_id(tenant), Vec::new(), Ask::Transaction(request)).await? {
             Answer::Transaction(response) => Ok(response),
             other => Err(unexpected_response_error(&other)),

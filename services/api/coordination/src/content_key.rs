@@ -1,0 +1,205 @@
+//! Encrypts the users' content in the group state of a restricted stream: error texts, key hashes and commit metadata.
+//!
+//! Group state is mirrored to all of the tenant's regions, but a content key is a row in the stream's own shards. The
+//! row's key is 8 ‖ key ID, and its value is the ID (8 bytes) ‖ the secret (32 bytes). A ciphertext is the ID followed by
+//! the output of AES-256-GCM-SIV (RFC 8452), for which a repeated nonce reveals only whether two plaintexts are equal.
+
+use std::fmt;
+
+use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use meridian_storage::StateRow;
+use meridian_wire::{Message as _, v1};
+
+pub const CONTENT_KEY_ROW_PREFIX: [u8; 1] = [8];
+const KEY_ID_BYTES: usize = 8;
+const TAG_BYTES: usize = 16;
+/// Precedes the Base64 ciphertext in a note.
+const ENCRYPTED_NOTE_MARKER: &str = "\u{2}enc1\u{2}";
+/// Equal notes have equal ciphertexts, so that a repeated commit writes nothing.
+const NOTE_NONCE: u64 = 0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ContentKeyId([u8; KEY_ID_BYTES]);
+
+impl ContentKeyId {
+    /// Returns `None` for an empty ciphertext.
+    pub fn of_ciphertext(ciphertext: &[u8]) -> Option<Self> {
+        ciphertext.first_chunk::<KEY_ID_BYTES>().copied().map(Self)
+    }
+
+    pub fn row_key(self) -> Vec<u8> {
+        [&CONTENT_KEY_ROW_PREFIX[..], &self.0[..]].concat()
+    }
+}
+
+#[derive(Clone)]
+pub struct ContentKey {
+    id: ContentKeyId,
+    secret: [u8; 32],
+}
+
+impl fmt::Debug for ContentKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ContentKey").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl ContentKey {
+    /// Both arguments must be random.
+    pub fn new(id: [u8; KEY_ID_BYTES], secret: [u8; 32]) -> Self {
+        Self { id: ContentKeyId(id), secret }
+    }
+
+    pub fn from_row_value(value: &[u8]) -> Option<Self> {
+        let (id, secret) = value.split_first_chunk::<KEY_ID_BYTES>()?;
+        Some(Self::new(*id, secret.try_into().ok()?))
+    }
+
+    pub fn to_row(&self) -> StateRow {
+        StateRow { key: self.id.row_key().into(), value: [&self.id.0[..], &self.secret[..]].concat().into() }
+    }
+
+    fn cipher(&self, nonce: u64) -> (LessSafeKey, Nonce) {
+        let key = UnboundKey::new(&AES_256_GCM_SIV, &self.secret).expect("the secret has 256 bits");
+        let mut nonce_bytes = [0_u8; NONCE_LEN];
+        nonce_bytes[..8].copy_from_slice(&nonce.to_le_bytes());
+        (LessSafeKey::new(key), Nonce::assume_unique_for_key(nonce_bytes))
+    }
+
+    fn encrypt(&self, nonce: u64, mut buffer: Vec<u8>) -> Vec<u8> {
+        let (cipher, nonce) = self.cipher(nonce);
+        cipher
+            .seal_in_place_append_tag(nonce, Aad::empty(), &mut buffer)
+            .expect("a row is within the cipher's size limit");
+        [&self.id.0[..], &buffer[..]].concat()
+    }
+
+    fn decrypt(&self, nonce: u64, ciphertext: &[u8]) -> Option<Vec<u8>> {
+        let (cipher, nonce) = self.cipher(nonce);
+        let mut buffer = ciphertext.get(KEY_ID_BYTES..)?.to_vec();
+        let plaintext = cipher.open_in_place(nonce, Aad::empty(), &mut buffer).ok()?;
+        Some(plaintext.to_vec())
+    }
+
+    /// Moves the key hashes and error texts of a page of jobs into `encrypted_content`.
+    pub fn encrypt_jobs(&self, page: &mut v1::StoredJobs) {
+        if page.jobs.iter().all(|job| job.key.is_none() && job.reason.is_empty()) {
+            return;
+        }
+        let jobs = page.jobs.iter_mut().map(|job| v1::StoredJob {
+            key: job.key.take(),
+            reason: std::mem::take(&mut job.reason),
+            ..v1::StoredJob::default()
+        });
+        let content = v1::StoredJobs { jobs: jobs.collect(), ..v1::StoredJobs::default() };
+        page.encrypted_content = self.encrypt(page.written_ms, content.encode_to_vec()).into();
+    }
+
+    /// Reverses [`ContentKey::encrypt_jobs`]. Leaves the page unchanged if another key encrypted it.
+    pub fn decrypt_jobs(&self, page: &mut v1::StoredJobs) {
+        let Some(plaintext) = self.decrypt(page.written_ms, &page.encrypted_content) else { return };
+        let Ok(content) = v1::StoredJobs::decode(&plaintext[..]) else { return };
+        for (job, content) in page.jobs.iter_mut().zip(content.jobs) {
+            (job.key, job.reason) = (content.key, content.reason);
+        }
+        page.encrypted_content.clear();
+    }
+
+    /// Encrypts the [`client_metadata`] of a note.
+    pub fn encrypt_note(&self, note: &mut String) {
+        let metadata = note.split_off(note.len() - client_metadata(note).len());
+        note.push_str(ENCRYPTED_NOTE_MARKER);
+        note.push_str(&URL_SAFE_NO_PAD.encode(self.encrypt(NOTE_NONCE, metadata.into_bytes())));
+    }
+}
+
+/// Returns a note without the leader epoch and the negative offset that the Kafka listener puts before the metadata.
+pub fn client_metadata(mut note: &str) -> &str {
+    for delimiter in ['\u{1}', '\0'] {
+        if let Some((number, rest)) = note.strip_prefix(delimiter).and_then(|rest| rest.split_once(delimiter))
+            && number.parse::<i64>().is_ok()
+        {
+            note = rest;
+        }
+    }
+    note
+}
+
+fn note_ciphertext(note: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(client_metadata(note).strip_prefix(ENCRYPTED_NOTE_MARKER)?).ok()
+}
+
+/// Returns `None` if the note is not encrypted.
+pub fn key_id_of_note(note: &str) -> Option<ContentKeyId> {
+    ContentKeyId::of_ciphertext(&note_ciphertext(note)?)
+}
+
+/// Reverses [`ContentKey::encrypt_note`]. Without the right key, the client's metadata becomes empty.
+pub fn decrypt_note(note: &mut String, key: Option<&ContentKey>) {
+    let Some(ciphertext) = note_ciphertext(note) else { return };
+    let metadata = key.and_then(|key| key.decrypt(NOTE_NONCE, &ciphertext)).unwrap_or_default();
+    note.truncate(note.len() - client_metadata(note).len());
+    note.push_str(&String::from_utf8_lossy(&metadata));
+}
+
+/// Returns the size of a note before encryption, which is what limits apply to.
+pub fn plaintext_note_bytes(note: &str) -> usize {
+    let metadata = client_metadata(note);
+    let Some(encoded) = metadata.strip_prefix(ENCRYPTED_NOTE_MARKER) else { return note.len() };
+    note.len() - metadata.len() + (encoded.len() * 3 / 4).saturating_sub(KEY_ID_BYTES + TAG_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key() -> ContentKey {
+        ContentKey::new([1; 8], [2; 32])
+    }
+
+    #[test]
+    fn encoding_is_stable() {
+        let row = key().to_row();
+        assert_eq!(row.key[..], [8, 1, 1, 1, 1, 1, 1, 1, 1]);
+        assert_eq!(row.value.to_vec(), [vec![1_u8; 8], vec![2; 32]].concat());
+        let key = ContentKey::from_row_value(&row.value).unwrap();
+
+        let mut note = "secret".to_owned();
+        key.encrypt_note(&mut note);
+        assert_eq!(note, "\u{2}enc1\u{2}AQEBAQEBAQEOCXRkKE_xRR3VEXd84HnR6RuVZsBb");
+
+        let job = v1::StoredJob { key: Some(7), reason: "secret".into(), ..Default::default() };
+        let original = v1::StoredJobs { jobs: vec![job], written_ms: 5, ..Default::default() };
+        let mut page = original.clone();
+        key.encrypt_jobs(&mut page);
+        assert_eq!(page.jobs, [v1::StoredJob::default()]);
+        assert_eq!(
+            URL_SAFE_NO_PAD.encode(&page.encrypted_content),
+            "AQEBAQEBAQFItQPSpTX6-CFF6ppH8iazq77O48Tc8XBf6-KI"
+        );
+        key.decrypt_jobs(&mut page);
+        assert_eq!(page, original);
+    }
+
+    #[test]
+    fn notes_round_trip_and_keep_kafka_numbers_without_the_key() {
+        for prefix in ["", "\u{1}7\u{1}", "\u{1}7\u{1}\0-1\0"] {
+            for metadata in ["secret", "secret!", "secreté", "\u{1}secret\u{1}", "\u{2}enc1\u{2}secret"] {
+                let original = format!("{prefix}{metadata}");
+                let mut note = original.clone();
+                key().encrypt_note(&mut note);
+                assert!(!note.contains("secret"));
+                assert_eq!(
+                    (plaintext_note_bytes(&note), key_id_of_note(&note)),
+                    (original.len(), Some(key().id))
+                );
+                let mut without_key = note.clone();
+                decrypt_note(&mut without_key, None);
+                decrypt_note(&mut note, Some(&key()));
+                assert_eq!((note, without_key.as_str()), (original, prefix));
+            }
+        }
+    }
+}

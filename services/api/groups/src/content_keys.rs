@@ -1,0 +1,269 @@
+//! Creates and finds the content keys of restricted streams, which encrypt the users' content in their group state
+//! (docs/internals/groups-and-queues.md#restricted-streams).
+//!
+//! A key is committed to the stream's first shard before it is used, and never changes. Only a loaded queue keeps a key
+//! between requests, so a region that erases the stream's shards can no longer read the content.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use meridian_coordination::content_key::{
+    CONTENT_KEY_ROW_PREFIX, ContentKey, ContentKeyId, client_metadata, decrypt_note, key_id_of_note,
+};
+use meridian_coordination::stored::GroupId;
+use meridian_coordination::unencrypted::{content_row_prefixes, has_unencrypted_content};
+use meridian_metadata::catalog::{FeatureLevel, StreamRow};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, scan_rows_on};
+use meridian_reads::residency::{first_shard_in_range, stores_stream};
+use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
+use meridian_storage::StateRow;
+use meridian_types::{ShardId, StreamId};
+use meridian_wire::{ApiError, Message as _, Reason, v1};
+use v1::ask_group_request::Ask;
+use v1::ask_group_response::Answer;
+
+use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, not_leader_error};
+use crate::lookup::wait_until_commits_applied;
+use crate::manager::GroupManager;
+use crate::runtime::coordinator::Coordinator;
+
+/// Timeout for fetching a key that is not mirrored yet from the stream's other regions.
+const REMOTE_KEY_TIMEOUT: Duration = Duration::from_secs(2);
+const ROWS_PER_SCAN_PAGE: usize = 500;
+
+/// Returns the shards that can hold a stream's keys: one for each origin.
+fn key_shards(manager: &GroupManager, stream: &StreamRow) -> Vec<ShardId> {
+    let (catalog, no) = (manager.catalog().state(), first_shard_in_range(stream.shard_set_shards));
+    catalog.origins_of(stream).map(|origin| ShardId { origin, no }).collect()
+}
+
+fn key_query(key_prefix: Vec<u8>) -> StateRowQuery {
+    StateRowQuery { key_prefix, after_key: None, max_rows_per_shard: 1 }
+}
+
+fn first_key(rows: RowsByShard) -> Option<ContentKey> {
+    rows.into_iter().flat_map(|(_, rows)| rows).find_map(|row| ContentKey::from_row_value(&row.value))
+}
+
+/// Returns the row value of a key in the coordinator's shard, after creating one if necessary. Concurrent calls can
+/// create several keys, which are all valid.
+pub(crate) async fn read_or_create_content_key(
+    manager: &GroupManager,
+    coordinator: &Coordinator,
+) -> Result<Bytes, ApiError> {
+    wait_until_commits_applied(&coordinator.shard_leader).await?;
+    let query = key_query(CONTENT_KEY_ROW_PREFIX.to_vec());
+    if let Some(key) =
+        first_key(manager.reads().read_local_rows(vec![coordinator.shard_leader.id], query).await?)
+    {
+        return Ok(key.to_row().value);
+    }
+    let row = ContentKey::new(rand::random(), rand::random()).to_row();
+    let ticket = coordinator.row_writer.enqueue(vec![row.clone()]);
+    coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)?;
+    Ok(row.value)
+}
+
+/// Returns the key for a group's new content, or `None` if that content is stored unencrypted.
+pub(crate) fn encryption_key<'a>(
+    manager: &'a GroupManager,
+    id: &'a GroupId,
+) -> BoxFuture<'a, Result<Option<ContentKey>, ApiError>> {
+    async move {
+        let catalog = manager.catalog().state();
+        let Some(stream) = catalog.stream(id.stream) else {
+            return if catalog.is_stream_deleted(id.stream) { Ok(None) } else { Err(not_leader_error()) };
+        };
+        if stream.settings.regions.is_empty() || !catalog.has_feature_level(FeatureLevel::V0_4) {
+            return Ok(None);
+        }
+        manager.check_stores_stream(stream)?;
+        let query = key_query(CONTENT_KEY_ROW_PREFIX.to_vec());
+        if let Some(key) =
+            first_key(Box::pin(manager.reads().read_rows(key_shards(manager, stream), &query)).await?)
+        {
+            return Ok(Some(key));
+        }
+        let key = match manager.call_coordinator(id, Vec::new(), Ask::ContentKey(true)).await? {
+            Answer::ContentKey(value) => ContentKey::from_row_value(&value),
+            _ => None,
+        };
+        key.map(Some).ok_or_else(|| {
+            ApiError::new(Reason::Internal, "internal error: the shard's leader returned no content key")
+        })
+    }
+    .boxed()
+}
+
+/// Encrypts commit metadata, if the group's stream is restricted.
+pub(crate) async fn encrypt_notes(
+    manager: &GroupManager,
+    id: &GroupId,
+    mut notes: Vec<&mut String>,
+) -> Result<(), ApiError> {
+    notes.retain(|note| !client_metadata(note).is_empty());
+    if !notes.is_empty()
+        && let Some(key) = encryption_key(manager, id).await?
+    {
+        for note in notes {
+            key.encrypt_note(note);
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` if this region certainly lacks the key, and no other region supplies it.
+async fn find_key(
+    manager: &GroupManager,
+    stream: &StreamRow,
+    id: ContentKeyId,
+) -> Result<Option<ContentKey>, ApiError> {
+    manager.check_stores_stream(stream)?;
+    let (reads, shards, query) = (manager.reads(), key_shards(manager, stream), key_query(id.row_key()));
+    if let Some(key) = first_key(Box::pin(reads.read_rows(shards.clone(), &query)).await?) {
+        return Ok(Some(key));
+    }
+    // The replica that responded may be behind its leader.
+    let (catalog, local) = (manager.catalog().state(), manager.shard_host().local_origin().region);
+    let mut unread_shards: BTreeSet<ShardId> = shards.iter().copied().collect();
+    unread_shards.retain(|shard| !manager.region().readable_replicas(*shard).replica_set_members.is_empty());
+    let leaders = Box::pin(log_ends_in(reads, local, &unread_shards, SURVEY_TIMEOUT)).await.leaders;
+    for (shard, leader) in leaders {
+        let Ok(rows) = Box::pin(scan_rows_on(reads, leader, shard, id.row_key())).await else { continue };
+        if let Some(key) = first_key(vec![(shard, rows)]) {
+            return Ok(Some(key));
+        }
+        unread_shards.remove(&shard);
+    }
+    let nodes = reads.nodes_in(|region| region != local && stores_stream(&catalog, region, stream));
+    let mut responses = FuturesUnordered::new();
+    for node in nodes {
+        responses.push(reads.read_remote_rows(node, shards.clone(), &query).boxed());
+    }
+    let deadline = tokio::time::Instant::now() + REMOTE_KEY_TIMEOUT;
+    while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
+        if let Some(key) = first_key(response.unwrap_or_default().0) {
+            return Ok(Some(key));
+        }
+    }
+    if let Some(shard) = unread_shards.first() {
+        let message = format!(
+            "cannot read the group state of stream {}: shard {shard} is unavailable; try again",
+            stream.name
+        );
+        return Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY));
+    }
+    tracing::warn!(stream = %stream.name, "no reachable region has a content key of this restricted stream; \
+     the error texts and commit metadata that it encrypted are returned empty");
+    Ok(None)
+}
+
+/// Decrypts the group state of one stream, and looks up each key once.
+pub(crate) struct ContentReader {
+    manager: GroupManager,
+    stream: StreamId,
+    keys: BTreeMap<ContentKeyId, Option<ContentKey>>,
+}
+
+impl ContentReader {
+    pub fn new(manager: &GroupManager, stream: StreamId) -> Self {
+        Self { manager: manager.clone(), stream, keys: BTreeMap::new() }
+    }
+
+    pub fn has_seen_encrypted_content(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    async fn key(&mut self, id: ContentKeyId) -> Result<Option<ContentKey>, ApiError> {
+        match self.keys.entry(id) {
+            Entry::Occupied(entry) => Ok(entry.get().clone()),
+            Entry::Vacant(entry) => {
+                let stream = self
+                    .manager
+                    .catalog()
+                    .state()
+                    .stream(self.stream)
+                    .cloned()
+                    .ok_or_else(not_leader_error)?;
+                let key = find_key(&self.manager, &stream, id).boxed().await?;
+                Ok(entry.insert(key).clone())
+            }
+        }
+    }
+
+    async fn decrypt_note(&mut self, note: &mut String) -> Result<(), ApiError> {
+        if let Some(id) = key_id_of_note(note) {
+            let key = self.key(id).await?;
+            decrypt_note(note, key.as_ref());
+        }
+        Ok(())
+    }
+
+    pub async fn decrypt_group(mut self, group: &mut v1::Group) -> Result<(), ApiError> {
+        for position in &mut group.committed {
+            self.decrypt_note(&mut position.note).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn decrypt_notes(mut self, notes: &mut [v1::LaneNote]) -> Result<(), ApiError> {
+        for entry in notes {
+            self.decrypt_note(&mut entry.note).await?;
+        }
+        Ok(())
+    }
+
+    /// Decrypts those pages of jobs that were written in `term`.
+    ///
+    /// Without the content key, a key-ordered queue cannot tell which events must wait for a job. The job is then
+    /// omitted, as if its page had not been mirrored either, so the queue reads the event from the stream again.
+    pub async fn decrypt_job_rows(
+        &mut self,
+        rows: &mut [StateRow],
+        term: u64,
+        is_ordered_by_key: bool,
+    ) -> Result<(), ApiError> {
+        for row in rows {
+            let mut page = v1::StoredJobs::decode(&row.value[..]).unwrap_or_default();
+            let Some(id) = ContentKeyId::of_ciphertext(&page.encrypted_content).filter(|_| page.term == term)
+            else {
+                continue;
+            };
+            if let Some(key) = self.key(id).await? {
+                key.decrypt_jobs(&mut page);
+            }
+            if is_ordered_by_key && !page.encrypted_content.is_empty() {
+                page.jobs.retain(|job| job.again || job.state() == v1::stored_job::State::Dying);
+            }
+            row.value = page.encode_to_vec().into();
+        }
+        Ok(())
+    }
+}
+
+/// Counts the rows of group state on this node's disk that have unencrypted content of a stream.
+pub async fn count_unencrypted_rows(manager: &GroupManager, stream: &StreamRow) -> Result<u64, ApiError> {
+    let catalog = manager.catalog().state();
+    let shards: Vec<ShardId> =
+        catalog.regions().flat_map(|region| catalog.group_state_shards(region.id, stream.tenant)).collect();
+    let mut count = 0;
+    for shard in shards {
+        for key_prefix in content_row_prefixes(stream.tenant) {
+            let mut query =
+                StateRowQuery { key_prefix, after_key: None, max_rows_per_shard: ROWS_PER_SCAN_PAGE };
+            while let Some((_, rows)) =
+                manager.reads().read_local_rows(vec![shard], query.clone()).await?.pop()
+            {
+                count += rows.iter().filter(|row| has_unencrypted_content(row, stream.id)).count() as u64;
+                let Some(last) = rows.get(ROWS_PER_SCAN_PAGE - 1) else { break };
+                query.after_key = Some(last.key.to_vec());
+            }
+        }
+    }
+    Ok(count)
+}

@@ -40,6 +40,12 @@ pub enum Command {
     /// Read a stream's events. Connects to one region and receives the events published in all regions.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Consume(consume::Args),
+    /// Find events by key, value, header, JSON field or time.
+    ///
+    /// Prints the events that meet all conditions. There is no index, so `--since` or `--partition` makes a search
+    /// faster. Exits with 1 if some events could not be searched.
+    #[command(after_help = exit::EXIT_CODES_HELP)]
+    Search(consume::search::Args),
     /// Manage consumer groups: list members, show consumer lag and reset positions.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Group(group::Command),
@@ -195,6 +201,7 @@ impl Command {
             Self::Stream(command) => block_on(stream::run(command)),
             Self::Publish(args) => block_on(publish::run(args)),
             Self::Consume(args) => block_on(consume::run(args)),
+            Self::Search(args) => block_on(consume::search::run(args)),
             Self::Group(command) => block_on(group::run(command)),
             Self::Queue(command) => block_on(queue::run(command)),
             Self::Schema(command) => block_on(meridian_schema_cli::run(command)),
@@ -287,6 +294,7 @@ mod tests {
             "meridian publish flights --file - --endpoint 127.0.0.1:7401,127.0.0.1:7402",
             "meridian consume flights --group billing --instance billing-0 --cluster c.json --region us",
             "meridian consume flights --group billing --scope global --until-caught-up --endpoint a:1",
+            "meridian search flights jfk --field a=1 --header b --since -1h --since -2h --partition 0,3 --json",
             "meridian group list --json --cluster c.json",
             "meridian group list flights --endpoint a:1",
             "meridian group show flights billing --endpoint a:1",

@@ -4,6 +4,7 @@
 mod idle_timeout;
 mod member;
 mod open_transactions;
+pub mod search;
 
 use std::collections::HashMap;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
@@ -72,15 +73,8 @@ pub struct Args {
     /// shard leaders. Events from other regions are included if they were already mirrored at that time.
     #[arg(long, conflicts_with = "until_caught_up")]
     until_latest: bool,
-    /// Print each event as a JSON object with partition, origin, offset, hlc, timestamp, key, value and headers. A key
-    /// or value with a registered schema is also printed as JSON, in key_decoded or value_decoded. An event of a home
-    /// stream or an ordered stream also has stream_offset, which is its Kafka offset in every region.
-    #[arg(long, visible_alias = "json")]
-    with_metadata: bool,
-    /// Do not decode events. By default, a value that carries the id of a registered Avro, Protobuf or JSON schema is
-    /// printed as JSON.
-    #[arg(long)]
-    raw: bool,
+    #[command(flatten)]
+    format: EventFormatArgs,
     /// Exit after this many events.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
@@ -93,6 +87,20 @@ pub struct Args {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+}
+
+/// The options that control how events are printed.
+#[derive(Debug, clap::Args)]
+struct EventFormatArgs {
+    /// Print each event as a JSON object with partition, origin, offset, hlc, timestamp, key, value and headers. A key
+    /// or value with a registered schema is also printed as JSON, in key_decoded or value_decoded. An event of a home
+    /// stream or an ordered stream also has stream_offset, which is its Kafka offset in every region.
+    #[arg(long, visible_alias = "json")]
+    with_metadata: bool,
+    /// Do not decode events. By default, a value that carries the id of a registered Avro, Protobuf or JSON schema is
+    /// printed as JSON.
+    #[arg(long)]
+    raw: bool,
 }
 
 /// Parses a start position: `start`, `end`, a time or a cursor.
@@ -145,7 +153,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         true => Some(client.latest(&args.stream).await?.cursor),
         false => None,
     };
-    let mut printer = EventPrinter::new(client.clone(), &args).await?;
+    let mut printer = EventPrinter::new(client.clone(), &args.stream, &args.format).await?;
     let signals = TerminationSignals::listen()?;
     let stalled_transactions = consumer.stalled_transactions();
     let read_future = Box::pin(read_and_print_events(
@@ -347,10 +355,10 @@ struct EventPrinter {
 }
 
 impl EventPrinter {
-    async fn new(client: Client, args: &Args) -> Result<Self, CommandFailure> {
+    async fn new(client: Client, stream: &str, args: &EventFormatArgs) -> Result<Self, CommandFailure> {
         let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
         let mut printer = Self {
-            decoder: (!args.raw).then(|| EventDecoder::new(client.admin(), &args.stream)),
+            decoder: (!args.raw).then(|| EventDecoder::new(client.admin(), stream)),
             client,
             with_metadata: args.with_metadata,
             region_names: RegionNames::new(),

@@ -45,7 +45,7 @@ pub async fn run(args: &Args, group: &str) -> CommandOutcome {
         }
         false => None,
     };
-    let mut printer = EventPrinter::new(client.clone(), args).await?;
+    let mut printer = EventPrinter::new(client.clone(), &args.stream, &args.format).await?;
     let signals = TerminationSignals::listen()?;
     let join_result = client.group_consumer(&args.stream, group, options).await;
     let mut consumer = suggest::with_stream_suggestions(&client.admin(), &args.stream, join_result).await?;

@@ -14,6 +14,7 @@ mod residency;
 mod restore;
 mod schema_transfer;
 mod schemas;
+mod search;
 mod sinks;
 
 use std::io::Write as _;
@@ -123,6 +124,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     for line in ["lag --json", "shard list", "stream list"] {
         assert!(!user.run_ok(&with_cluster_option(line)).is_empty(), "{line}");
     }
+    search::assert_finds_and_pages_events(&user, &cluster);
 
     // Missing TLS settings or credentials are reported immediately.
     let endpoint = first_node_endpoint(&cluster);

@@ -25,6 +25,7 @@
 //! | Read a stream from a position that you store | [`Client::consumer`] |
 //! | Share a stream's partitions in a consumer group | [`Client::group_consumer`] |
 //! | Process a work queue with retries and a dead-letter queue | [`Client::queue_worker`] |
+//! | Find events by key, value, header, JSON field or time | [`Client::search`] |
 //! | Connect with a context or the `MERIDIAN_*` environment variables | [`Settings::connect`] |
 //! | Configure authentication and TLS | [`Client::with_api_key`], [`Client::with_tls`] |
 //! | Manage streams, schemas, nodes, access control and billing | [`Client::admin`] |
@@ -76,6 +77,7 @@ mod queue;
 mod queue_admin;
 pub mod residency;
 mod schemas;
+mod search;
 #[doc(hidden)]
 pub mod settings;
 mod shell;
@@ -101,6 +103,7 @@ pub use meridian_wire::{ApiError, Reason, Rpc, v1};
 pub use options::{ClientOptions, ConsumerOptions, PublisherOptions, StartFrom};
 pub use publisher::{Ack, Delivery, Event, Failover, PublishError, Publisher, Stored, TrySendError};
 pub use queue::{Job, JobError, QueueWorker, WorkerOptions};
+pub use search::{Search, SearchPage};
 #[doc(inline)]
 pub use settings::{Settings, contexts::ContextName, credentials::CredentialFiles, error::SettingsError};
 pub use stalls::StalledTransactions;

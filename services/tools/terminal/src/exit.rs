@@ -13,7 +13,7 @@ Exit codes:
   0    success
   1    a check failed (verify: a mirror differs, lags or is unreachable; check, disk check, billing reconcile,
        invoice replay: a problem was found; schema check, schema register: the schema is incompatible;
-       diff: the cluster differs from the files)
+       diff: the cluster differs from the files; search: some events could not be searched)
   2    usage error or invalid input (such as a file, line, name or limit)
   3    the server rejected the request
   4    no node responded in time

@@ -14,7 +14,7 @@ use crate::{
 
 /// Meridian, a multi-region event bus: publish in any region and read the same events in every region.
 #[derive(Debug, Parser)]
-#[command(name = "meridian", version, after_help = exit::EXIT_CODES_HELP, after_long_help = exit::EXIT_CODES_HELP)]
+#[command(name = "meridian", version, after_help = exit::EXIT_CODES_HELP)]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
@@ -27,17 +27,20 @@ The script requires `meridian` on the PATH. To enable completion in every new sh
   zsh   echo 'source <(meridian completions zsh)' >> ~/.zshrc      (after compinit)
   fish  echo 'meridian completions fish | source' >> ~/.config/fish/config.fish";
 
-/// Top-level subcommands of `meridian`.
+/// Top-level subcommands of `meridian`. Each visible one belongs to a group in `help.rs`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Manage streams: create, list, update, trim and delete.
+    /// Create, change and delete streams.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Stream(stream::Command),
-    /// Publish events from a file or standard input. Retries do not create duplicates, and events with the same key
-    /// stay in order.
+    /// Publish events from a file or standard input.
+    ///
+    /// Retries do not create duplicates, and events with the same key stay in order.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Publish(publish::Args),
-    /// Read a stream's events. Connects to one region and receives the events published in all regions.
+    /// Read a stream's events.
+    ///
+    /// Connects to one region and receives the events published in all regions.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Consume(consume::Args),
     /// Find events by key, value, header, JSON field or time.
@@ -46,144 +49,164 @@ pub enum Command {
     /// faster. Exits with 1 if some events could not be searched.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Search(consume::search::Args),
-    /// Manage consumer groups: list members, show consumer lag and reset positions.
+    /// Manage consumer groups and show their lag.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Group(group::Command),
-    /// Manage work queues, which deliver events individually to workers and retry failures.
+    /// Manage work queues, which retry failed events.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Queue(queue::Command),
-    /// Manage Avro, Protobuf and JSON schemas, and the contracts that enforce them on streams.
+    /// Manage Avro, Protobuf and JSON schemas, and contracts.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Schema(meridian_schema_cli::Command),
-    /// Read a stream from disk in every region, and verify that all regions store the same bytes.
+    /// Verify that all regions store the same events.
+    ///
+    /// Reads a stream from disk in every region, and compares the bytes.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Verify(verify::Args),
-    /// Show the replication lag between regions and each region's data at risk (RPO).
+    /// Show replication lag and each region's data at risk (RPO).
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Lag(lag::Args),
-    /// Control the links between regions: limit their bandwidth, compress, pause and resume them.
+    /// Limit, compress, pause and resume links between regions.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Link(meridian_topology::link::Command),
-    /// List gaps: events that were deleted everywhere before a region could mirror them.
+    /// List events deleted before a region could mirror them.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Gap(gap::Command),
-    /// List and skip stalled Kafka transactions, and recover those that a forced move excluded.
+    /// Resolve stalled or excluded Kafka transactions.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Transaction(transaction::Command),
-    /// Show a live view of all regions: nodes, links and data at risk (RPO).
+    /// Watch nodes, links and data at risk in all regions.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Top(top::Args),
-    /// Check production readiness (disks, clocks, certificates, fault tolerance and more) and suggest fixes.
+    /// Check production readiness and suggest fixes.
+    ///
+    /// Covers disks, clocks, certificates, fault tolerance and more.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Check(meridian_check::Args),
-    /// Create, verify and restore backups of streams and the catalog.
+    /// Create, verify and restore backups.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Backup(backup::Command),
-    /// Import data from another system while that system keeps running.
+    /// Import data from a running Kafka cluster.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Import(import::Command),
-    /// Make the cluster match YAML files of tenants, streams, groups, schemas, service accounts and grants.
+    /// Make the cluster match YAML files.
+    ///
+    /// The files describe tenants, streams, groups, schemas, service accounts and grants.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Apply(meridian_apply::ApplyArgs),
-    /// Show what `apply` would change. Exits with 1 if the cluster differs from the files.
+    /// Show what `apply` would change.
+    ///
+    /// Exits with 1 if the cluster differs from the files.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Diff(meridian_apply::DiffArgs),
-    /// Export the cluster's existing resources as YAML or as Terraform configuration.
+    /// Export resources as YAML or Terraform configuration.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Export(export::Args),
-    /// Write a diagnostics archive with the versions, settings, metrics and recent errors of all nodes. The archive
-    /// contains no events, keys or secrets.
+    /// Write a diagnostics archive.
+    ///
+    /// It has the versions, settings, metrics and recent errors of all nodes, but no events, keys or secrets.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     SupportBundle(support_bundle::Args),
-    /// Manage nodes: list, add, drain and remove.
+    /// List, add, drain and remove nodes.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Node(node::Command),
-    /// Inspect a node's data directory, check it for corruption, or salvage the events of a removed node.
+    /// Inspect, check or salvage a node's data directory.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Disk(meridian_disk::Command),
-    /// List shards with their leaders, replicas and progress, move a replica, or add shards.
+    /// List, move, add, restore and repair shards.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Shard(shard::Command),
-    /// List, add, remove and restore regions, or set a region's replication factor.
+    /// List, add, remove, fail over and restore regions.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Region(region::Command),
-    /// Finalise a rolling upgrade, once all nodes run the new release.
+    /// Finalise a rolling upgrade.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Upgrade(meridian_topology::upgrade::Command),
-    /// Log in with your identity provider (single sign-on), and save the login in a context.
+    /// Log in with your identity provider (single sign-on).
+    ///
+    /// The login is saved in a context.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Login(login::LoginArgs),
     /// Delete the tokens that `meridian login` saved.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Logout(login::LogoutArgs),
-    /// Show your identity, check permissions, or create a new owner API key.
+    /// Show your identity, check permissions or recover access.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Auth(auth::Command),
-    /// Manage tenants. Each tenant has its own streams.
+    /// Manage tenants, each of which has its own streams.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Tenant(tenant::Command),
-    /// Manage service accounts, which are identities for applications.
+    /// Manage the identities of applications.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     ServiceAccount(service_account::Command),
-    /// Manage the API keys that authenticate users and service accounts. To rotate a key, create a new one, deploy it,
-    /// then revoke the old one.
+    /// Manage the API keys of users and service accounts.
+    ///
+    /// To rotate a key, create a new one, deploy it, then revoke the old one.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     ApiKey(api_key::Command),
-    /// Manage role-based access control (RBAC): grant roles on resources to principals.
+    /// Grant roles on resources to principals (RBAC).
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Grant(grant::Command),
-    /// Read the audit log, which records changes and denied requests from all regions.
+    /// Read all regions' audit log of changes and denied requests.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Audit(audit::Args),
-    /// Start usage metering, show its status and reconcile its counts.
+    /// Start, monitor and reconcile usage metering.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Billing(metering::Command),
-    /// Manage organisations. An organisation is billed for one or more tenants.
+    /// Manage organisations, which are billed for tenants.
     #[command(subcommand, visible_alias = "org", alias = "organization", after_help = exit::EXIT_CODES_HELP)]
     Organisation(organisation::Command),
     /// Manage the quotas of tenants and principals.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Quota(quota::Command),
-    /// Manage an organisation's monthly budgets and show its spending against them.
+    /// Manage monthly budgets and show spending.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Budget(budget::Command),
-    /// Manage rate cards, which are files that define prices.
+    /// Manage rate cards, which define prices.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     RateCard(rate_card::Command),
-    /// Show a month's usage by tenant, stream, region, principal or day.
+    /// Show a month's usage, such as by tenant, stream or day.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Usage(usage::Args),
-    /// Show a month's cost by organisation, team, project or any other label.
+    /// Show a month's cost by organisation or label.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Cost(cost::Args),
-    /// Preview, seal and recompute invoices, or trace an invoice line to its events.
+    /// Preview, seal, recompute and explain invoices.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Invoice(invoice::Command),
     /// Export usage and invoices to other systems.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Sink(sink::Command),
-    /// Manage contexts: named connection settings and credentials for clusters.
+    /// Manage saved connection settings and credentials.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Context(context::Command),
-    /// Create a CA and issue node, server, user and service certificates, for test setups and small clusters.
+    /// Create a CA and issue certificates.
+    ///
+    /// Intended for test setups and small clusters.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Pki(pki::Command),
-    /// Run a local multi-region cluster on this machine, with a simulated WAN between the regions.
+    /// Run a multi-region cluster on this machine.
+    ///
+    /// The WAN between the regions is simulated.
     #[command(after_help = exit::SERVER_EXIT_CODES_HELP)]
     Dev(dev::Args),
     /// Run a node.
     #[command(after_help = exit::SERVER_EXIT_CODES_HELP)]
     Serve(serve::Args),
-    /// Initialise a new node's data directory before its first start.
+    /// Initialise a node's data directory before its first start.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Format(format::Args),
-    /// Run a demo: start three regions, kill one region while publishing, and verify that no event was lost.
+    /// Demonstrate the loss of a region.
+    ///
+    /// Starts three regions, kills one while publishing, and verifies that no event was lost.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Demo(demo::Args),
-    /// Print an example node.toml, or validate configuration files.
+    /// Print an example node.toml, or check configuration files.
     #[command(subcommand)]
     Config(config::Command),
-    /// Print a shell completion script for commands, options, and the names of streams, regions and nodes.
+    /// Print a shell completion script.
+    ///
+    /// It completes commands, options, and the names of streams, regions and nodes.
     #[command(after_help = COMPLETIONS_HELP)]
     Completions(completions::Args),
     /// Generate man pages.
@@ -419,6 +442,86 @@ mod tests {
             "meridian completions zsh",
         ] {
             Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+
+    /// Before adding a verb, check that none of these has the same meaning.
+    #[test]
+    fn subcommands_use_one_verb_for_each_meaning() {
+        const COMMON_VERBS: &str =
+            "list show create update set delete check verify explain move reset restore status";
+        const SPECIFIC_VERBS: &[(&str, &str)] = &[
+            ("api-key", "revoke"),
+            ("auth", "whoami can new-owner"),
+            ("backup", "prune usage invoices invoice audit"),
+            ("billing", "start reconcile"),
+            ("config", "example"),
+            ("context", "use rename"),
+            ("dev", "add-region remove-region"),
+            ("disk", "inspect salvage"),
+            ("import", "kafka"),
+            ("invoice", "preview seal credit replay"),
+            ("issue", "node server user service"),
+            ("link", "pause resume"),
+            ("node", "add remove drain rebuild-index"),
+            ("pki", "init issue revoke"),
+            ("queue", "redrive work"),
+            ("rate-card", "apply"),
+            ("region", "add remove failover failback set-replication"),
+            ("schema", "register diff config contract clients asyncapi"),
+            ("shard", "grow repair"),
+            ("sink", "run"),
+            ("stream", "trim recover forget"),
+            ("tenant", "home"),
+            ("transaction", "skip excluded"),
+            ("upgrade", "finalize"),
+        ];
+        fn check(parent: &clap::Command) {
+            let noun = parent.get_name();
+            let specific = SPECIFIC_VERBS.iter().find(|row| row.0 == noun).map_or("", |row| row.1);
+            for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+                let verb = command.get_name();
+                let is_known = COMMON_VERBS.split(' ').chain(specific.split(' ')).any(|known| known == verb);
+                assert!(is_known, "`{noun} {verb}` has a new verb; prefer one of: {COMMON_VERBS}");
+                if verb == "show" {
+                    assert_eq!(Vec::from_iter(command.get_aliases()), ["get", "describe"], "{noun}");
+                }
+                check(command);
+            }
+            for arg in parent.get_arguments().filter(|arg| arg.get_long() == Some("regions")) {
+                assert_eq!(arg.get_value_delimiter(), Some(','), "{noun}: --regions must be a list of names");
+            }
+        }
+        Cli::command().get_subcommands().for_each(check);
+    }
+
+    #[test]
+    fn released_spellings_are_hidden_aliases() {
+        let parse = |line: String| format!("{:?}", Cli::try_parse_from(line.split(' ')).unwrap());
+        let root = Cli::command();
+        for (path, current, released, args) in [
+            ("stream", "show", "get describe", "s"),
+            ("group", "show", "get describe", "s g"),
+            ("queue", "show", "get describe", "s q"),
+            ("schema", "show", "get", "s"),
+            ("node", "show", "describe", "1"),
+            ("organisation", "show", "describe", "acme"),
+            ("queue", "explain", "why inspect", "s q 3/us/17"),
+            ("rate-card", "check", "validate", "a.toml"),
+            ("context", "create", "add", "prod --endpoint a:1"),
+            ("tenant home", "delete", "clear", "service:billing"),
+            ("publish", "--min-regions", "--regions", "2 --regions-within 5s s"),
+        ] {
+            let parent = path.split(' ').fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
+            let verbs = parent.get_subcommands().flat_map(clap::Command::get_name_and_visible_aliases);
+            let options =
+                parent.get_arguments().filter_map(clap::Arg::get_long_and_visible_aliases).flatten();
+            let visible: Vec<&str> = verbs.chain(options).collect();
+            let expected = parse(format!("meridian {path} {current} {args}"));
+            for spelling in released.split(' ') {
+                assert_eq!(parse(format!("meridian {path} {spelling} {args}")), expected);
+                assert!(!visible.contains(&spelling.trim_start_matches('-')), "{path} {spelling}");
+            }
         }
     }
 

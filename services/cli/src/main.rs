@@ -18,6 +18,7 @@ mod fan_out;
 mod format;
 mod gap;
 mod group;
+mod help;
 mod import;
 mod lag;
 mod manual;
@@ -42,7 +43,7 @@ mod topic_settings;
 mod transaction;
 mod verify;
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::{CommandFactory as _, FromArgMatches as _};
 use meridian_terminal::exit;
 
 /// A node frees most buffers on another thread than the one that allocated them, which is slow in the system allocator.
@@ -52,7 +53,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
     completions::complete_if_requested(commands::Cli::command);
-    let outcome = commands::Cli::parse().command.run();
+    let matches = help::with_grouped_help(commands::Cli::command()).get_matches();
+    let cli = commands::Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let outcome = cli.command.run();
     meridian_connect::login::stop_token_renewals();
     exit::exit_with_outcome(outcome)
 }

@@ -5,10 +5,15 @@ use meridian_connect::options::CONNECTION_HEADING;
 use meridian_terminal::exit;
 
 use super::{markdown_table, page_header};
+use crate::help::command_groups;
 
 const COMMANDS_PAGE_INTRO: &str = "\
 This page lists every command and option; `meridian COMMAND --help` prints the same text. Commands write results to stdout, and
 progress, warnings and errors to stderr.
+
+A verb means the same in every command. `list` prints all objects, and `show` prints one. `create`, `update` and `delete` manage an object,
+and `set` creates or changes a setting. `add` and `remove` change the cluster's nodes and regions. Spellings from earlier releases, such as
+`get` and `describe` for `show`, also work.
 ";
 
 /// A command that runs without a subcommand, and its full command path.
@@ -20,19 +25,21 @@ struct LeafCommand<'a> {
 pub fn render_page(mut root: Command) -> String {
     root.build();
     let mut leaf_commands = Vec::new();
-    collect_leaf_commands("meridian", &root, &mut leaf_commands);
-
-    let mut page = page_header("Commands", "`services/cli/src`") + COMMANDS_PAGE_INTRO + "\n";
-    page += &markdown_table(
-        ["command", "description"],
-        leaf_commands.iter().map(|leaf| {
+    let mut page = page_header("Commands", "`services/cli/src`") + COMMANDS_PAGE_INTRO;
+    for (heading, commands) in command_groups(&root) {
+        let group_start = leaf_commands.len();
+        for command in commands {
+            collect_leaf_commands(&format!("meridian {}", command.get_name()), command, &mut leaf_commands);
+        }
+        let rows = leaf_commands[group_start..].iter().map(|leaf| {
             [
                 format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")),
                 command_description(leaf.command, false),
             ]
-        }),
-    );
-    page += &format!("\n```\n{}\n```\n", exit::EXIT_CODES_HELP);
+        });
+        page += &format!("\n## {heading}\n\n{}", markdown_table(["command", "description"], rows));
+    }
+    page += &format!("\n## Exit codes\n\n```\n{}\n```\n", exit::EXIT_CODES_HELP);
     page += &format!("\n## {CONNECTION_HEADING}\n\n{}", options_table(connection_options(&leaf_commands)));
     for leaf in &leaf_commands {
         page += &render_command_section(leaf);

@@ -19,6 +19,17 @@ fn completes_matching_names() {
     assert_eq!(complete_line(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
     assert!(complete_line(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
     assert!(complete_line(&["str"]).starts_with("stream\t"));
+    // Released spellings are not offered, but their arguments are completed.
+    let verbs = complete_line(&["stream", ""]);
+    assert!(
+        verbs.contains("show\t") && !verbs.contains("\nget\t") && !verbs.contains("describe\t"),
+        "{verbs}"
+    );
+    let options = complete_line(&["publish", "--"]);
+    assert!(options.contains("--min-regions\t") && !options.contains("--regions\t"), "{options}");
+    for verb in ["show", "get", "describe"] {
+        assert_eq!(complete_line(&["stream", verb, "--endpoint", &endpoint, "s"]), "s\n", "{verb}");
+    }
     for shell in ["bash", "zsh", "fish"] {
         let script = run(&["completions", shell]);
         assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{shell}: {}", stderr(&script));

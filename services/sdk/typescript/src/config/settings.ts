@@ -85,7 +85,9 @@ export function resolveSettings(options: Settings, environment: Environment = pr
   const list = [file?.endpoints ?? endpoints ?? []].flat().flatMap((urls) => urls.split(','));
   const urls = list.map((url) => parseEndpoint(url.trim(), scheme));
   if (urls.length === 0) {
-    throw settingsError('no cluster specified; pass endpoints, set MERIDIAN_ENDPOINT, or run `meridian context create`');
+    throw settingsError(
+      'no cluster specified; pass endpoints, set MERIDIAN_ENDPOINT, or run `meridian context create`',
+    );
   }
   for (const url of urls.filter((url) => url.startsWith('http:'))) {
     if (settings.caFile ?? settings.certFile) throw settingsError(`caFile and certFile need TLS, but ${url} has none`);

@@ -13,6 +13,7 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Tim
 use super::assignment::assign_partitions;
 use super::colocation::PartitionColocation;
 use super::queue_settings::QueueSettings;
+use super::subscription::OriginFilter;
 
 /// Time that a member has to finish its work on a revoked partition.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -231,6 +232,8 @@ pub struct Group {
     pub queue_settings: Option<QueueSettings>,
     /// Tracks the partitions that must be assigned to the same member.
     pub partition_colocation: PartitionColocation,
+    /// The origins that the group reads. `None` until a Kafka client uses the group.
+    pub subscription: Option<OriginFilter>,
 }
 
 impl Group {
@@ -258,6 +261,7 @@ impl Group {
             possibly_active_regions,
             queue_settings,
             partition_colocation: PartitionColocation::default(),
+            subscription: None,
         }
     }
 
@@ -470,6 +474,8 @@ impl Group {
         self.generation += 1;
         self.start_cursor = start;
         self.committed_positions.clear();
+        // Nothing else removes a topic from a share group's subscription.
+        self.subscription.take_if(|_| self.queue_settings.is_some());
         self.offset_metadata_bytes = 0;
         self.partition_colocation = PartitionColocation::default();
         self.partition_ownership

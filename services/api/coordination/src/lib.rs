@@ -20,5 +20,6 @@ mod position_history;
 pub mod queue;
 pub mod queue_settings;
 pub mod stored;
+pub mod subscription;
 pub mod transactions;
 pub mod unencrypted;

@@ -23,6 +23,7 @@ use meridian_wire::{Message as _, v1};
 use super::colocation::PartitionColocation;
 use super::group::{Group, Member, PartitionOwnership, PartitionPositions};
 use super::queue_settings::QueueSettings;
+use super::subscription::OriginFilter;
 
 pub(super) const ROW_KIND_GROUP: u8 = 0;
 const ROW_KIND_POSITIONS: u8 = 1;
@@ -180,6 +181,10 @@ impl Group {
             taken_from: self.previous_active_region.map_or(0, |region| u32::from(region.0)),
             queue: self.queue_settings.as_ref().map(QueueSettings::to_message),
             min_term: self.min_term,
+            subscription: self
+                .subscription
+                .as_ref()
+                .map(|filter| v1::StoredSubscription { origins: filter.to_wire() }),
             handover,
             home_term: self.home_term,
             transaction_leader_epoch: self.transaction_leader_epoch,
@@ -218,6 +223,8 @@ impl Group {
         group.deletion_protection = stored.deletion_protection;
         group.majority_lease = stored.majority_lease;
         group.home_term = stored.home_term;
+        group.subscription =
+            stored.subscription.as_ref().map(|subscription| OriginFilter::from_wire(&subscription.origins));
         group.transaction_leader_epoch = stored.transaction_leader_epoch;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
         group.previous_active_region =
@@ -284,6 +291,17 @@ mod tests {
         CommitRequest, CommittedPosition, CurrentTime, Heartbeat, TimeAndPartitionHlcs,
     };
     use super::*;
+
+    #[test]
+    fn subscription_encoding_is_stable() {
+        let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
+        let mut group = Group::new(2, false, Timestamp(40), Cursor::start(id.stream));
+        group.subscription = Some(OriginFilter([Origin::first(RegionId(2))].into()));
+        let stored = decode_group(&group.encode_row(&id).value).unwrap();
+        assert_eq!(Group::from_rows(&stored, &[], Instant::now()).unwrap().subscription, group.subscription);
+        let field = v1::StoredGroup { subscription: stored.subscription, ..Default::default() };
+        assert_eq!(meridian_wire::Message::encode_to_vec(&field), [114, 6, 10, 4, 8, 2, 16, 1]);
+    }
 
     #[test]
     fn group_round_trips_through_rows() {

@@ -24,6 +24,7 @@ use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_settings, saturating_millis};
 use meridian_coordination::stored::GroupId;
+use meridian_coordination::subscription::{OriginFilter, Reader, changed_subscription};
 use meridian_region::LeaderLocation;
 use meridian_shard::ShardHandle;
 use meridian_types::{Cursor, Hlc, Partition, StreamName};
@@ -44,6 +45,7 @@ use super::routing::DELETED_TERM_KEY;
 use crate::content_keys::{encryption_key, read_or_create_content_key};
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
+use crate::lag::{committed_origins, has_topic_per_origin, lag_origins};
 use crate::majority_lease::{check_majority_lease, needs_majority_lease};
 use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
@@ -404,6 +406,27 @@ impl GroupRequestContext<'_> {
         }
     }
 
+    /// Stores the origins that the group reads, if `reader` changes them.
+    fn record_reader(&self, state: &mut GroupState, mut reader: Reader) {
+        let (Some(group), catalog) = (&mut state.group, self.manager.catalog().state()) else { return };
+        match &mut reader {
+            _ if !has_topic_per_origin(&catalog, group) => return,
+            Reader::KafkaStandalone if !group.members.is_empty() => return,
+            Reader::KafkaMembers(origins) | Reader::ShareMember(origins) => {
+                // Requests must not be able to enlarge the group's row without limit.
+                origins.0.retain(|origin| {
+                    catalog.region(origin.region).is_some_and(|row| *origin <= row.origin())
+                });
+            }
+            Reader::Native | Reader::KafkaStandalone => {}
+        }
+        let changed = changed_subscription(group.subscription.as_ref(), reader, || committed_origins(group));
+        if changed.is_some() {
+            group.subscription = changed;
+            self.coordinator.persist_group(&self.id, state, &self.group_cell);
+        }
+    }
+
     fn latest_hlc(&self, partition: Partition) -> Hlc {
         self.coordinator.latest_hlc_reader.hlc_upper_bound(self.id.stream, partition)
     }
@@ -521,6 +544,7 @@ impl GroupRequestContext<'_> {
             committed: commit::committed_positions(&stored),
             deletion_protection: stored.deletion_protection,
             majority_lease: stored.majority_lease,
+            subscribed_origins: lag_origins(&self.manager.catalog().state(), &stored).to_wire(),
             ..group
         };
         match self.load_queue(&stored, group_record.shard.into()).await {
@@ -655,6 +679,7 @@ impl GroupRequestContext<'_> {
             committed: commit::committed_positions(group),
             deletion_protection: group.deletion_protection,
             majority_lease: group.majority_lease,
+            subscribed_origins: lag_origins(&self.manager.catalog().state(), group).to_wire(),
             ..v1::Group::default()
         };
         Some(match &state.queue_state {
@@ -667,13 +692,16 @@ impl GroupRequestContext<'_> {
 /// Adds a work queue's fields to a group description, overriding those that differ for queues.
 fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::workers_as_members(queue, group.scope() == v1::GroupScope::Global);
+    let origins = OriginFilter::from_wire(&group.subscribed_origins);
     // Use each partition's `lag` field to report how many events after the cursor are already settled. The requesting
     // node subtracts that number from the queue's lag.
     let settled_counts =
-        queue.settled_counts_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
-            partition: partition.0,
-            lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
-            ..v1::GroupPartition::default()
+        queue.settled_counts_after_cursor(&origins).into_iter().map(|(partition, events)| {
+            v1::GroupPartition {
+                partition: partition.0,
+                lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
+                ..v1::GroupPartition::default()
+            }
         });
     v1::Group {
         members,

@@ -9,6 +9,7 @@ use meridian_access::Resource;
 use meridian_coordination::stored::{
     GroupId, decode_group, group_name_key_prefix, positions_commit_time_ms, tenant_groups_key_prefix,
 };
+use meridian_coordination::subscription::OriginFilter;
 use meridian_gateway::cursors::parse_stream_cursor;
 use meridian_metadata::catalog::{FeatureLevel, StreamRow, survives_region_loss};
 use meridian_types::{
@@ -324,7 +325,8 @@ impl GroupApi {
         } else {
             parse_cursor(&stream_row, &group.cursor)?
         };
-        let (mut by_partition, mut lag) = self.0.group_lag(&stream_row, &cursor).await?;
+        let origins = OriginFilter::from_wire(&group.subscribed_origins);
+        let (mut by_partition, mut lag) = self.0.group_lag(&stream_row, &cursor, &origins).await?;
         if group.queue.is_some() {
             for settled in &group.partitions {
                 let events = settled.lag.as_ref().map_or(0, |lag| lag.events);
@@ -501,22 +503,30 @@ impl GroupApi {
             start if start.is_empty() => Cursor::start(stream_row.id),
             start => parse_cursor(&stream_row, &start)?,
         };
+        let group =
+            match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
+                Ok(Answer::Group(response)) => response.group.unwrap_or_default(),
+                _ => v1::Group::default(),
+            };
+        let origins = OriginFilter::from_wire(&group.subscribed_origins);
         // Count redriven dead letters as skipped, because a reset discards them. Do not count them for a reset to the
         // start of the stream, which delivers those events again.
-        let redriven_count =
-            match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
-                Ok(Answer::Group(response)) if new_cursor.lanes().any(|(_, next)| next.0 > 0) => {
-                    response.group.and_then(|group| group.queue_counts).map_or(0, |counts| counts.redriven)
-                }
-                _ => 0,
-            };
+        let redriven_count = group
+            .queue_counts
+            .filter(|_| new_cursor.lanes().any(|(_, next)| next.0 > 0))
+            .map_or(0, |counts| counts.redriven);
         let old_cursor =
             match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
                 Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
                 other => return Err(unexpected_response_error(&other)),
             };
-        let (again, skipped) =
-            Box::pin(self.0.count_reset_events(&stream_row, old_cursor.clone(), new_cursor.clone())).await?;
+        let (again, skipped) = Box::pin(self.0.count_reset_events(
+            &stream_row,
+            old_cursor.clone(),
+            new_cursor.clone(),
+            &origins,
+        ))
+        .await?;
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
         Ok(v1::ResetGroupResponse {
             before: old_cursor,

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use meridian_coordination::group::Group;
+use meridian_coordination::subscription::OriginFilter;
 use meridian_gateway::late_events::resolve_late_batches;
 use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Cursor, Lane, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
@@ -22,6 +25,7 @@ const MAX_CONCURRENT_LANE_LOOKUPS: usize = 16;
 /// Size of each read when scanning past hidden batches for the next visible event.
 const READ_BYTES_TO_FIND_VISIBLE_EVENT: usize = 1 << 20;
 const MAX_READS_TO_FIND_VISIBLE_EVENT: usize = 16;
+const MAX_REMEMBERED_LAG_SCANS: usize = 4096;
 /// Timeout for asking other regions which events they hold.
 const REMOTE_RANGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,13 +35,14 @@ impl GroupManager {
         &self,
         row: &StreamRow,
         cursor: &Cursor,
+        origins: &OriginFilter,
     ) -> Result<(BTreeMap<Partition, v1::GroupLag>, v1::GroupLag), ApiError> {
-        let extents = self.readable_offset_ranges(row, &[cursor]).await?;
+        let extents = self.readable_offset_ranges(row, &[cursor], origins).await?;
         let mut lag_by_partition: BTreeMap<Partition, v1::GroupLag> = BTreeMap::new();
         let mut lagging_lanes = Vec::new();
         for extent in extents {
             let next_offset = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start_offset);
-            let next_offset = self.next_visible_offset(&extent, next_offset).await;
+            let (Ok(next_offset) | Err(next_offset)) = self.first_lagging_offset(&extent, next_offset).await;
             let (events, bytes) = unread_events_and_bytes(&self.catalog().state(), &extent, next_offset);
             let lag = lag_by_partition.entry(extent.lane.partition).or_default();
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
@@ -84,9 +89,11 @@ impl GroupManager {
         &self,
         row: &StreamRow,
         cursors: &[&Cursor],
+        origins: &OriginFilter,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let (stream, shards) = (row.id, self.reads().shards_of_stream(row));
         let mut extents = self.reads().expected_lane_extents(stream, shards.clone()).await?;
+        extents.retain(|extent| origins.matches(extent.lane));
         if !self.needs_remote_events(&extents, cursors) {
             return Ok(extents);
         }
@@ -131,8 +138,37 @@ impl GroupManager {
     /// Advances `next_offset` past holes, transaction markers, aborted events and hidden late events, which consumers
     /// never commit and so do not count as lag.
     pub(super) async fn next_visible_offset(&self, extent: &StoredLaneExtent, next_offset: Offset) -> Offset {
-        let (Ok(offset) | Err(offset)) = self.try_next_visible_offset(extent, next_offset).await;
+        let (Ok(offset) | Err(offset)) =
+            self.skip_hidden_batches(extent, next_offset, LaneBatch::is_marker_or_aborted).await;
         offset
+    }
+
+    /// Like [`Self::next_visible_offset`], but also passes skipped transactions, which consumers receive only as gaps.
+    /// An unfinished search returns the offset that it has reached as an error, and the next call continues there.
+    pub(crate) async fn first_lagging_offset(
+        &self,
+        extent: &StoredLaneExtent,
+        position: Offset,
+    ) -> Result<Offset, Offset> {
+        let key = (extent.lane, position);
+        let start = self.lag_scan_progress().lock().get(&key).copied().unwrap_or(position);
+        let result = self.skip_hidden_batches(extent, start, is_undeliverable).await;
+        if let Err(reached) = result
+            && reached > start
+            && !self.precedes_skipped_transaction(extent.lane, position)
+        {
+            let mut progress = self.lag_scan_progress().lock();
+            if progress.len() >= MAX_REMEMBERED_LAG_SCANS {
+                progress.clear();
+            }
+            progress.insert(key, reached);
+        }
+        result
+    }
+
+    /// The origin may still commit such a transaction, so a search that has passed it must not be reused.
+    pub(crate) fn precedes_skipped_transaction(&self, lane: Lane, position: Offset) -> bool {
+        position < self.region().placement().skipped_transactions_end_offset(lane)
     }
 
     /// Returns how many events a reset from `before` to `after` replays and skips.
@@ -141,8 +177,9 @@ impl GroupManager {
         row: &StreamRow,
         mut before: Cursor,
         mut after: Cursor,
+        origins: &OriginFilter,
     ) -> Result<(u64, u64), ApiError> {
-        let extents = self.readable_offset_ranges(row, &[&before, &after]).await?;
+        let extents = self.readable_offset_ranges(row, &[&before, &after], origins).await?;
         for extent in &extents {
             let Lane { origin, partition, .. } = extent.lane;
             // The distance from an offset that a restore has lost is not a number of events.
@@ -157,11 +194,12 @@ impl GroupManager {
         Ok(count_replayed_and_skipped(&extents, &before, &after))
     }
 
-    /// Like [`Self::next_visible_offset`], but if a read fails, returns the offset reached so far as an error.
-    pub(crate) async fn try_next_visible_offset(
+    /// Returns the offset reached so far as an error if a read fails, or if the limit on reads is reached.
+    async fn skip_hidden_batches(
         &self,
         extent: &StoredLaneExtent,
         mut next_offset: Offset,
+        is_hidden: fn(&LaneBatch) -> bool,
     ) -> Result<Offset, Offset> {
         let (catalog, lane) = (self.catalog().state(), extent.lane);
         // Skip hidden batches to find the next visible event. The first read asks for only one byte, because the first
@@ -177,7 +215,7 @@ impl GroupManager {
                 || next_offset.era() < extent.end_offset.era()
                 || (self.gateway().transactions_enabled() && next_offset < extent.last_stable_offset);
             if !may_be_hidden {
-                break;
+                return Ok(next_offset);
             }
             let read_batches = || read_lane_in_region(self.reads(), extent.lane, next_offset, read_bytes);
             let Ok((mut batches, ..)) =
@@ -188,14 +226,14 @@ impl GroupManager {
             };
             if batches.first().is_some_and(|batch| batch.previous_end() > next_offset) {
                 // Stop searching, because the next events are stored only in another region.
-                break;
+                return Ok(next_offset);
             }
             if let Some(home) = catalog.homes().get(lane.stream) {
                 let resolved =
                     Box::pin(resolve_late_batches(self.gateway(), home, lane, next_offset, batches));
                 batches = resolved.await.ok().flatten().ok_or(next_offset)?;
             }
-            let hidden_count = batches.iter().take_while(|batch| batch.is_marker_or_aborted()).count();
+            let hidden_count = batches.iter().take_while(|batch| is_hidden(batch)).count();
             next_offset = batches[..hidden_count].last().map_or(next_offset, LaneBatch::next_offset);
             if let Some(visible) =
                 batches.get(hidden_count).filter(|batch| batch.previous_end() <= next_offset)
@@ -203,11 +241,34 @@ impl GroupManager {
                 next_offset = next_offset.max(visible.base_offset);
             }
             if hidden_count < batches.len().max(1) {
-                break;
+                return Ok(next_offset);
             }
         }
-        Ok(next_offset)
+        Err(next_offset)
     }
+}
+
+fn is_undeliverable(batch: &LaneBatch) -> bool {
+    batch.is_marker_or_aborted() || batch.transaction_status == TransactionStatus::Unknown
+}
+
+/// Returns the origins that count as a group's lag. As in Kafka, a topic counts for as long as it has committed offsets.
+pub fn lag_origins(catalog: &Catalog, group: &Group) -> OriginFilter {
+    match &group.subscription {
+        Some(subscribed) if !subscribed.0.is_empty() && has_topic_per_origin(catalog, group) => {
+            OriginFilter(&subscribed.0 | &committed_origins(group).0)
+        }
+        _ => OriginFilter::default(),
+    }
+}
+
+/// A home stream or an ordered stream is a single topic.
+pub(crate) fn has_topic_per_origin(catalog: &Catalog, group: &Group) -> bool {
+    catalog.homes().home_of_any_stream(group.start_cursor.stream).is_none()
+}
+
+pub(crate) fn committed_origins(group: &Group) -> OriginFilter {
+    OriginFilter(group.committed_lane_positions().map(|position| position.lane.origin).collect())
 }
 
 /// Extends a lane's stored offset range (`extent`) back to the first untrimmed offset that another region still stores.

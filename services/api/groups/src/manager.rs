@@ -1,5 +1,6 @@
 //! Defines `GroupManager`, the shared state of the group service. Other modules add its methods.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use meridian_gateway::Gateway;
@@ -7,6 +8,8 @@ use meridian_metadata::catalog::FeatureLevel;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::ReadRouter;
+use meridian_types::{Lane, Offset};
+use parking_lot::Mutex;
 
 use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
@@ -14,10 +17,14 @@ use crate::runtime::home_nodes::HomeNodeSelector;
 use crate::runtime::last_stored::LatestHlcReader;
 use crate::transaction_log::TransactionFailureLogger;
 
+/// The offset that each unfinished search for a consumer's next event has reached, by the position at which it started.
+type LagScanProgress = Mutex<BTreeMap<(Lane, Offset), Offset>>;
+
 struct GroupManagerState {
     coordinators: Coordinators,
     home_node_selector: HomeNodeSelector,
     catch_up_estimator: CatchUpEstimator,
+    lag_scan_progress: LagScanProgress,
     transaction_failure_logger: TransactionFailureLogger,
 }
 
@@ -37,6 +44,7 @@ impl GroupManager {
             coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
             home_node_selector: HomeNodeSelector::default(),
             catch_up_estimator: CatchUpEstimator::default(),
+            lag_scan_progress: LagScanProgress::default(),
             transaction_failure_logger: TransactionFailureLogger::default(),
         };
         Self { gateway, state: ErasedArc::new(state) }
@@ -75,6 +83,10 @@ impl GroupManager {
 
     pub fn catch_up_estimator(&self) -> &CatchUpEstimator {
         &self.state.catch_up_estimator
+    }
+
+    pub(crate) fn lag_scan_progress(&self) -> &LagScanProgress {
+        &self.state.lag_scan_progress
     }
 
     pub fn transaction_failure_logger(&self) -> &TransactionFailureLogger {

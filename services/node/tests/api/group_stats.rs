@@ -16,7 +16,7 @@ use meridian_wire::v1::stats_service_client::StatsServiceClient;
 use tonic::transport::Channel;
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
-use crate::kafka_groups::{join_group, sync_group};
+use crate::kafka_groups::{self, join_group, sync_group};
 use crate::support::*;
 
 fn group_client(node: &TestNode) -> GroupServiceClient<Channel> {
@@ -250,6 +250,67 @@ async fn counts_the_members_of_kafka_groups() {
     wait_for_stats(&node, "orders", &["app Rebalancing members=1 lag=0", modern]).await;
     sync_group(&mut client, &join_response, "all").await;
     wait_for_stats(&node, "orders", &["app Stable members=1 lag=0", modern]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kafka_groups_lag_only_on_their_topics() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
+    let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
+    let stream = us.create_stream("orders", 1).await.id;
+    us.publish_values("orders", 0, &["x"]).await;
+    eu.publish_values("orders", 0, &["y", "z"]).await;
+    create_group(&us, "orders", "app", v1::GroupScope::Region).await;
+    wait_for_stats(&us, "orders", &["app Stalled members=0 lag=3"]).await;
+    let lag_of = async |group: &str| {
+        let request = v1::GetGroupRequest { stream: Some(stream_ref("orders")), group: group.into() };
+        group_client(&us).get_group(request).await.unwrap().into_inner().group.unwrap().lag.unwrap().events
+    };
+
+    let mut client = KafkaClient::connect(&us).await;
+    assert_eq!(kafka_groups::commit(&mut client, "orders", &StrBytes::default(), -1).await, 0);
+    assert_eq!(lag_of("app").await, 1, "a consumer that assigns its own partitions");
+    commit(&us, "app", cursor_at(stream, 1)).await;
+
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(GroupId(StrBytes::from_static_str("mirror")))
+        .with_member_id(StrBytes::from_static_str("a"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_subscribed_topic_names(Some(vec![to_topic_name("eu.orders")]))
+        .with_topic_partitions(Some(Vec::new()));
+    wait_until("the member joins", async || client.call(1, join.clone()).await.error_code == 0).await;
+    assert_eq!(lag_of("mirror").await, 2, "a subscribed topic without commits");
+    assert_eq!(client.call(1, join.with_member_epoch(-1)).await.error_code, 0);
+
+    let origin = Some(Origin::first(RegionId(1)).into());
+    let receive = v1::ReceiveRequest {
+        stream: Some(stream_ref("orders")),
+        group: "share".into(),
+        lanes: vec![v1::Lane { stream_id: stream, partition: 0, origin }],
+        by_topic: true,
+        wait_ms: 20_000,
+        ..Default::default()
+    };
+    let lease = queue_client(&us).receive(receive).await.unwrap().into_inner().events.remove(0).lease;
+    assert_eq!(lag_of("share").await, 1);
+    let settle = v1::SettleRequest {
+        stream: Some(stream_ref("orders")),
+        group: "share".into(),
+        settlements: vec![v1::Settlement { lease, outcome: Some(Outcome::Done(true)) }],
+        ..Default::default()
+    };
+    queue_client(&us).settle(settle).await.unwrap();
+
+    let mut expected =
+        ["app Empty members=0 lag=0", "mirror Stalled members=0 lag=2", "share Empty members=0 lag=0"];
+    wait_for_stats(&us, "orders", &expected).await;
+    drop(client);
+    stop(&mut us).await;
+    us.restart().await;
+    wait_for_stats(&us, "orders", &expected).await;
+    group_client(&us).heartbeat(join_request("app", "native")).await.unwrap();
+    expected[0] = "app Stable members=1 lag=2";
+    wait_for_stats(&us, "orders", &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -230,6 +230,7 @@ async fn commit_stores_metadata_and_may_rewind() {
             holds: held_partitions(&join_response),
             cursor: cursor.to_bytes().into(),
             may_go_back: true,
+            by_topic: false,
             notes: vec![v1::LaneNote { lane: Some(lane.into()), note: note.into() }],
         }
     };

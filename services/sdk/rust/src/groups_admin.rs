@@ -189,6 +189,7 @@ impl Admin {
                 .collect(),
             cursor: cursor.to_bytes().into(),
             may_go_back: true,
+            by_topic: false,
             notes,
         };
         Ok(call!(self.call_group_service, commit, request)?.value.lost.is_empty())

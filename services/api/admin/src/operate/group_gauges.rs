@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use meridian_coordination::stored::GroupId;
+use meridian_coordination::subscription::OriginFilter;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Cursor, Timestamp};
 use meridian_wire::v1::ask_group_request::Ask;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::admin::Admin;
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
-use meridian_groups::lag::queue_lag;
+use meridian_groups::lag::{lag_origins, queue_lag};
 use meridian_groups::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
@@ -35,6 +36,7 @@ struct GroupSnapshot {
     label: StreamGroupLabel,
     stream: Arc<StreamRow>,
     cursor: Cursor,
+    origins: OriginFilter,
     /// For a work queue: the number of finished (settled) events after the queue's cursor, and the number of events in
     /// each state.
     settled_and_queue_counts: Option<(u64, QueueCounts)>,
@@ -62,8 +64,9 @@ pub(super) async fn update_group_gauges(admin: &Admin) {
         group_cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
     let deadline = Instant::now() + LAG_QUERY_TIMEOUT;
     let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
-        let GroupSnapshot { label: stream_group_label, stream, cursor, settled_and_queue_counts } = snapshots;
-        let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor)).await;
+        let GroupSnapshot { label: stream_group_label, stream, cursor, origins, settled_and_queue_counts } =
+            snapshots;
+        let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor, &origins)).await;
         let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| {
             let lag = settled_and_queue_counts
                 .map_or(lag, |(settled_events, counts)| queue_lag(lag, settled_events, counts.redriven));
@@ -117,16 +120,18 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
     // Taking the lock also keeps the group from being evicted from memory. That matters if all members have died: the
     // group then gets no requests, but its lag must still be exported.
     let state = cell.lock()?;
+    let origins = lag_origins(&catalog, state.group.as_ref()?);
     let Some(queue_state) = &state.queue_state else {
         let cursor = state.group.as_ref()?.resume_cursor(|_| true);
-        return Some(GroupSnapshot { label, stream, cursor, settled_and_queue_counts: None });
+        return Some(GroupSnapshot { label, stream, cursor, origins, settled_and_queue_counts: None });
     };
-    let settled_events = queue_state.queue.settled_counts_after_cursor().into_values().sum();
+    let settled_events = queue_state.queue.settled_counts_after_cursor(&origins).into_values().sum();
     let counts = queue_state.queue.counts(|stream| catalog.is_stream_deleted(stream));
     Some(GroupSnapshot {
         label,
         stream,
         cursor: queue_state.queue.settled_cursor(),
+        origins,
         settled_and_queue_counts: Some((settled_events, counts)),
     })
 }

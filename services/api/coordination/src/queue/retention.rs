@@ -12,13 +12,14 @@ use meridian_wire::v1;
 use super::jobs::{EventPosition, Job, JobState};
 use super::losses::LossCertainty;
 use super::{LaneState, Queue};
+use crate::subscription::OriginFilter;
 
 /// The queue state that is needed to compute the queue's lag.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueueBacklog {
     /// The position before which all events are settled.
     pub cursor: Cursor,
-    /// Number of retained, settled events after the cursor.
+    /// Number of retained, settled events after the cursor, in the selected origins.
     pub settled_event_count: u64,
     pub counts: v1::QueueCounts,
 }
@@ -29,13 +30,16 @@ impl Queue {
     pub fn backlog(
         &self,
         first_retained: &BTreeMap<Lane, Offset>,
+        origins: &OriginFilter,
         is_deleted: impl Fn(StreamId) -> bool,
     ) -> QueueBacklog {
         let (mut settled_event_count, mut dropped) = (0, 0);
         for (lane, lane_state) in &self.lanes {
             let retained = first_retained.get(lane).copied().unwrap_or(lane_state.first_retained_offset);
             let retained = retained.max(lane_state.first_untrimmed_offset);
-            settled_event_count += lane_state.progress.settled_count_from(retained);
+            if origins.matches(*lane) {
+                settled_event_count += lane_state.progress.settled_count_from(retained);
+            }
             dropped += self.count_losses(*lane, lane_state, retained);
         }
         for (lane, retained) in first_retained {

@@ -2,6 +2,7 @@
 //! obsolete.
 
 use super::*;
+use crate::subscription::OriginFilter;
 
 fn event_states(queue: &Queue, end: u64) -> Vec<State> {
     (0..end).map(|offset| queue.event_status(position(0, offset)).state()).collect()
@@ -57,13 +58,13 @@ fn backlog_applies_retention_without_recording_it() {
         lease_and_reject(&mut queue, now);
         dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, end);
     }
-    let backlog = queue.backlog(&BTreeMap::new(), |_| false);
+    let backlog = queue.backlog(&BTreeMap::new(), &OriginFilter::default(), |_| false);
     assert_eq!((backlog.settled_event_count, backlog.counts), (3, queue_counts(&queue)));
 
     let dead_letter_lane = Lane { stream: DEAD_LETTER_STREAM, ..lane(0) };
     let first_retained =
         BTreeMap::from([(lane(0), Offset(2)), (lane(1), Offset(5)), (dead_letter_lane, Offset(1))]);
-    let backlog = queue.backlog(&first_retained, |_| false);
+    let backlog = queue.backlog(&first_retained, &OriginFilter::default(), |_| false);
     assert_eq!((backlog.settled_event_count, backlog.counts.dead, backlog.counts.dropped), (2, 2, 5));
 
     for partition in 0..2 {

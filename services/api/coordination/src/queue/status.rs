@@ -15,6 +15,7 @@ use super::string_pool::worker_name_from_key;
 use super::{Queue, key_hash};
 use crate::group::CurrentTime;
 use crate::queue_settings::saturating_millis;
+use crate::subscription::OriginFilter;
 
 impl Queue {
     /// Returns the position before which all events are settled.
@@ -27,9 +28,9 @@ impl Queue {
     }
 
     /// Returns the number of retained, settled events after the cursor, by partition.
-    pub fn settled_counts_after_cursor(&self) -> BTreeMap<Partition, u64> {
+    pub fn settled_counts_after_cursor(&self, origins: &OriginFilter) -> BTreeMap<Partition, u64> {
         let mut settled_counts = BTreeMap::new();
-        for (lane, lane_state) in &self.lanes {
+        for (lane, lane_state) in self.lanes.iter().filter(|(lane, _)| origins.matches(**lane)) {
             *settled_counts.entry(lane.partition).or_default() +=
                 lane_state.progress.settled_count_from(lane_state.first_retained_offset);
         }

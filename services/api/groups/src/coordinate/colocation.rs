@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use meridian_coordination::colocation::PartitionIncrease;
 use meridian_coordination::stored::GroupId;
+use meridian_coordination::subscription::OriginFilter;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::known_barriers::{KnownBarriers, can_still_write, uses_barriers};
@@ -135,7 +136,7 @@ async fn has_committed_past_partition_increase(
         }
         // `cursor` points at the first event of each added partition, so the lag of those partitions shows how long ago
         // they were added.
-        let (lags, _) = manager.group_lag(&stream_row, &cursor).await.ok()?;
+        let (lags, _) = manager.group_lag(&stream_row, &cursor, &OriginFilter::default()).await.ok()?;
         if !is_backlog_newer_than_increase(partition_increase, &lags, now) {
             return Some(false);
         }

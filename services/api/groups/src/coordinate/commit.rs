@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_coordination::content_key::plaintext_note_bytes;
 use meridian_coordination::group::{CommitRequest, CommittedPosition, Group};
+use meridian_coordination::subscription::Reader;
 use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -56,6 +57,9 @@ impl GroupRequestContext<'_> {
                 .collect();
             if !rows.is_empty() {
                 state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
+            }
+            if request.by_topic && lost_partitions.is_empty() {
+                self.record_reader(&mut state, Reader::KafkaStandalone);
             }
             (lost_partitions, state.last_write_ticket)
         };
@@ -112,6 +116,7 @@ impl GroupRequestContext<'_> {
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
+            self.record_reader(&mut state, Reader::KafkaStandalone);
             state.last_write_ticket
         };
         self.wait_until_write_committed(commit_ticket).await.map(|()| v1::CommitResponse::default())

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use meridian_coordination::group::{Group, Heartbeat, TimeAndPartitionHlcs};
+use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use meridian_coordination::queue_settings::saturating_millis;
+use meridian_coordination::subscription::{OriginFilter, Reader};
 use meridian_types::{Cursor, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -28,6 +30,7 @@ impl GroupRequestContext<'_> {
         &self,
         heartbeat: Heartbeat,
         scope: v1::GroupScope,
+        origins: OriginFilter,
     ) -> Result<HeartbeatOutcome, ApiError> {
         let mut state = self.state()?;
         // Track departures even while the group is active elsewhere, because this region may take over soon.
@@ -57,7 +60,7 @@ impl GroupRequestContext<'_> {
             let message = format!("the group has reached its limit of {MAX_GROUP_MEMBERS} members");
             return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_GROUP_MEMBERS));
         }
-        let is_global = group.is_global;
+        let (is_global, is_leaving) = (group.is_global, heartbeat.is_leaving);
         let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
         let outcome = group
             .on_heartbeat(heartbeat, self.partition_count, TimeAndPartitionHlcs { now, last_hlc: &last_hlc })
@@ -70,8 +73,15 @@ impl GroupRequestContext<'_> {
                 ApiError::new(Reason::GroupMemberFenced, message)
             })?;
         self.start_partition_increase_watch(group);
+        let is_kafka = group.members.values().all(|member| member.instance_name == PROXY_MEMBER_INSTANCE_ID);
         if outcome.has_group_changed || !existed {
             self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
+        }
+        if !is_leaving {
+            self.record_reader(
+                &mut state,
+                if is_kafka { Reader::KafkaMembers(origins) } else { Reader::Native },
+            );
         }
         Ok(HeartbeatOutcome::Active { is_new_member: outcome.is_new_member, is_global })
     }
@@ -82,12 +92,13 @@ impl GroupRequestContext<'_> {
     ) -> Result<v1::HeartbeatResponse, ApiError> {
         let known_generation = request.generation;
         let (scope, mut group_changed) = (request.scope(), self.group_cell.membership_changed.subscribe());
+        let origins = OriginFilter::from_wire(&request.subscribed_origins);
         let (heartbeat, wait) = parse_heartbeat(request);
         let (member, is_leaving, timeout) =
             (heartbeat.member_id.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
         // With a short session, leave time for forwarding and confirming the response.
         let wait = if self.is_covered() { wait.min(timeout / 6) } else { wait };
-        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
+        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope, origins)? {
             HeartbeatOutcome::Standby(region) => {
                 if known_generation > 0 && !is_leaving {
                     let _ =

@@ -7,6 +7,7 @@ use meridian_coordination::content_key::plaintext_note_bytes;
 use meridian_coordination::domain_terms::group_term_after_forced_move;
 use meridian_coordination::group::Group;
 use meridian_coordination::stored::GroupId;
+use meridian_coordination::subscription::Reader;
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::log_ends::{replicas_at, scan_rows_on};
@@ -70,6 +71,9 @@ pub(super) async fn apply_journalled_commit(
             call.coordinator.persist_group(&call.id, &mut state, &call.group_cell);
         }
         persist_positions(call, &mut state, &changed);
+        if !changed.is_empty() {
+            call.record_reader(&mut state, Reader::KafkaStandalone);
+        }
         (term, state.last_write_ticket)
     };
     call.wait_until_write_committed(ticket).await.map(|()| term)

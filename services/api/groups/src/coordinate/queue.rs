@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::{resolve_queue_settings, saturating_millis};
+use meridian_coordination::subscription::{OriginFilter, Reader};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
@@ -46,6 +47,14 @@ impl GroupRequestContext<'_> {
                 self.put_queue(None).await?;
             }
             let queue_handle = self.queue_handle_for_jobs().await?;
+            let reader = if request.by_topic {
+                Reader::ShareMember(OriginFilter::from_wire(
+                    request.lanes.iter().filter_map(|lane| lane.origin.as_ref()),
+                ))
+            } else {
+                Reader::Native
+            };
+            self.record_reader(&mut *self.state()?, reader);
             match queue_handle.receive(&request).await {
                 Err(error)
                     if error.reason == Reason::GroupNotFound

@@ -19,6 +19,7 @@ use meridian_coordination::queue::Queue;
 use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::saturating_millis;
 use meridian_coordination::stored::{GroupId, all_groups_key_prefix, tenant_groups_key_prefix};
+use meridian_coordination::subscription::OriginFilter;
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::residency::stores_tenant;
 use meridian_types::{Cursor, LeaderEpoch, RegionId, ShardId, StreamId, TenantId};
@@ -249,13 +250,14 @@ async fn measure_group(
         member_count: members,
         is_rebalancing,
         cursor,
+        lag_origins,
         queue_state_source: queue,
         ..
     } = group;
     let figures = match queue {
         None => {
             stream_lag.include_remote_events(&cursor).await;
-            let lag = stream_lag.lag(&cursor).await;
+            let lag = stream_lag.lag(&cursor, &lag_origins).await;
             let (due_events, position_hash) =
                 (lag.map(|lag| lag.events), hash_group_position(&cursor, &[term]));
             GroupMeasurements {
@@ -268,7 +270,7 @@ async fn measure_group(
         }
         Some(source) => {
             let figures = match QueueView::open(manager, &id, cursor, source) {
-                Some(queue) => measure_queue(manager, stream_lag, &queue).await,
+                Some(queue) => measure_queue(manager, stream_lag, &queue, &lag_origins).await,
                 None => None,
             };
             // Set `queue_counts` even if the counts are unknown, because its presence marks the group as a queue.
@@ -312,6 +314,7 @@ async fn measure_queue(
     manager: &GroupManager,
     stream_lag: &mut StreamLagCalculator<'_>,
     queue: &QueueView,
+    origins: &OriginFilter,
 ) -> Option<GroupMeasurements> {
     let (cursor, dead_letter_streams) = queue.read(|queue| {
         (
@@ -323,17 +326,19 @@ async fn measure_queue(
     let first_retained = stream_lag.first_retained_offsets(dead_letter_streams).await;
     let catalog = manager.catalog().state();
     let (backlog, member_count, term, delay) = queue.read(|queue| {
-        let backlog = queue.backlog(&first_retained, |stream| catalog.is_stream_deleted(stream));
+        let backlog = queue.backlog(&first_retained, origins, |stream| catalog.is_stream_deleted(stream));
         (backlog, queue.worker_count(Instant::now()), queue.term, queue.settings.delivery_delay)
     })?;
     let (cursor, settled_events, counts) = (backlog.cursor, backlog.settled_event_count, backlog.counts);
-    let lag = stream_lag.lag(&cursor).await.map(|lag| queue_lag(lag, settled_events, counts.redriven));
+    let lag =
+        stream_lag.lag(&cursor, origins).await.map(|lag| queue_lag(lag, settled_events, counts.redriven));
     // Leave out events that are blocked by an earlier event with the same key. If that earlier event is deliverable, it
     // is counted, so the queue still shows pending work.
     let deliverable_event_count =
         match lag.map(|lag| lag.events.saturating_sub(counts.delayed + counts.behind_keys)) {
             Some(events) if events > 0 && !delay.is_zero() => {
-                let recent_events = stream_lag.count_recent_events(&cursor, saturating_millis(delay)).await;
+                let recent_events =
+                    stream_lag.count_recent_events(&cursor, origins, saturating_millis(delay)).await;
                 recent_events.map(|recent_events| events.saturating_sub(recent_events))
             }
             events => events,

@@ -14,6 +14,7 @@ use meridian_coordination::kafka::stored::{
 };
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::{GroupId, decode_group};
+use meridian_coordination::subscription::OriginFilter;
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::residency::stores_stream;
 use meridian_storage::StateRow;
@@ -21,6 +22,7 @@ use meridian_types::{Cursor, ShardId, StreamId, StreamName};
 use meridian_wire::v1;
 
 use super::rows::{ROWS_PER_PAGE, RowPageSource, RowReader, ShardUnreadable};
+use crate::lag::lag_origins;
 use crate::lookup::{GroupRecord, is_group_record_superseded};
 use crate::runtime::coordinator::GroupCell;
 
@@ -63,13 +65,19 @@ pub(super) struct ScannedGroup {
     pub is_rebalancing: bool,
     /// The committed position of a consumer group, or the start position of a queue.
     pub cursor: Cursor,
+    pub lag_origins: OriginFilter,
     pub queue_state_source: Option<QueueStateSource>,
     /// Whether `member_count` includes a proxy member, which represents all members of a Kafka group.
     has_kafka_proxy_member: bool,
 }
 
 impl ScannedGroup {
-    fn new(id: GroupId, group: &Group, queue_state_source: Option<QueueStateSource>) -> Self {
+    fn new(
+        catalog: &Catalog,
+        id: GroupId,
+        group: &Group,
+        queue_state_source: Option<QueueStateSource>,
+    ) -> Self {
         Self {
             id,
             term: group.effective_term(),
@@ -78,6 +86,7 @@ impl ScannedGroup {
             member_count: group.members.len(),
             is_rebalancing: group.is_rebalancing(),
             cursor: group.resume_cursor(|_| true),
+            lag_origins: lag_origins(catalog, group),
             queue_state_source,
             has_kafka_proxy_member: group
                 .members
@@ -87,11 +96,11 @@ impl ScannedGroup {
     }
 
     /// Describes a group that is in memory. Returns `None` if it was deleted or is active in another region.
-    fn from_cell(id: GroupId, cell: &Arc<GroupCell>) -> Option<Self> {
+    fn from_cell(catalog: &Catalog, id: GroupId, cell: &Arc<GroupCell>) -> Option<Self> {
         // `GroupCell::lock` would mark the group as used, and so keep it in memory.
         let state = cell.state.get()?.lock();
         let queue = state.queue_state.as_ref().map(|_| QueueStateSource::InCoordinator(cell.clone()));
-        Some(Self::new(id, state.group.as_ref()?, queue))
+        Some(Self::new(catalog, id, state.group.as_ref()?, queue))
     }
 }
 
@@ -164,7 +173,7 @@ impl GroupScan<'_> {
         }
         let cell = led_shard.and_then(|led_shard| led_shard.group_cells.get(&id));
         if let Some(cell) = cell.filter(|cell| cell.state.initialized()) {
-            return Ok(ScannedGroup::from_cell(id, cell));
+            return Ok(ScannedGroup::from_cell(self.catalog, id, cell));
         }
         let (prefix, mut positions) = (id.positions_key_prefix(), Vec::new());
         while let Some(row) = reader.next_row(record.shard, &prefix, ROWS_PER_PAGE).await? {
@@ -185,7 +194,7 @@ impl GroupScan<'_> {
             }),
             None => None,
         };
-        Ok(Some(ScannedGroup::new(id, &group, queue)))
+        Ok(Some(ScannedGroup::new(self.catalog, id, &group, queue)))
     }
 
     /// Whether `record` describes an existing group of an existing stream, and was read from the shard that should

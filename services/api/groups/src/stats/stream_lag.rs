@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_coordination::subscription::OriginFilter;
 use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
@@ -138,8 +139,9 @@ impl<'a> StreamLagCalculator<'a> {
     }
 
     /// Returns the lag of a consumer at `cursor`, or `None` if it is unknown.
-    pub async fn lag(&mut self, cursor: &Cursor) -> Option<v1::GroupLag> {
-        let lagging_lanes = self.lagging_lanes(cursor)?;
+    pub async fn lag(&mut self, cursor: &Cursor, origins: &OriginFilter) -> Option<v1::GroupLag> {
+        let mut lagging_lanes = self.lagging_lanes(cursor)?;
+        lagging_lanes.retain(|(extent, _)| origins.matches(extent.lane));
         let (mut lag, mut has_confirmed_lag) = (v1::GroupLag::default(), false);
         for (extent, position) in lagging_lanes {
             let next_event = self.next_event(&extent, position).await;
@@ -188,7 +190,9 @@ impl<'a> StreamLagCalculator<'a> {
                     .ok()??
             }
         };
-        self.cache.next_events.insert(key, next_event);
+        if !self.manager.precedes_skipped_transaction(extent.lane, position) {
+            self.cache.next_events.insert(key, next_event);
+        }
         Some(next_event)
     }
 
@@ -210,7 +214,12 @@ impl<'a> StreamLagCalculator<'a> {
     }
 
     /// Counts the events after `cursor` that were stored less than `delay_ms` ago.
-    pub async fn count_recent_events(&self, cursor: &Cursor, delay_ms: u64) -> Option<u64> {
+    pub async fn count_recent_events(
+        &self,
+        cursor: &Cursor,
+        origins: &OriginFilter,
+        delay_ms: u64,
+    ) -> Option<u64> {
         let since = Timestamp(self.manager.clock().now().0.saturating_sub(delay_ms));
         let extents = look_up_lane_extents(
             self.manager,
@@ -226,7 +235,7 @@ impl<'a> StreamLagCalculator<'a> {
             )
             .0
         };
-        Some(extents.iter().map(count_in_lane).sum())
+        Some(extents.iter().filter(|extent| origins.matches(extent.lane)).map(count_in_lane).sum())
     }
 }
 
@@ -266,7 +275,7 @@ async fn look_up_next_event(
     extent: &StoredLaneExtent,
     start: Offset,
 ) -> Option<NextDeliverableEvent> {
-    let offset = manager.try_next_visible_offset(extent, start).await.ok()?;
+    let offset = manager.first_lagging_offset(extent, start).await.ok()?;
     let hlc = if offset < extent.end_offset {
         hlc_at(manager.gateway(), extent.lane, offset).await.ok()?
     } else {

@@ -18,7 +18,8 @@ use meridian_coordination::kafka::member_attributes::{
     MemberAttribute, MemberAttributes, are_members_connected,
 };
 use meridian_coordination::kafka::modern::{ConsumerGroup, Heartbeat, HeartbeatResponse, Member};
-use meridian_types::{Clock as _, StreamId, StreamName, SystemClock};
+use meridian_coordination::subscription::OriginFilter;
+use meridian_types::{Clock as _, Origin, StreamId, StreamName, SystemClock};
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -82,6 +83,8 @@ pub(crate) struct MemberContext<C> {
     pub client_host: Arc<str>,
     /// Streams that the member reads.
     pub streams: BTreeMap<StreamId, StreamName>,
+    /// The stream and origin of each subscribed topic. They are not stored, so a restored member has none.
+    pub topics: BTreeSet<(StreamId, Origin)>,
     pub attributes: MemberAttributes,
 }
 
@@ -108,7 +111,7 @@ impl<C> MemberContext<C> {
         let mut attributes: MemberAttributes = streams.keys().copied().map(MemberAttribute::Stream).collect();
         attributes.insert(MemberAttribute::Principal(stored.principal));
         attributes.extend(stored.protocol_type.map(|protocol| MemberAttribute::Protocol(protocol.into())));
-        Self { caller: None, client_host: stored.host.into(), streams, attributes }
+        Self { caller: None, client_host: stored.host.into(), streams, topics: BTreeSet::new(), attributes }
     }
 }
 
@@ -186,6 +189,21 @@ impl<C> GroupState<C> {
         self.member_contexts.clear();
         self.attributes_reserved_at.clear();
         self.pending_join = None;
+    }
+
+    /// Returns the origins that the members read in a stream, or none unless those of every member are known.
+    fn subscribed_origins(&self, stream: StreamId) -> OriginFilter {
+        let mut origins = BTreeSet::new();
+        let contexts =
+            self.member_contexts.values().chain(self.pending_join.iter().map(|(_, context)| context));
+        for context in contexts.filter(|context| context.streams.contains_key(&stream)) {
+            if context.topics.is_empty() {
+                return OriginFilter::default();
+            }
+            let topics = context.topics.range((stream, Origin::from_u32(0))..);
+            origins.extend(topics.take_while(|(id, _)| *id == stream).map(|(_, origin)| *origin));
+        }
+        OriginFilter(origins)
     }
 
     fn is_subscribed(&self, stream: StreamId) -> bool {
@@ -691,10 +709,11 @@ async fn run_proxy_member<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMemb
             proxy.set_status(&session, ProxyMemberStatus::JoiningOrLeaving);
             continue;
         };
+        let origins = live_group.state.lock().subscribed_origins(proxy.stream);
         drop(live_group);
         last_caller = Some(caller.clone());
         let result = tokio::select! {
-            result = proxy.heartbeat(&caller, hosts, &mut session) => result,
+            result = proxy.heartbeat(&caller, hosts, &origins, &mut session) => result,
             () = proxy.maybe_unneeded_signal.notified() => continue,
         };
         let Some(live_group) = group.upgrade() else { return };

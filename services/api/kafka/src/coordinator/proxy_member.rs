@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
+use meridian_coordination::subscription::OriginFilter;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Notify, watch};
@@ -133,6 +134,7 @@ impl ProxyMember {
         &self,
         caller: &C,
         host: String,
+        origins: &OriginFilter,
         session: &mut MemberSession,
     ) -> Result<(), ApiError> {
         let scope = match session.generation {
@@ -142,6 +144,7 @@ impl ProxyMember {
         let request = v1::HeartbeatRequest {
             host,
             scope: scope.into(),
+            subscribed_origins: origins.to_wire(),
             session_timeout_ms: SESSION_TIMEOUT.as_millis() as u64,
             wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
             ..self.heartbeat_request(session)

@@ -319,5 +319,6 @@ fn commit_request(
         cursor: cursor.to_bytes().into(),
         may_go_back: true,
         notes: lane_notes,
+        by_topic: true,
     }
 }

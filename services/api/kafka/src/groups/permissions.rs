@@ -188,9 +188,9 @@ pub(super) async fn authorize_member<C: Caller>(
     let requested_topics = topics
         .iter()
         .filter_map(|topic| names::resolve_topic_name(topic, |stream| caller.cached_stream(stream)));
-    let requested_topics = requested_topics.filter(|topic| !topic.is_internal());
+    let requested_topics: Vec<_> = requested_topics.filter(|topic| !topic.is_internal()).collect();
     let mut streams: BTreeMap<StreamId, StreamName> =
-        requested_topics.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
+        requested_topics.iter().map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
     let unchecked_streams: Vec<(StreamId, String)> = streams
         .iter()
         .filter(|(stream, _)| !is_already_authorized(stream))
@@ -230,6 +230,10 @@ pub(super) async fn authorize_member<C: Caller>(
         caller: Some(caller.clone()),
         client_host: copy_to_arc_str(&session.client_address().to_string()),
         streams,
+        topics: requested_topics
+            .iter()
+            .map(|topic| (topic.stream().id, topic.writer_region().origin))
+            .collect(),
         attributes,
     })
 }

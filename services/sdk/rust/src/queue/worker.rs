@@ -310,6 +310,7 @@ impl QueueRpc {
                 lanes: Vec::new(),
                 worker_id: self.worker_id.clone(),
                 region: self.serving_region.lock().clone(),
+                by_topic: false,
                 failed_over: node != NodeIndex(0),
             };
             async move {

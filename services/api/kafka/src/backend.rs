@@ -81,6 +81,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Returns the cluster as Kafka clients see it, which consists of this region's nodes.
     fn cluster_info(&self) -> ClusterInfo;
 
+    /// Returns the nodes of this region that store a lane, sorted by ID, and whether each is alive. Empty if unknown.
+    fn replicas(&self, _stored_lane: Lane) -> Vec<(NodeId, bool)> {
+        Vec::new()
+    }
+
     /// Calls a unary RPC of the client API, with the same authorization, quotas and auditing as over gRPC.
     fn call_rpc<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
 
@@ -317,10 +322,12 @@ pub struct ClusterInfo {
     pub cluster_id: String,
     /// The node that serves the request.
     pub local_node: NodeId,
-    /// The nodes of this region that have a Kafka listener, including this one, sorted by ID.
+    /// The live nodes of this region that have a Kafka listener, including this one, sorted by ID.
     pub brokers: Vec<Broker>,
     /// The name of this node's region.
     pub region: RegionName,
+    /// The number of replicas that this region keeps of a shard, including those on dead nodes.
+    pub replication_factor: usize,
     /// All regions, including this one.
     pub regions: Vec<RegionName>,
     /// Whether a missing topic is created when a client requests that.

@@ -311,6 +311,7 @@ impl Caller for FakeCaller {
     fn cluster_info(&self) -> ClusterInfo {
         ClusterInfo {
             cluster_id: "fake".to_owned(),
+            replication_factor: 1,
             local_node: LOCAL_NODE,
             brokers: vec![Broker { node: LOCAL_NODE, host: "localhost".to_owned(), port: 9092 }],
             region: RegionName::new("us").unwrap(),

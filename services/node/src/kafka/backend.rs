@@ -203,6 +203,7 @@ impl Caller for AuthenticatedNodeBackend {
     fn cluster_info(&self) -> ClusterInfo {
         let BackendComponents { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } =
             &self.backend.0.0;
+        let placement = self.backend.0.0.region.placement();
         ClusterInfo {
             // Each region appears as a separate cluster, unless the client can move between regions.
             cluster_id: match self.domain() {
@@ -212,10 +213,22 @@ impl Caller for AuthenticatedNodeBackend {
             local_node: local_node.node,
             brokers: self.brokers(self.extra_listener_name.as_deref()),
             region: local_node.region.clone(),
+            replication_factor: placement.replication_factor().min(placement.nodes().count()),
             regions: catalog.state().regions().map(|region| region.name.clone()).collect(),
             auto_create_topics: *auto_create_topics,
             max_transaction_timeout_ms: *max_transaction_timeout_ms,
         }
+    }
+
+    fn replicas(&self, stored_lane: Lane) -> Vec<(NodeId, bool)> {
+        let BackendComponents { catalog, region, .. } = &self.backend.0.0;
+        let placement = region.placement();
+        let shard = catalog.state().shard_of(stored_lane).and_then(|shard| placement.shard(shard));
+        shard
+            .into_iter()
+            .flat_map(|shard| &shard.members)
+            .map(|node| (*node, region.is_live(*node)))
+            .collect()
     }
 
     async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {

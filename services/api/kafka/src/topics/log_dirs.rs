@@ -14,7 +14,7 @@ use kafka_protocol::protocol::StrBytes;
 use super::join_with_concurrency_limit;
 use super::names::{self, Topic};
 use super::offsets::index_offsets_by_lane;
-use super::replicas::{broker_id, replica_nodes};
+use super::replicas::{PartitionReplicas, broker_id};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo};
 
@@ -72,8 +72,9 @@ async fn partition_sizes<C: Caller>(
     let extents = index_offsets_by_lane(caller.lane_offsets(topic.stream(), None).await.unwrap_or_default());
     let partitions = partitions.into_iter().filter_map(|index| {
         let extent = extents.get(&topic.lane(index)?)?;
-        let is_local =
-            replica_nodes(&topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
+        let is_local = PartitionReplicas::look_up(caller, &topic, extent.lane.partition.0, cluster)
+            .all
+            .contains(&broker_id(cluster.local_node));
         let partition = DescribeLogDirsPartition::default().with_partition_index(index);
         is_local.then(|| partition.with_partition_size(extent.retained_bytes.cast_signed()))
     });

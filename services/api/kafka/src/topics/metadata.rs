@@ -13,7 +13,7 @@ use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use kafka_protocol::messages::{
-    BrokerId, DescribeClusterRequest, DescribeClusterResponse, DescribeTopicPartitionsRequest,
+    DescribeClusterRequest, DescribeClusterResponse, DescribeTopicPartitionsRequest,
     DescribeTopicPartitionsResponse, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
     MetadataRequest, MetadataResponse, TopicName,
 };
@@ -22,7 +22,7 @@ use meridian_wire::{ApiError, Reason};
 
 use super::names::Topic;
 use super::permissions::AuthorizedOperations;
-use super::replicas::{broker_id, replica_nodes};
+use super::replicas::{PartitionReplicas, broker_id};
 use super::{admin, find, join_with_concurrency_limit, names};
 use crate::session::Session;
 use crate::{Broker, Caller, ClusterInfo, error_codes};
@@ -31,7 +31,6 @@ use crate::{Broker, Caller, ClusterInfo, error_codes};
 const MAX_PARTITIONS_PER_PAGE: i32 = 2000;
 /// The DescribeCluster endpoint type for brokers, the only one supported.
 const BROKER_ENDPOINT_TYPE: i8 = 1;
-const NO_LEADER: BrokerId = BrokerId(-1);
 
 /// Handles Metadata.
 pub(crate) async fn handle_metadata<C: Caller>(
@@ -60,6 +59,7 @@ fn redirect(response: &mut MetadataResponse, brokers: &[Broker]) {
             let leader = broker_id(broker.node);
             (partition.leader_id, partition.leader_epoch) = (leader, -1);
             (partition.replica_nodes, partition.isr_nodes) = (vec![leader], vec![leader]);
+            partition.offline_replicas.clear();
         }
     }
 }
@@ -74,7 +74,7 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
     if wants_all_topics {
         for topic in names::listed_topics(&caller.streams()).values() {
             topics.push(
-                topic_metadata(topic, &cluster)
+                topic_metadata(caller, version, topic, &cluster)
                     .with_topic_authorized_operations(permissions.allowed_topic_operations(topic).await),
             );
         }
@@ -92,7 +92,7 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
         .await;
         for (requested, lookup) in requested_topics.into_iter().zip(lookup_results) {
             topics.push(match lookup {
-                Ok(topic) => topic_metadata(&topic, &cluster)
+                Ok(topic) => topic_metadata(caller, version, &topic, &cluster)
                     .with_topic_authorized_operations(permissions.allowed_topic_operations(&topic).await),
                 Err(error) => MetadataResponseTopic::default()
                     .with_error_code(error.code())
@@ -183,26 +183,27 @@ fn to_topic_name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
-/// Returns a partition's error code and leader. The leader is the first of `nodes`. If `nodes` is empty, the error is
-/// LEADER_NOT_AVAILABLE.
-fn error_code_and_leader(nodes: &[BrokerId]) -> (i16, BrokerId) {
-    match nodes.first() {
-        Some(leader) => (0, *leader),
-        None => (ResponseError::LeaderNotAvailable.code(), NO_LEADER),
-    }
-}
-
-fn topic_metadata(topic: &Topic, cluster: &ClusterInfo) -> MetadataResponseTopic {
+fn topic_metadata(
+    caller: &impl Caller,
+    version: i16,
+    topic: &Topic,
+    cluster: &ClusterInfo,
+) -> MetadataResponseTopic {
     let partitions = (0..topic.stream().partition_count).map(|partition| {
-        let nodes = replica_nodes(topic, partition, cluster);
-        let (error, leader) = error_code_and_leader(&nodes);
+        let mut replicas = PartitionReplicas::look_up(caller, topic, partition, cluster);
+        if version == 0 {
+            // Clients of this version expect every replica to be a listed broker.
+            replicas.all.retain(|id| cluster.brokers.iter().any(|broker| broker_id(broker.node) == *id));
+            replicas.in_sync.retain(|id| replicas.all.contains(id));
+        }
         MetadataResponsePartition::default()
-            .with_error_code(error)
+            .with_error_code(replicas.error_code)
             .with_partition_index(partition.cast_signed())
-            .with_leader_id(leader)
+            .with_leader_id(replicas.leader)
             .with_leader_epoch(topic.leader_epoch())
-            .with_isr_nodes(nodes.clone())
-            .with_replica_nodes(nodes)
+            .with_isr_nodes(replicas.in_sync)
+            .with_replica_nodes(replicas.all)
+            .with_offline_replicas(replicas.offline)
     });
     MetadataResponseTopic::default()
         .with_name(Some(to_topic_name(&topic.name())))
@@ -305,7 +306,7 @@ async fn describe_partitions_page<C: Caller>(
             .with_topic_authorized_operations(permissions.allowed_topic_operations(&topic).await)
             .with_partitions(
                 (first_partition..end_partition)
-                    .map(|partition| partition_description(&topic, partition, &cluster))
+                    .map(|partition| partition_description(caller, &topic, partition, &cluster))
                     .collect(),
             );
         response.topics.push(topic_entry);
@@ -322,19 +323,20 @@ fn page_cursor(name: &str, partition: u32) -> Cursor {
 }
 
 fn partition_description(
+    caller: &impl Caller,
     topic: &Topic,
     partition: u32,
     cluster: &ClusterInfo,
 ) -> DescribeTopicPartitionsResponsePartition {
-    let nodes = replica_nodes(topic, partition, cluster);
-    let (error, leader) = error_code_and_leader(&nodes);
+    let replicas = PartitionReplicas::look_up(caller, topic, partition, cluster);
     DescribeTopicPartitionsResponsePartition::default()
-        .with_error_code(error)
+        .with_error_code(replicas.error_code)
         .with_partition_index(partition.cast_signed())
-        .with_leader_id(leader)
+        .with_leader_id(replicas.leader)
         .with_leader_epoch(topic.leader_epoch())
-        .with_isr_nodes(nodes.clone())
-        .with_replica_nodes(nodes)
+        .with_isr_nodes(replicas.in_sync)
+        .with_replica_nodes(replicas.all)
+        .with_offline_replicas(replicas.offline)
         // Set the eligible leader replica lists to empty, because their default, null, makes the Java client fail.
         .with_eligible_leader_replicas(Some(Vec::new()))
         .with_last_known_elr(Some(Vec::new()))

@@ -39,7 +39,7 @@ interface TailViewProps extends EventViewProps {
 export function TailView({ from: selected, isLatest, onChange, onRestart, ...view }: TailViewProps) {
   const { source, origins } = view;
   const from = isLatest ? latestFrom(selected) : selected;
-  const { tail, snapshot: visible } = useTail(source, from, isLatest, origins);
+  const { tail, snapshot: visible, isStreamEmpty } = useTail(source, from, isLatest, origins);
   const tenantArgs = useTenantArgs(source.tenant);
   const { phase, items } = visible;
   return (
@@ -94,7 +94,11 @@ export function TailView({ from: selected, isLatest, onChange, onRestart, ...vie
         <EventTable key={String(isLatest)} {...view} items={items} />
       ) : (
         <EmptyState>
-          {phase === 'reading' ? <WaitingMessage snapshot={visible} from={from} /> : 'No events received.'}
+          {phase === 'reading' ? (
+            <WaitingMessage snapshot={visible} from={from} isStreamEmpty={isStreamEmpty} />
+          ) : (
+            'No events received.'
+          )}
         </EmptyState>
       )}
       <CommandLine
@@ -120,13 +124,14 @@ function useTail({ tenant, stream }: StreamRef, from: string, isLatest: boolean,
   useEffect(() => {
     names.current = origins;
   }, [origins]);
+  const recent = useMemo(() => recentStart(transport, { tenant, stream }), [transport, tenant, stream]);
   // Replace the subscription without remounting, so that the checkbox keeps the focus.
   const tail = useMemo(() => {
     // An invalid position in the URL also selects the latest events.
-    const place = parseFrom(from, Date.now()) ?? recentStart(transport, { tenant, stream });
+    const place = parseFrom(from, Date.now()) ?? recent;
     const subscription = new Subscription(client, { tenant, stream }, place, isLatest);
     return new Tail(subscription, (region) => names.current.nameOf(region));
-  }, [client, transport, tenant, stream, from, isLatest]);
+  }, [client, recent, tenant, stream, from, isLatest]);
   useEffect(() => {
     tail.run();
     return () => tail.pause();
@@ -142,7 +147,7 @@ function useTail({ tenant, stream }: StreamRef, from: string, isLatest: boolean,
   useEffect(() => {
     if (isLoggedOut) void cache.invalidateQueries({ queryKey: SESSION_KEY });
   }, [isLoggedOut, cache]);
-  return { tail, snapshot: visible };
+  return { tail, snapshot: visible, isStreamEmpty: recent.isStreamEmpty };
 }
 
 /** Shows the subscription's status and the counts of read and evicted events. */
@@ -172,11 +177,21 @@ function TailStatus({ snapshot: visible }: { snapshot: Snapshot }) {
   );
 }
 
-function WaitingMessage({ snapshot: { isCaughtUp }, from }: { snapshot: Snapshot; from: string }) {
-  if (from === RECENT)
-    return isCaughtUp
+function WaitingMessage({
+  snapshot: { isCaughtUp },
+  from,
+  isStreamEmpty,
+}: {
+  snapshot: Snapshot;
+  from: string;
+  isStreamEmpty: boolean;
+}) {
+  if (from === RECENT) {
+    if (!isCaughtUp) return 'Loading…';
+    return isStreamEmpty
       ? 'This stream has no events. New events appear here as they are published.'
-      : 'Loading…';
+      : 'No readable events were found. Deleted events, and those of open or aborted transactions, are not shown.';
+  }
   return from === 'end'
     ? 'No new events since you opened this page. To see older events, change the From field.'
     : 'No events yet.';

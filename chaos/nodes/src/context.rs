@@ -171,6 +171,16 @@ impl Context {
         self.api_key.as_deref()
     }
 
+    pub fn authorise<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(key) = self.api_key() {
+            request
+                .metadata_mut()
+                .insert("authorization", format!("Bearer {key}").parse().expect("a key is ASCII"));
+        }
+        request
+    }
+
     /// Call this once, after preparing. It returns when the faults begin.
     pub async fn ready(&self) {
         self.cluster.prepared.wait().await;

@@ -31,6 +31,8 @@ pub enum Invariant {
     FinishedWorkStaysFinished,
     /// A partition or a job has one owner at a time, and a former owner cannot commit it.
     OneOwnerAtATime,
+    /// A group's or queue's reported lag reaches zero when it has finished all of its events, and rises with a new one.
+    LagIsTrue,
     /// A job that exhausts its attempts becomes one dead letter.
     FailedJobsBecomeDeadLetters,
     /// Readers receive all events of a transaction, or none.

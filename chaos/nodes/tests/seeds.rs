@@ -41,7 +41,14 @@ fn two_processes_give_the_same_trace() {
 fn bank_and_queue_run_through_a_failover() {
     first_seed_reaches(
         &["3 x 1", "authentication", "Bank on Home", "Queue", "Kill us", "ForcedFailover us"],
-        &["bank: commit confirmed", "queue: dead letter read", "recovery: home moved", "node: restarted"],
+        &[
+            "bank: commit confirmed",
+            "bank: lag checked",
+            "queue: dead letter read",
+            "queue: lag checked",
+            "recovery: home moved",
+            "node: restarted",
+        ],
     );
 }
 
@@ -49,7 +56,12 @@ fn bank_and_queue_run_through_a_failover() {
 fn events_group_and_backup_run_with_a_witness() {
     first_seed_reaches(
         &["2 x 1", "witness", "Events on Ordered", "Group", "Backup"],
-        &["events: event read", "group: completion confirmed", "backup: restore finished"],
+        &[
+            "events: event read",
+            "group: completion confirmed",
+            "group: lag checked",
+            "backup: restore finished",
+        ],
     );
 }
 
@@ -67,7 +79,9 @@ fn bank_and_queue_survive_the_loss_of_their_home() {
         &["survives", "3 x 1", "Bank on Home", "Queue on Home", "MoveTenant", "LoseRegion home"],
         &[
             "bank: commit confirmed",
+            "bank: lag checked",
             "queue: dead letter read",
+            "queue: lag checked",
             "tenant: move finished: automatic",
             "step: LoseRegion: stayed down",
         ],

@@ -17,6 +17,7 @@ use kafka_protocol::ResponseError;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::history::{Entry, History, Ledger, Outcome, Transfer};
+use super::lag::{ExpectedLag, LAG_TIMEOUT, wait_for_lag};
 use crate::context::Context;
 use crate::kafka::{Client, Error, Member, Producer, RETRY_BACKOFF, TopicPartition};
 use crate::plan::StreamKind;
@@ -134,10 +135,12 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         let result = context.within_bound("backing up and restoring the bank", restore).await;
         restore_violations = result.unwrap_or_else(|violation| vec![violation]);
     }
+    let reported_lag = Box::pin(bank.check_lag(input_end)).await;
     let history = bank.history.take();
     history.excluded.iter().for_each(|_| context.count("bank: commit excluded by a forced move"));
     let mut violations = history.check(&ledgers);
     violations.extend(listed.err());
+    violations.extend(reported_lag.err());
     violations.extend(restore_violations);
     Ok(violations)
 }
@@ -160,6 +163,38 @@ impl<'a> Bank<'a> {
         }
         self.history.borrow_mut().requests = requests;
         Ok(end)
+    }
+
+    /// Checks that the processor has no lag, even if a topic that it does not read has events.
+    async fn check_lag(&self, input_end: i64) -> Result<(), Violation> {
+        let (context, stream, name) = (self.context, &self.input.topic, self.context.name(PROCESSOR));
+        let regions = context.live_regions();
+        let region = regions[0];
+        if let Some(&other) = regions.get(1).filter(|_| context.kind() == StreamKind::Regional) {
+            let values = ["unsubscribed".to_owned()];
+            let session = async |mut producer: Producer<'a>| -> Result<bool, Error> {
+                producer.begin(std::slice::from_ref(&self.input)).await?;
+                producer.send(&self.input, &values).await?;
+                producer.commit().await.map(|()| true)
+            };
+            let mirror = Box::pin(async {
+                self.run_sessions("marker", other, false, session).await;
+                let partition = self.reader_partition(&self.input, other);
+                self.read_until(&mut Client::new(context, region), &partition, &values).await;
+            });
+            timeout(LAG_TIMEOUT, mirror).await.map_err(|_| {
+                Invariant::Progress.violated(format!("an event of {other} did not reach {region}"))
+            })?;
+            context.count("bank: unsubscribed topic written");
+        }
+        // A takeover can have undone the stopped processor's last commits.
+        let group = Box::pin(context.client(region).admin().get_group(stream, &name)).await;
+        if group.is_ok_and(|group| group.committed.iter().any(|lane| lane.next >= input_end.cast_unsigned()))
+        {
+            wait_for_lag(context, region, stream, &name, ExpectedLag::Zero).await?;
+            context.count("bank: lag checked");
+        }
+        Ok(())
     }
 
     /// Limits the home's links, and writes a backlog to one shard. Shards take turns on a link, so the others keep up.

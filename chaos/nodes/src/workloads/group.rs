@@ -48,8 +48,15 @@ async fn run_member(group: &Deployment<'_>, instance: Instance) -> Result<(), Gr
     let mut member =
         Box::pin(writer.clients[region].group_consumer(&writer.stream, &group.name, options)).await?;
     writer.trace("member joined", region);
+    let mut has_uncommitted_items = false;
     while !instance.should_stop(writer.context) {
-        let Ok(item) = timeout(POLL_INTERVAL, Box::pin(member.next_item())).await else { continue };
+        let Ok(item) = timeout(POLL_INTERVAL, Box::pin(member.next_item())).await else {
+            if has_uncommitted_items && instance.stop_at.is_none() {
+                has_uncommitted_items = Box::pin(member.commit()).await.is_err();
+            }
+            continue;
+        };
+        has_uncommitted_items = true;
         match item? {
             Some(GroupItem::Event(event)) => {
                 let Some(number) = writer.identify(event.key.as_deref(), event.value.as_deref()) else {

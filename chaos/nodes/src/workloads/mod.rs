@@ -5,6 +5,7 @@ mod bank;
 pub mod disks;
 mod events;
 mod group;
+mod lag;
 mod queue;
 mod regions;
 mod restore;

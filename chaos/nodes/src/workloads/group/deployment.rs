@@ -12,6 +12,7 @@ use super::history::{Delivery, History};
 use crate::context::Context;
 use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
+use crate::workloads::lag::{ExpectedLag, wait_for_lag};
 use crate::workloads::writer::{POLL_INTERVAL, Position, Writer};
 
 const EVENTS_PER_SECOND: usize = 3;
@@ -71,7 +72,8 @@ impl<'a> Deployment<'a> {
         Ok(Self { writer, name, is_global, history: RefCell::default(), first_region })
     }
 
-    /// Publishes and consumes until the faults have ended and every acknowledged event is handled.
+    /// Publishes and consumes until the faults have ended and every acknowledged event is handled. Then publishes events
+    /// that nobody consumes, which must appear as lag.
     pub async fn run(&self, run_instance: impl AsyncFn(Instance)) {
         let publish = self.writer.publish_during_faults(EVENTS_PER_SECOND);
         let (regions, ()) = join(self.run_during_faults(&run_instance), publish).await;
@@ -79,6 +81,18 @@ impl<'a> Deployment<'a> {
         tokio::select! {
             _ = join_all(instances) => unreachable!("the last instances never stop"),
             () = self.drain() => {}
+        }
+        self.writer.publish_markers().await;
+        self.check_lag(ExpectedLag::Positive).await;
+    }
+
+    async fn check_lag(&self, expected: ExpectedLag) {
+        let (writer, context) = (&self.writer, self.writer.context);
+        let is_regional = !self.is_global && !context.cluster.plan.survives;
+        let region = if is_regional { self.first_region } else { context.random_region() };
+        match Box::pin(wait_for_lag(context, region, &writer.stream, &self.name, expected)).await {
+            Ok(()) => writer.trace("lag checked", format_args!("{expected:?} in {region}")),
+            Err(violation) => writer.report(violation),
         }
     }
 
@@ -152,6 +166,8 @@ impl<'a> Deployment<'a> {
                 sleep(POLL_INTERVAL).await;
             }
         }
+        // The instances are still running, so they also finish late and unacknowledged events.
+        self.check_lag(ExpectedLag::Zero).await;
     }
 
     pub fn record_delivery(
@@ -190,13 +206,7 @@ impl<'a> Deployment<'a> {
     }
 
     pub fn authorise<T>(&self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        if let Some(key) = self.writer.context.api_key() {
-            request
-                .metadata_mut()
-                .insert("authorization", format!("Bearer {key}").parse().expect("a key is ASCII"));
-        }
-        request
+        self.writer.context.authorise(message)
     }
 
     pub fn may_repeat_work(&self) -> bool {

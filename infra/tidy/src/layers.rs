@@ -308,6 +308,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-admin",
         allowed_crates: &[
+            "meridian-schema-store",
             "meridian-oidc",
             "meridian-order",
             "meridian-access",

@@ -6,6 +6,7 @@
 pub mod access;
 pub mod admin;
 pub mod backup_service;
+pub mod consequences;
 mod digest_stream;
 mod gap_holders;
 pub mod homes;

@@ -315,6 +315,13 @@ impl Grants {
         Some(tenants.into_iter().collect())
     }
 
+    /// Returns the grants that `other` lacks. This is cheap if one is a changed clone of the other.
+    pub fn missing_from(&self, other: &Self) -> Vec<Grant> {
+        let names = self.by_principal.names_changed_in(&other.by_principal);
+        let principals = names.iter().filter_map(|name| name.parse::<PrincipalName>().ok());
+        principals.flat_map(|name| self.for_principal(&name)).filter(|grant| !other.contains(grant)).collect()
+    }
+
     /// Returns a principal's grants in sorted order.
     pub fn for_principal(&self, principal: &PrincipalName) -> Vec<Grant> {
         self.grants_of(principal).map(|grants| grants.grants(principal)).unwrap_or_default()

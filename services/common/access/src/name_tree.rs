@@ -119,6 +119,24 @@ impl<V> NameRadixTree<V> {
 }
 
 impl<V: Clone + Default + PartialEq> NameRadixTree<V> {
+    /// Returns the names whose values are different or absent in `other`. Skips the subtrees that the two share.
+    pub fn names_changed_in(&self, other: &Self) -> Vec<String> {
+        let (mut names, mut pending) = (Vec::new(), vec![(Vec::<u8>::new(), self)]);
+        while let Some((name, node)) = pending.pop() {
+            let other_value = other.get(&name);
+            if other_value.is_some_and(|value| std::ptr::eq(value, &node.value)) {
+                continue;
+            }
+            if node.value != V::default() && other_value != Some(&node.value) {
+                names.push(String::from_utf8_lossy(&name).into_owned());
+            }
+            for branch in &node.branches {
+                pending.push(([&name[..], &branch.name_fragment[..]].concat(), &*branch.child));
+            }
+        }
+        names
+    }
+
     /// Applies `change` to the value stored under `name`.
     pub fn update(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
         let Some(first_byte) = name.first() else { return change(&mut self.value) };

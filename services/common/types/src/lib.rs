@@ -41,4 +41,4 @@ pub use priority::Priority;
 pub use shard_of::{ShardRange, shard_of, shard_of_group};
 pub use size::parse_bytes;
 pub use suggestions::did_you_mean;
-pub use text::{NumbersError, counted, listed, there_are, writer_name};
+pub use text::{NumbersError, counted, format_bytes, format_exact_duration, listed, there_are, writer_name};

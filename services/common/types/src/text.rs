@@ -1,7 +1,8 @@
-//! Text helpers: formats counts, lists and origin names for users, and parses origin and shard ids.
+//! Text helpers: formats counts, sizes, durations, lists and origin names for users, and parses origin and shard ids.
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use crate::{Incarnation, Origin, RegionId, ShardId, ShardNo};
 
@@ -15,6 +16,35 @@ pub fn counted(number: impl TryInto<u64>, noun: &str) -> String {
 pub fn there_are(number: impl TryInto<u64> + Copy, noun: &str) -> String {
     let is_one = number.try_into().is_ok_and(|number| number == 1);
     format!("there {} {}", if is_one { "is" } else { "are" }, counted(number, noun))
+}
+
+/// Formats a size in binary units, such as `1.5 KiB`.
+pub fn format_bytes(bytes: u64) -> String {
+    const BYTE_UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    if bytes < 1024 {
+        return format!("{bytes} B");
+    }
+    let mut scaled_size = bytes as f64 / 1024.0;
+    let mut unit = BYTE_UNITS[0];
+    for larger_unit in &BYTE_UNITS[1..] {
+        if scaled_size < 1024.0 {
+            break;
+        }
+        scaled_size /= 1024.0;
+        unit = larger_unit;
+    }
+    format!("{scaled_size:.1} {unit}")
+}
+
+/// Formats a duration as the command line accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
+pub fn format_exact_duration(time: Duration) -> String {
+    const MS_PER_UNIT: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let duration_ms = time.as_millis();
+    let (unit_ms, unit) = MS_PER_UNIT
+        .into_iter()
+        .find(|(unit_ms, _)| duration_ms > 0 && duration_ms.is_multiple_of(*unit_ms))
+        .unwrap_or((1, "ms"));
+    format!("{}{unit}", duration_ms / unit_ms)
 }
 
 /// Joins items with commas, as in `1, 2, 3`.

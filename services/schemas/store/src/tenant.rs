@@ -109,6 +109,11 @@ impl TenantSchemas {
         versions_in_key_range(&self.versions_by_subject, (subject.clone(), 0)..=(subject.clone(), u32::MAX))
     }
 
+    /// Iterates over all versions, ordered by subject and number.
+    pub fn all_versions(&self) -> impl Iterator<Item = &Arc<Version>> {
+        self.versions_by_subject.values()
+    }
+
     pub fn version(&self, subject: &Subject, number: u32) -> Option<&Arc<Version>> {
         self.versions_by_subject.get(&(subject.clone(), number))
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use meridian_types::parse_bytes;
+pub use meridian_types::{format_bytes, format_exact_duration, parse_bytes};
 
 /// Formats a number with thousands separators, such as `336,776`.
 pub fn format_count(number: u64) -> String {
@@ -38,24 +38,6 @@ pub fn join_with_or(words: impl IntoIterator<Item = &'static str>) -> String {
     }
 }
 
-/// Formats a size in binary units, such as `1.5 KiB`.
-pub fn format_bytes(bytes: u64) -> String {
-    const BYTE_UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut scaled_size = bytes as f64 / 1024.0;
-    let mut unit = BYTE_UNITS[0];
-    for larger_unit in &BYTE_UNITS[1..] {
-        if scaled_size < 1024.0 {
-            break;
-        }
-        scaled_size /= 1024.0;
-        unit = larger_unit;
-    }
-    format!("{scaled_size:.1} {unit}")
-}
-
 /// Formats a duration in a unit that suits its magnitude.
 pub fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs_f64();
@@ -65,17 +47,6 @@ pub fn format_duration(time: Duration) -> String {
         s if s < 120.0 => format!("{s:.1} s"),
         s => format!("{} min {:02} s", (s / 60.0) as u64, s as u64 % 60),
     }
-}
-
-/// Formats a duration as [`parse_duration`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
-pub fn format_exact_duration(time: Duration) -> String {
-    const MS_PER_UNIT: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let duration_ms = time.as_millis();
-    let (unit_ms, unit) = MS_PER_UNIT
-        .into_iter()
-        .find(|(unit_ms, _)| duration_ms > 0 && duration_ms.is_multiple_of(*unit_ms))
-        .unwrap_or((1, "ms"));
-    format!("{}{unit}", duration_ms / unit_ms)
 }
 
 /// Formats an approximate duration compactly: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.

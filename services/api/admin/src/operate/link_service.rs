@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use meridian_metadata::catalog::{
-    Catalog, CatalogChange, CommandOutcome, FailoverDomain, FeatureLevel, LinkSettings, RegionRow, StreamRow,
-    UpdateLink, majority_of_domain, regions_of_domain,
+    Catalog, CatalogChange, CommandOutcome, FeatureLevel, LinkSettings, RegionRow, StreamRow, UpdateLink,
 };
 use meridian_overview::{FULL_RESOLUTION_RETENTION_MS, GapForecast};
-use meridian_types::{RegionId, ShardNo, Timestamp};
+use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use super::overview::get_world::cluster_overview;
 use crate::admin::Admin;
+use crate::consequences::link_pause::PausedLink;
 
 /// Maximum number of blocked streams that a preview names.
 const MAX_LISTED_BLOCKED_STREAMS: usize = 10;
@@ -84,52 +84,6 @@ impl LinkDirection {
             paused_until_ms: pause.and_then(|pause| pause.until).map(|until| until.0),
         }
     }
-
-    /// Iterates over the streams whose events cross the link.
-    fn streams<'a>(&'a self, state: &'a Catalog) -> impl Iterator<Item = &'a Arc<StreamRow>> {
-        state.streams().filter(|row| {
-            region_stores_stream(state, self.origin_region.id, row)
-                && region_stores_stream(state, self.mirror_region.id, row)
-        })
-    }
-
-    /// Describes what pausing the link does to a failover domain, if its writes cross the link.
-    fn pause_warning(&self, state: &Catalog, domain: &FailoverDomain, now: Timestamp) -> Option<String> {
-        let (from, to) = (self.origin_region.id, self.mirror_region.id);
-        let regions = regions_of_domain(state, domain.tenant);
-        if !regions.contains(&from) || !regions.contains(&to) {
-            return None;
-        }
-        let copies =
-            regions.iter().filter(|id| **id != to && !state.link_settings(from, **id).is_paused(now)).count()
-                as u32;
-        let effect = match copies.checked_sub(majority_of_domain(state, domain.tenant)) {
-            None if regions.len() == 2 => "is out of sync and cannot fail over",
-            None => "cannot acknowledge writes",
-            Some(0) => "cannot acknowledge writes if another region fails",
-            Some(_) => return None,
-        };
-        let condition = if domain.home.region == from {
-            String::new()
-        } else {
-            format!(", once its home has moved to {}", self.origin_region.name)
-        };
-        Some(format!("during the pause, tenant {} {effect}{condition}", state.tenant(domain.tenant)?.name))
-    }
-
-    /// Whether pausing the link would leave too few regions to acknowledge the origin's publishes to `stream`.
-    fn would_pause_block_publishes(&self, state: &Catalog, stream: &StreamRow, now: Timestamp) -> bool {
-        let receivers = state.active_regions().filter(|row| {
-            row.id != self.mirror_region.id
-                && region_stores_stream(state, row.id, stream)
-                && !state.link_settings(self.origin_region.id, row.id).is_paused(now)
-        });
-        stream.settings.min_regions > 1 && receivers.count() < stream.settings.min_regions as usize
-    }
-}
-
-fn region_stores_stream(state: &Catalog, region: RegionId, stream: &StreamRow) -> bool {
-    state.may_store_shard(region, ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first)))
 }
 
 fn stream_ref(state: &Catalog, stream: &StreamRow) -> v1::StreamRef {
@@ -193,20 +147,21 @@ async fn compute_link_update_preview(
     let origin = overview.regions.iter().find(|region| region.name == link.origin);
     let forecast =
         origin.and_then(|origin| GapForecast::new(origin, status, pause_ms, link.max_bytes_per_second));
-    let gaps = direction.streams(&state).filter_map(|stream| {
+    let paused =
+        PausedLink { catalog: &state, from: direction.origin_region.id, to: direction.mirror_region.id, now };
+    let gaps = state.streams().filter(|row| paused.carries(row)).filter_map(|stream| {
         let (retention_ms, retention_bytes) =
             stream.settings.retention_ms_and_bytes_in(&direction.origin_region.name);
         Some((forecast?.ms_until_gap(retention_ms, retention_bytes)?, stream))
     });
     let first_gap = gaps.min_by_key(|(ms, _)| *ms);
-    let blocked_streams = direction
-        .streams(&state)
-        .filter(|row| link.paused && direction.would_pause_block_publishes(&state, row, now));
+    let blocked_streams =
+        state.streams().filter(|row| link.paused && paused.carries(row) && paused.blocks_publishes(row));
     let blocked_streams =
         blocked_streams.take(MAX_LISTED_BLOCKED_STREAMS).map(|row| stream_ref(&state, row)).collect();
     let domains = state.homes().domains().filter(|_| link.paused);
     let tenant_warnings = domains
-        .filter_map(|domain| direction.pause_warning(&state, domain, now))
+        .filter_map(|domain| Some(paused.consequence_for_domain(domain)?.message))
         .take(MAX_TENANT_WARNINGS)
         .collect();
     Ok(v1::PreviewLinkUpdateResponse {

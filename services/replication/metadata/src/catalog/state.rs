@@ -140,6 +140,13 @@ impl Catalog {
         self.revision
     }
 
+    /// Returns the outcomes of the commands that were applied since the version `earlier`, if all are still recorded.
+    pub fn outcomes_since(&self, earlier: &Self) -> Option<Vec<&CommandOutcome>> {
+        let count = usize::try_from(self.revision.checked_sub(earlier.revision)?).ok()?;
+        let first = self.recent_replies.len().checked_sub(count)?;
+        Some(self.recent_replies.range(first..).map(|reply| &reply.outcome).collect())
+    }
+
     pub fn region(&self, id: RegionId) -> Option<&Arc<RegionRow>> {
         self.regions.get(&id)
     }
@@ -211,6 +218,10 @@ impl Catalog {
 
     pub fn tenant(&self, id: TenantId) -> Option<&Arc<TenantRow>> {
         self.tenants.get(&id)
+    }
+
+    pub fn tenant_count(&self) -> usize {
+        self.tenants.size()
     }
 
     pub fn tenant_by_name(&self, name: &TenantName) -> Option<&Arc<TenantRow>> {

@@ -1,0 +1,76 @@
+//! Compares the regions that store a stream or a tenant.
+
+use std::collections::BTreeSet;
+
+use meridian_metadata::catalog::{Catalog, ShardSetMembership};
+use meridian_types::{RegionId, ShardNo, ShardRange};
+use meridian_wire::v1::consequence::Kind;
+
+use super::change::Change;
+use super::report::{Object, Report, region_names};
+
+/// Where the data of a stream or tenant is stored.
+pub(super) struct Residency {
+    /// The regions that have a copy, including those that are giving it up.
+    pub storing: BTreeSet<RegionId>,
+    /// The regions that have a copy, and are leaving neither the shard set nor the cluster.
+    pub lasting: BTreeSet<RegionId>,
+    is_restricted: bool,
+}
+
+impl Residency {
+    /// `shards` is the `shard_set_shards` field of the stream or tenant.
+    pub fn of(catalog: &Catalog, shards: Option<ShardRange>) -> Self {
+        let shard = ShardNo(shards.map_or(0, |shards| shards.first));
+        let storing = catalog.event_storing_regions().filter(|row| catalog.may_store_shard(row.id, shard));
+        let lasting = catalog.event_storing_regions().filter(|row| {
+            row.removal.is_none()
+                && catalog.shard_set_membership(row.id, shard) == Some(ShardSetMembership::Active)
+        });
+        Self {
+            storing: storing.map(|row| row.id).collect(),
+            lasting: lasting.map(|row| row.id).collect(),
+            is_restricted: catalog.shard_set(shard).is_some_and(|set| set.regions.is_some()),
+        }
+    }
+
+    /// Describes how `new` lets the data reach more regions, if it does.
+    pub fn describe_widening(&self, new: &Self, catalog: &Catalog) -> Option<String> {
+        let gained = region_names(catalog, &new.storing - &self.storing);
+        if self.is_restricted && !new.is_restricted {
+            let targets = if gained.is_empty() { "any region that is added later" } else { gained.as_str() };
+            let current = region_names(catalog, self.lasting.iter().copied());
+            let current = if current.is_empty() { "removed regions" } else { current.as_str() };
+            return Some(format!("be copied to {targets}, and no longer be restricted to {current}"));
+        }
+        (!gained.is_empty()).then(|| format!("be copied to {gained}"))
+    }
+}
+
+pub(super) fn compare_residency(
+    Change { before, after }: Change<'_>,
+    [old_shards, new_shards]: [Option<ShardRange>; 2],
+    object: &Object,
+    report: &mut Report,
+) {
+    let (old, new) = (Residency::of(before, old_shards), Residency::of(after, new_shards));
+    if let Some(effect) = old.describe_widening(&new, after) {
+        report.add(Kind::DataLeavesRegion, object, effect);
+    }
+    // A region that leaves the cluster is reported once, not for each object.
+    let stays_in_cluster = |id: &RegionId| after.region(*id).is_some_and(|row| row.removal.is_none());
+    let erasing = region_names(after, old.lasting.difference(&new.lasting).copied().filter(stays_in_cluster));
+    if !erasing.is_empty() {
+        report.add(Kind::DataErased, object, format!("be erased in {erasing}, which cannot be added again"));
+    }
+    if !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
+        let effect = format!("lose all data, which is stored only in {}", region_names(before, old.storing));
+        report.add(Kind::DataErased, object, effect);
+    } else if old.lasting.len() > 1 && new.lasting.len() == 1 {
+        let effect = format!(
+            "be stored only in {}, and not survive the loss of that region",
+            region_names(after, new.lasting)
+        );
+        report.add(Kind::GuaranteeWeakened, object, effect);
+    }
+}

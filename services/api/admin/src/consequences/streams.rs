@@ -1,0 +1,200 @@
+//! Consequences for streams: deletion, regions, retention, settings and homes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use meridian_metadata::catalog::{
+    Catalog, CommandOutcome, ShardSetOwner, StreamRow, StreamSettings, possible_homes, survives_region_loss,
+};
+use meridian_types::home::StreamHome;
+use meridian_types::settings::{CleanupPolicy, Setting as _, SkipStalledAfter};
+use meridian_types::{RegionId, StreamId, TenantId, counted, format_bytes, format_exact_duration};
+use meridian_wire::v1::consequence::Kind;
+
+use super::change::Change;
+use super::report::{Object, Report, region_names};
+use super::residency::{Residency, compare_residency};
+
+pub(super) fn compare(change: Change<'_>, report: &mut Report) {
+    let Change { before, after } = change;
+    for id in possibly_affected_streams(change) {
+        match (before.stream(id), after.stream(id)) {
+            (Some(old), Some(new)) if old.tenant != TenantId::SYSTEM => {
+                let stream = Object::stream(before, old);
+                compare_residency(change, [old.shard_set_shards, new.shard_set_shards], &stream, report);
+                compare_retention(change, old, new, &stream, report);
+                compare_settings(&old.settings, &new.settings, &stream, report);
+                compare_home(change, old, &stream, report);
+            }
+            (Some(old), None) => {
+                let stream = Object::stream(before, old);
+                let effect = "be deleted in every region, with all events, consumer groups and queues";
+                report.add(Kind::DataErased, &stream, effect);
+                if before.schemas().tenant(old.tenant).contract(id).is_some() {
+                    let effect = "lose the contract, which a new stream of the same name does not inherit";
+                    report.add(Kind::GuaranteeWeakened, &stream, effect);
+                }
+            }
+            (None, Some(new)) => compare_with_predecessor(change, new, report),
+            _ => {}
+        }
+    }
+}
+
+/// Narrows the comparison, so that the cost of changing one stream does not depend on the number of streams.
+fn possibly_affected_streams(change: Change<'_>) -> BTreeSet<StreamId> {
+    let Change { before, after } = change;
+    let Some(outcomes) = after.outcomes_since(before).filter(|_| !change.affects_topology()) else {
+        return before.streams().chain(after.streams()).map(|row| row.id).collect();
+    };
+    let named_stream = |outcome: &CommandOutcome| match outcome {
+        CommandOutcome::StreamCreated { stream, .. }
+        | CommandOutcome::StreamUpdated(stream)
+        | CommandOutcome::StreamDeleted(stream) => Some(stream.id),
+        CommandOutcome::StreamTrimmed(id) => Some(*id),
+        _ => None,
+    };
+    let mut ids: BTreeSet<StreamId> = outcomes.into_iter().filter_map(named_stream).collect();
+    for set in before.shard_sets().filter(|set| after.shard_set(set.id()) != Some(*set)) {
+        match &set.owner {
+            ShardSetOwner::Streams(streams) => ids.extend(streams),
+            ShardSetOwner::Tenant(tenant) => ids.extend(before.stream_names(*tenant, None).map(|(_, id)| id)),
+            ShardSetOwner::Shared { .. } | ShardSetOwner::Retired => {}
+        }
+    }
+    if change.may_include(|outcome| matches!(outcome, CommandOutcome::HomesChanged(true))) {
+        let has_same_domains = before.homes().domain_revision() == after.homes().domain_revision();
+        for (id, home) in before.homes().iter() {
+            if after.homes().home_of_any_stream(id) != Some(home) || (home.is_ordered() && !has_same_domains)
+            {
+                ids.insert(id);
+            }
+        }
+    }
+    ids
+}
+
+/// Compares a new stream with the one of the same name that it replaces. In a dry run, that deletion is still pending.
+fn compare_with_predecessor(Change { before, after }: Change<'_>, new: &StreamRow, report: &mut Report) {
+    let deleted = before.stream_deletions().map(|deletion| &deletion.stream);
+    let namesakes = deleted.filter(|old| old.tenant == new.tenant && old.name == new.name);
+    let Some(old) = namesakes.max_by_key(|old| old.id) else { return };
+    let residency = Residency::of(after, new.shard_set_shards);
+    if let Some(effect) = Residency::of(before, old.shard_set_shards).describe_widening(&residency, after) {
+        let effect = format!("{effect}, unlike the deleted stream of the same name");
+        report.add(Kind::DataLeavesRegion, &Object::stream(after, new), effect);
+    }
+}
+
+/// Returns the new limit if it is lower. `None` means unlimited.
+fn lowered_limit<T: PartialOrd>(old: Option<T>, new: Option<T>) -> Option<T> {
+    new.filter(|new| old.is_none_or(|old| *new < old))
+}
+
+fn compare_retention(
+    Change { before, after }: Change<'_>,
+    old: &StreamRow,
+    new: &StreamRow,
+    stream: &Object,
+    report: &mut Report,
+) {
+    let mut regions_by_loss: BTreeMap<String, Vec<RegionId>> = BTreeMap::new();
+    let storing = Residency::of(before, old.shard_set_shards).storing;
+    for region in before.regions().filter(|row| storing.contains(&row.id)) {
+        let (old_ms, old_bytes) = old.settings.retention_ms_and_bytes_in(&region.name);
+        let (new_ms, new_bytes) = new.settings.retention_ms_and_bytes_in(&region.name);
+        let is_trimmed = after.retention_policy(new.id, region.id).trim_cursor.is_some_and(|cursor| {
+            cursor.lanes().any(|(lane, offset)| offset > before.trimmed_before_offset(lane))
+        });
+        let losses = [
+            lowered_limit(old_ms, new_ms)
+                .map(|ms| format!("older than {}", format_exact_duration(Duration::from_millis(ms)))),
+            lowered_limit(old_bytes, new_bytes)
+                .map(|bytes| format!("beyond {} per lane", format_bytes(bytes))),
+            is_trimmed.then(|| "before the trim position".to_owned()),
+        ];
+        for loss in losses.into_iter().flatten() {
+            regions_by_loss.entry(loss).or_default().push(region.id);
+        }
+    }
+    for (loss, regions) in regions_by_loss {
+        let effect = format!("permanently lose any events {loss} in {}", region_names(before, regions));
+        report.add(Kind::DataErased, stream, effect);
+    }
+}
+
+fn compare_settings(old: &StreamSettings, new: &StreamSettings, stream: &Object, report: &mut Report) {
+    if new.partitions > old.partitions {
+        let effect = format!(
+            "grow from {} to {} partitions, which cannot be undone; keys move to other partitions, so Kafka consumers \
+             can receive a key's events out of order",
+            old.partitions, new.partitions
+        );
+        report.add(Kind::Irreversible, stream, effect);
+    }
+    let min_regions = new.min_regions.max(1);
+    if min_regions < old.min_regions {
+        let regions = counted(min_regions, "region");
+        let effect =
+            format!("acknowledge events that are stored in {regions} instead of {}", old.min_regions);
+        report.add(Kind::GuaranteeWeakened, stream, effect);
+    }
+    if old.deletion_protection && !new.deletion_protection {
+        report.add(Kind::GuaranteeWeakened, stream, "no longer have deletion protection");
+    }
+    let skips_after =
+        |settings: &StreamSettings| SkipStalledAfter::get(&settings.labels).map(|limit| limit.0);
+    if let Some(limit) = lowered_limit(skips_after(old), skips_after(new)) {
+        let effect =
+            format!("skip transactions that stall for {}, even committed ones", format_exact_duration(limit));
+        report.add(Kind::GuaranteeWeakened, stream, effect);
+    }
+    let needs_keys = |settings: &StreamSettings| CleanupPolicy::effective(&settings.labels, false).compact;
+    if needs_keys(new) && !needs_keys(old) {
+        report.add(Kind::ClientsStopped, stream, "reject events without a key from Kafka producers");
+    }
+}
+
+fn compare_home(Change { before, after }: Change<'_>, row: &StreamRow, stream: &Object, report: &mut Report) {
+    let [Some(old), Some(new)] = [before, after].map(|catalog| catalog.homes().home_of_any_stream(row.id))
+    else {
+        return;
+    };
+    let fails_over = |catalog: &Catalog, home: &StreamHome| {
+        home.automatic_failover && survives_region_loss(catalog) && possible_homes(catalog, row).count() > 1
+    };
+    if fails_over(before, old) && !fails_over(after, new) {
+        report.add(Kind::GuaranteeWeakened, stream, "no longer have automatic failover");
+    }
+    // The move of a failover domain is reported for its tenant.
+    if before.domain_of(row.id).is_some() {
+        return;
+    }
+    if old.is_ordered() {
+        if after.domain_of(row.id).is_some() {
+            report.add(
+                Kind::Irreversible,
+                stream,
+                "be permanently converted from an ordered to a home stream",
+            );
+        }
+        return;
+    }
+    let target = new.pending_move.map_or(new.origin.region, |pending| pending.to);
+    if target == old.origin.region || (new.origin, new.pending_move) == (old.origin, old.pending_move) {
+        return;
+    }
+    let (from, to) = (before.origin_name(old.origin), region_names(after, [target]));
+    if new.pending_move.map_or_else(|| new.was_moved_by_force(), |pending| pending.is_forced) {
+        let effect = format!(
+            "move to {to} by force, so events that only {from} has arrive out of order, or never if {from} is lost"
+        );
+        report.add(Kind::GuaranteeWeakened, stream, effect);
+    } else {
+        report.add(
+            Kind::ClientsStopped,
+            stream,
+            format!("accept no events while the home moves from {from} to {to}"),
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! Consequences for tenants: deletion, regions, the region lock and `--survive region`.
+
+use meridian_metadata::catalog::{CommandOutcome, TenantRow};
+use meridian_wire::v1::consequence::Kind;
+
+use super::change::Change;
+use super::report::{Object, Report, region_names};
+use super::residency::compare_residency;
+
+pub(super) fn compare(change: Change<'_>, report: &mut Report) {
+    let Change { before, after } = change;
+    let may_move = change.affects_topology()
+        || change.may_include(|outcome| {
+            matches!(outcome, CommandOutcome::ShardSetsChanged(_) | CommandOutcome::HomesChanged(_))
+        });
+    if !may_move && after.tenant_count() >= before.tenant_count() {
+        return;
+    }
+    for old in before.tenants_after(None) {
+        let tenant = Object::new("tenant", &old.name);
+        let Some(new) = after.tenant(old.id) else {
+            match before.schemas().tenant(old.id).subjects_from("").next() {
+                Some(_) => {
+                    report.add(Kind::DataErased, &tenant, "be deleted with all schemas, grants and quotas")
+                }
+                None => report.add(Kind::Irreversible, &tenant, "be deleted with all grants and quotas"),
+            }
+            continue;
+        };
+        // A tenant has no streams at its first restriction, so that erases nothing.
+        if old.shard_set_shards.is_some() {
+            compare_residency(change, [old.shard_set_shards, new.shard_set_shards], &tenant, report);
+        }
+        if old.regions_locked && !new.regions_locked {
+            report.add(Kind::GuaranteeWeakened, &tenant, "no longer be locked against gaining regions");
+        }
+        compare_survival(change, old, &tenant, report);
+    }
+}
+
+fn compare_survival(
+    Change { before, after }: Change<'_>,
+    row: &TenantRow,
+    tenant: &Object,
+    report: &mut Report,
+) {
+    let Some(old) = before.homes().domain(row.id).filter(|domain| !domain.is_closing) else { return };
+    let Some(new) = after.homes().domain(row.id).filter(|domain| !domain.is_closing) else {
+        let effect = "no longer survive the loss of a region, so a failover can lose acknowledged writes";
+        report.add(Kind::GuaranteeWeakened, tenant, effect);
+        return;
+    };
+    let [old_target, target] =
+        [old, new].map(|domain| domain.pending_move.map_or(domain.home.region, |pending| pending.to));
+    if target != old_target && target != old.home.region {
+        let effect =
+            format!("acknowledge no writes while the home moves to {}", region_names(after, [target]));
+        report.add(Kind::ClientsStopped, tenant, effect);
+    } else if old.is_in_sync() && !new.is_in_sync() {
+        let effect = "be unable to fail over until another region has all acknowledged writes";
+        report.add(Kind::GuaranteeWeakened, tenant, effect);
+    }
+}

@@ -10,10 +10,10 @@ use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
-use meridian_terminal::{human, output, suggest};
+use meridian_terminal::{human, output, prompt, suggest};
 use serde::Serialize;
 
-use self::settings::QueueSettingsArgs;
+use self::settings::{QueueSettingsArgs, describe_reset_settings};
 use crate::consume::parse_start_position;
 use crate::group::{self, GroupKind, GroupSelector, QueueSettingsOutput, STREAM_POSITION_HELP};
 use crate::scope::GroupScopeArg;
@@ -27,7 +27,7 @@ const QUEUE_SCOPE_HELP: &str = "Scope of the queue. With `region` (the default f
 #[command(mut_subcommands(reword_help_for_queues))]
 pub enum Command {
     /// Create a work queue. If the queue already exists, replace its settings but keep its position. Settings that you
-    /// omit revert to their defaults.
+    /// omit revert to their defaults, with a warning.
     Create(CreateQueueArgs),
     /// Change a queue's settings. Settings that you omit are unchanged.
     Update(UpdateQueueArgs),
@@ -160,9 +160,28 @@ pub async fn run(command: Command) -> CommandOutcome {
 async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let requested_settings = args.settings.apply_to(QueueSettings::default());
+    let requested_settings = args.settings.clone().apply_to(QueueSettings::default());
+    // A failed lookup must not stop the command, which reports its own errors.
+    let existing_settings = Box::pin(admin.get_group(stream, queue)).await.ok().and_then(|group| group.queue);
+    let kept_settings = existing_settings.map(|settings| args.settings.apply_to(settings));
+    if kept_settings.as_ref().is_some_and(|kept| kept.ordered_by_key)
+        && !requested_settings.ordered_by_key
+        && prompt::is_interactive()
+    {
+        prompt::confirm(&format!(
+            "Queue {queue} is ordered by key, but --ordered-by-key is omitted. Turn key order off?"
+        ))?;
+    }
     let result = admin.put_queue(stream, queue, requested_settings, args.from).await;
     let (settings, was_created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
+    let warnings = match &kept_settings {
+        Some(kept) => describe_reset_settings(kept, &settings),
+        None if was_created => Vec::new(),
+        None => vec!["all omitted settings, including --ordered-by-key, now have their defaults".to_owned()],
+    };
+    for warning in warnings {
+        eprintln!("warning: queue {queue} already exists: {warning}");
+    }
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if result.is_err() && was_created {

@@ -6,7 +6,7 @@ use meridian_sdk::v1::QueueSettings;
 use meridian_terminal::human;
 
 /// Queue settings given on the command line. An omitted option keeps its current or default value.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct QueueSettingsArgs {
     /// Lease duration (visibility timeout), 1s to 12h. A worker must complete the event or renew the lease within this
     /// time. Default for a new queue: 30s.
@@ -54,6 +54,31 @@ impl QueueSettingsArgs {
             delay_ms: self.delay.map_or(settings.delay_ms, to_millis),
         }
     }
+}
+
+/// Describes each setting that `queue create` has reset. `kept` are the settings that `queue update` would have stored.
+pub fn describe_reset_settings(kept: &QueueSettings, stored: &QueueSettings) -> Vec<String> {
+    let options = |settings: &QueueSettings| {
+        let QueueSettings { lease_ms, max_tries, dead_letters, ordered_by_key, retry_after_ms, delay_ms } =
+            settings;
+        let time = |ms: &u64| human::format_exact_duration(Duration::from_millis(*ms));
+        [
+            ("--ordered-by-key", ordered_by_key.to_string()),
+            ("--lease", time(lease_ms)),
+            ("--max-tries", max_tries.to_string()),
+            ("--dead-letters", dead_letters.clone()),
+            ("--retry-after", time(retry_after_ms)),
+            ("--delay", time(delay_ms)),
+        ]
+    };
+    let changes = options(kept).into_iter().zip(options(stored)).filter(|(old, new)| old != new);
+    changes
+        .map(|((option, old), (_, new))| {
+            format!(
+                "{option} was omitted, so it changed from {old} to {new}; to undo this, pass {option}={old}"
+            )
+        })
+        .collect()
 }
 
 fn to_millis(time: Duration) -> u64 {
@@ -104,6 +129,16 @@ mod tests {
             (new_settings.max_tries, new_settings.dead_letters.as_str(), new_settings.retry_after_ms),
             (3, "lost", 500)
         );
+    }
+
+    #[test]
+    fn reports_only_omitted_settings_that_changed() {
+        let kept = apply_command_line("--max-tries 3", sample_settings()).unwrap();
+        assert!(describe_reset_settings(&kept, &kept).is_empty());
+        let stored = QueueSettings { max_tries: 3, ordered_by_key: false, ..sample_settings() };
+        let expected = "--ordered-by-key was omitted, so it changed from true to false; to undo this, pass \
+                        --ordered-by-key=true";
+        assert_eq!(describe_reset_settings(&kept, &stored), [expected]);
     }
 
     #[test]

@@ -17,8 +17,8 @@ use crate::{Admin, SdkError, StartFrom};
 type QueueClient = QueueServiceClient<Channel>;
 
 impl Admin {
-    /// Creates a work queue at a start position, or updates the settings of an existing queue without changing its
-    /// position.
+    /// Creates a work queue at a start position, or replaces all settings of an existing queue without changing its
+    /// position. Unset fields, including `ordered_by_key`, revert to their defaults.
     ///
     /// Returns the effective settings, and `true` if the queue was created.
     ///

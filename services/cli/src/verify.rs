@@ -118,7 +118,10 @@ pub async fn run(args: Args) -> CommandOutcome {
 }
 
 fn has_verification_passed(report: &Report, excluded_regions: &[ExcludedRegion]) -> bool {
-    report.agree && excluded_regions.iter().all(|region| region.status == ExcludedRegionStatus::Empty)
+    report.agree
+        && excluded_regions.iter().all(|region| {
+            matches!(region.status, ExcludedRegionStatus::Empty | ExcludedRegionStatus::NoEvents)
+        })
 }
 
 /// Waits until all regions report the same end offsets, or until the deadline, so that the stream is not reread while

@@ -24,6 +24,14 @@ pub struct ExcludedRegion {
 #[serde(tag = "status", rename_all = "snake_case")]
 pub enum ExcludedRegionStatus {
     Empty,
+    /// The region stores no events, but a node's release cannot inspect group state. This passes, as in that release.
+    #[serde(rename = "empty")]
+    NoEvents,
+    /// The region stores no events, but readable error texts, key hashes or commit metadata. `rows` is the sum over the
+    /// region's nodes.
+    HoldsGroupState {
+        rows: u64,
+    },
     /// The region was removed from the stream, and has not finished erasing its copy.
     Erasing,
     /// The region stores events of the stream. `bytes` is the sum over the region's nodes.
@@ -41,6 +49,16 @@ impl fmt::Display for ExcludedRegion {
         write!(f, "region {} must not store the stream, ", self.region)?;
         match &self.status {
             ExcludedRegionStatus::Empty => write!(f, "and holds none of it"),
+            ExcludedRegionStatus::NoEvents => write!(
+                f,
+                "and holds none of its events; upgrade its nodes to check group and queue state too"
+            ),
+            ExcludedRegionStatus::HoldsGroupState { rows } => write!(
+                f,
+                "but HOLDS its error texts, key hashes or commit metadata in {} of group and queue state, written \
+                 before the stream was restricted or before `meridian upgrade finalize`",
+                human::format_count_with_noun(*rows, "row")
+            ),
             ExcludedRegionStatus::Erasing => write!(f, "and is still erasing its copy"),
             ExcludedRegionStatus::HoldsEvents { bytes } => {
                 write!(f, "but HOLDS {} of it", human::format_bytes(*bytes))
@@ -80,13 +98,20 @@ pub async fn check_excluded_regions(
 }
 
 async fn check_excluded_region_nodes(nodes: &[Admin], stream: &str) -> ExcludedRegionStatus {
-    let responses = join_all(nodes.iter().map(|node| node.list_node_lanes(stream))).await;
-    let lanes: Vec<_> = responses.iter().flatten().flatten().filter(|lane| lane.start < lane.end).collect();
+    let responses = join_all(nodes.iter().map(|node| node.stream_data_on_node(stream))).await;
+    let reports = || responses.iter().flatten();
+    let rows: u64 = reports().filter_map(|report| report.unencrypted_state_rows).sum();
+    let lanes: Vec<_> =
+        reports().flat_map(|report| &report.lanes).filter(|lane| lane.start < lane.end).collect();
     match responses.iter().find_map(|response| response.as_ref().err()) {
         _ if !lanes.is_empty() => {
             ExcludedRegionStatus::HoldsEvents { bytes: lanes.iter().map(|lane| lane.bytes).sum() }
         }
+        _ if rows > 0 => ExcludedRegionStatus::HoldsGroupState { rows },
         Some(error) => ExcludedRegionStatus::Unknown { error: error.to_string() },
+        None if reports().any(|report| report.unencrypted_state_rows.is_none()) => {
+            ExcludedRegionStatus::NoEvents
+        }
         None => ExcludedRegionStatus::Empty,
     }
 }

@@ -9,7 +9,9 @@ use meridian_sdk::{
     Admin, Client, ClientOptions, ConsumerOptions, Event, Failover, GroupScope, Item, PublisherOptions,
     SdkError, StartFrom,
 };
-use meridian_types::{Lane, Origin, Partition, RegionId, ShardId, ShardNo, StreamId, TenantName};
+use meridian_types::{
+    Cursor, Lane, Offset, Origin, Partition, RegionId, ShardId, ShardNo, StreamId, TenantName,
+};
 use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::v1::stream_region::State;
 use meridian_wire::{Reason, v1};
@@ -195,6 +197,131 @@ async fn dead_letters_stay_in_the_regions_of_their_stream() {
     let error = eu.admin().create_stream("copy", elsewhere).await.unwrap_err();
     assert!(error.to_string().contains("must have the regions of stream orders"), "{error}");
     assert_eq!(eu.admin().create_stream("copy", settings).await.unwrap().0.shards, dead_letters.shards);
+}
+
+async fn publish_with_key(node: &TestNode, stream: &str, key: &'static str) {
+    let event = v1::Event { key: Some(key.into()), ..event_with_value("x") };
+    let results = node.publish(publish_request(stream, vec![event])).await.unwrap();
+    assert!(published_position(&results[0]).is_some(), "{results:?}");
+}
+
+/// Polls the queue `jobs` until it leases an event.
+async fn receive_job(node: &TestNode, stream: &str) -> v1::LeasedEvent {
+    let request = v1::ReceiveRequest {
+        stream: Some(stream_ref(stream)),
+        group: "jobs".into(),
+        worker: "a".into(),
+        max_events: 1,
+        wait_ms: 1_000,
+        ..Default::default()
+    };
+    let (mut queues, mut job) = (QueueServiceClient::new(node.channel.clone()), None);
+    wait_until("the queue leases an event", async || {
+        job = queues
+            .receive(request.clone())
+            .await
+            .ok()
+            .and_then(|response| response.into_inner().events.pop());
+        job.is_some()
+    })
+    .await;
+    job.unwrap()
+}
+
+/// Stores the error text `STREAM-error` in the queue `jobs`, and the metadata `STREAM-note` in the group `mails`.
+async fn fail_first_job_and_commit(node: &TestNode, stream: &str) -> Lane {
+    let admin = client(node).admin();
+    publish_with_key(node, stream, "failing").await;
+    let settings = v1::QueueSettings { ordered_by_key: true, ..Default::default() };
+    admin.put_queue(stream, "jobs", settings, StartFrom::Start).await.unwrap();
+    admin.set_group_scope(stream, "jobs", GroupScope::Global).await.unwrap();
+    let job = receive_job(node, stream).await;
+    let lane = Lane::try_from(&job.lane.unwrap()).unwrap();
+    let retry = v1::GiveBack { delay_ms: Some(600_000), reason: format!("{stream}-error"), untried: false };
+    let settlement =
+        v1::Settlement { lease: job.lease, outcome: Some(v1::settlement::Outcome::GiveBack(retry)) };
+    let request = v1::SettleRequest {
+        stream: Some(stream_ref(stream)),
+        group: "jobs".into(),
+        settlements: vec![settlement],
+        ..Default::default()
+    };
+    QueueServiceClient::new(node.channel.clone()).settle(request).await.unwrap();
+
+    admin.create_group(stream, "mails", StartFrom::Start, Some(GroupScope::Global)).await.unwrap();
+    let mut cursor = Cursor::start(lane.stream);
+    cursor.set(lane.origin, lane.partition, Offset(1));
+    let note = v1::LaneNote { lane: Some(lane.into()), note: format!("{stream}-note") };
+    assert!(admin.set_positions(stream, "mails", &cursor, vec![note]).await.unwrap());
+    lane
+}
+
+fn is_on_disk(node: &TestNode, text: &str) -> bool {
+    let grep = std::process::Command::new("grep").args(["-rlF", text]).arg(&node.config.node.data).output();
+    !grep.unwrap().stdout.is_empty()
+}
+
+/// Waits until the node shows the texts that `fail_first_job_and_commit` stored for `orders`, also to a backup.
+async fn wait_for_texts(node: &TestNode, lane: Lane) {
+    let admin = client(node).admin();
+    wait_until("the texts are readable", async || {
+        let Ok(event) = admin.queued_event("orders", "jobs", lane, Offset(0)).await else { return false };
+        let Ok(group) = admin.get_group("orders", "mails").await else { return false };
+        let Ok(jobs) = admin.group_state("orders", "jobs", "eu").await else { return false };
+        let Ok(mails) = admin.group_state("orders", "mails", "eu").await else { return false };
+        event.reason == "orders-error"
+            && group.committed.iter().any(|position| position.note == "orders-note")
+            && jobs.jobs.iter().any(|job| job.reason == "orders-error" && job.key.is_some())
+            && mails.notes.iter().any(|entry| entry.note == "orders-note")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_texts_and_commit_metadata_are_readable_only_in_the_regions_of_their_stream() {
+    let mut nodes = TestNode::start_regions(&["us", "eu", "uk"], |_| {}).await;
+    let clients: Vec<Client> = nodes.iter().map(client).collect();
+    let (us, uk) = (clients[0].admin(), clients[2].admin());
+    let priority = v1::StreamPriority::High.into();
+    let restricted = v1::StreamSettings { priority, ..stored_in(&["eu", "uk"]) };
+    us.create_stream("public", v1::StreamSettings { regions: None, ..restricted.clone() }).await.unwrap();
+    create_orders(&clients, restricted.clone()).await;
+    let lane = Box::pin(fail_first_job_and_commit(&nodes[1], "orders")).await;
+
+    // Groups of the same name share a log, so these texts arrive after those of `orders`.
+    Box::pin(fail_first_job_and_commit(&nodes[1], "public")).await;
+    us.update_stream("public", restricted, 0).await.unwrap();
+    wait_until("us reports the job and the position from before the restriction", async || {
+        us.stream_data_on_node("public").await.is_ok_and(|data| data.unencrypted_state_rows == Some(2))
+    })
+    .await;
+    assert_eq!(us.stream_data_on_node("orders").await.unwrap().unencrypted_state_rows, Some(0));
+    for kind in ["error", "note"] {
+        let (public, secret) = (format!("public-{kind}"), format!("orders-{kind}"));
+        wait_until("the public text is mirrored", async || {
+            is_on_disk(&nodes[0], &public) && is_on_disk(&nodes[2], &public)
+        })
+        .await;
+        assert!(!is_on_disk(&nodes[0], &secret), "{secret}");
+    }
+
+    // These events follow the content key in the stream's log.
+    publish_with_key(&nodes[1], "orders", "failing").await;
+    publish_with_key(&nodes[1], "orders", "other").await;
+    wait_until("uk has the events", async || {
+        uk.list_lanes("orders").await.is_ok_and(|lanes| lanes.iter().any(|lane| lane.end == Offset(3)))
+    })
+    .await;
+    nodes[1].request_stop();
+    nodes[1].wait_stopped().await;
+    nodes[1].restart().await;
+    Box::pin(wait_for_texts(&nodes[1], lane)).await;
+
+    nodes[1].request_stop();
+    nodes[1].wait_stopped().await;
+    let job = receive_job(&nodes[2], "orders").await;
+    assert_eq!(job.event.unwrap().offset, 2, "the failed job still blocks its key");
+    Box::pin(wait_for_texts(&nodes[2], lane)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -584,6 +584,18 @@ impl Admin {
         self.fetch_lanes(stream, true).await
     }
 
+    /// Like [`Admin::list_node_lanes`], but also reports the stream's content in the node's group state.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn stream_data_on_node(&self, stream: &str) -> Result<v1::ListLanesResponse, SdkError> {
+        let request = v1::ListLanesRequest {
+            stream: Some(self.client.stream_ref(stream).await?),
+            this_node_only: true,
+        };
+        Ok(call!(self.call_cluster_service, list_lanes, request)?.value)
+    }
+
     async fn fetch_lanes(&self, stream: &str, this_node_only: bool) -> Result<Vec<LaneExtent>, SdkError> {
         let request =
             v1::ListLanesRequest { stream: Some(self.client.stream_ref(stream).await?), this_node_only };

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_groups::content_keys::count_unencrypted_rows;
 use meridian_metadata::catalog::StreamRow;
 use meridian_shard::LaneRange;
 use meridian_types::{Lane, Offset};
@@ -57,6 +58,12 @@ impl ClusterApi {
         request: v1::ListLanesRequest,
     ) -> Result<v1::ListLanesResponse, ApiError> {
         let (_, stream_row) = self.0.gateway().resolve_stream(request.stream.as_ref()).await?;
+        let unencrypted_state_rows =
+            if request.this_node_only && self.0.check_stores_stream(&stream_row).is_err() {
+                Some(count_unencrypted_rows(self.0.groups(), &stream_row).await?)
+            } else {
+                None
+            };
         let lanes = if request.this_node_only {
             extents_on_this_node(self.0.reads(), &stream_row).await?
         } else {
@@ -84,6 +91,7 @@ impl ClusterApi {
             stream_id: stream_row.id.0,
             partitions: stream_row.settings.partitions,
             lanes,
+            unencrypted_state_rows,
         })
     }
 

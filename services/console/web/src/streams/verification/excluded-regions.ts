@@ -34,11 +34,14 @@ export async function checkExcludedRegion(
       call(transport, ClusterService.method.listLanes, request, { node, timeoutMs: TIMEOUT_MS, signal }),
     ),
   );
-  const lanes = responses.flatMap((response) =>
-    response.status === 'fulfilled' ? response.value.lanes : [],
-  );
+  const reports = responses.flatMap((response) => (response.status === 'fulfilled' ? [response.value] : []));
+  const lanes = reports.flatMap((report) => report.lanes);
   if (lanes.some(({ start, end }) => start < end)) return result('bad', 'but HOLDS some of its events');
+  if (reports.some(({ unencryptedStateRows }) => (unencryptedStateRows ?? 0n) > 0n))
+    return result('bad', 'but HOLDS its error texts, key hashes or commit metadata in group and queue state');
   if (responses.some(({ status }) => status === 'rejected'))
     return result('unknown', 'but a node did not respond');
+  if (reports.some(({ unencryptedStateRows }) => unencryptedStateRows === undefined))
+    return result('good', 'and holds none of its events');
   return result('good', 'and holds none of it');
 }

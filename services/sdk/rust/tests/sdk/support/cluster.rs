@@ -239,7 +239,12 @@ impl ClusterService for Node {
         });
         let lanes = lanes.collect();
         let partitions = row.settings.as_ref().map_or(0, |settings| settings.partitions);
-        Ok(Response::new(v1::ListLanesResponse { stream_id, partitions, lanes }))
+        Ok(Response::new(v1::ListLanesResponse {
+            stream_id,
+            partitions,
+            lanes,
+            unencrypted_state_rows: None,
+        }))
     }
 
     /// Reports that all events arrived an hour ago, and that the disk will be full in 30 days.

@@ -35,11 +35,11 @@ pub struct RemoveRegionArgs {
     /// Cancel a removal that is still draining, so that the region accepts publishes again.
     #[arg(long, conflicts_with = "force")]
     cancel: bool,
-    /// Remove the region without waiting for it, for example because it is permanently down. First reports the events
-    /// that will be lost.
+    /// Remove the region without waiting for it, for example because it is permanently down. First reports what
+    /// will be lost or weakened.
     #[arg(long)]
     force: bool,
-    /// With --force, only report the events that would be lost.
+    /// With --force, only report what would be lost or weakened.
     #[arg(long, requires = "force")]
     dry_run: bool,
     /// Skip the confirmation prompt. Without a terminal, --force requires this flag unless nothing is lost.
@@ -147,6 +147,9 @@ async fn force_remove_region(
         if !args.json {
             print_removal_losses(name, &preview, estimate)?;
         }
+        for consequence in &preview.consequences {
+            eprintln!("warning: {}", human::escape_control_chars(&consequence.message));
+        }
         warn_of_tenants_at_risk(client, name, args.timeout).await;
         if !args.dry_run {
             let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
@@ -158,10 +161,20 @@ async fn force_remove_region(
             let question = format!("Permanently remove region {name}, and lose what only it stores?");
             prompt::confirm_unless_assume_yes(args.yes, &question)?;
             removal = remove_region(&client.admin(), request).await?;
-            let losses = removal.losses.as_ref().filter(|losses| losses.events != preview.events);
-            if let Some(losses) = losses.filter(|_| !args.json) {
-                output::print_line("The figures changed before the region stopped accepting publishes.")?;
-                print_removal_losses(name, losses, estimate)?;
+            // A retried call has no report if the region was removed in the meantime.
+            let previewed_events = preview.events;
+            let losses = removal.losses.get_or_insert(preview);
+            if !args.json {
+                if losses.events != previewed_events {
+                    output::print_line("The figures changed before the region stopped accepting publishes.")?;
+                    print_removal_losses(name, losses, estimate)?;
+                }
+                for consequence in &losses.consequences {
+                    output::print_line(format_args!(
+                        "Now in effect: {}.",
+                        human::escape_control_chars(&consequence.message)
+                    ))?;
+                }
             }
         }
     }
@@ -292,6 +305,10 @@ fn print_removal_json(
             "last_surviving_ms": lane.last_surviving_ms,
         })
     };
+    let consequence_to_json = |row: &v1::Consequence| {
+        let kind = row.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
+        json!({ "kind": kind, "object": row.object, "message": row.message })
+    };
     let losses = removal.losses.as_ref().map(|losses| {
         json!({
             "events": losses.events,
@@ -301,6 +318,7 @@ fn print_removal_json(
             "unreachable_nodes": losses.unreachable_nodes,
             "unreachable_other_nodes": losses.unreachable_other_nodes,
             "estimated_events": estimate,
+            "consequences": losses.consequences.iter().map(consequence_to_json).collect::<Vec<_>>(),
         })
     });
     let is_draining = removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Draining);

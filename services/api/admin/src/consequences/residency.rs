@@ -66,6 +66,10 @@ pub(super) fn compare_residency(
     if !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
         let effect = format!("lose all data, which is stored only in {}", region_names(before, old.storing));
         report.add(Kind::DataErased, object, effect);
+    } else if !old.lasting.is_empty() && new.lasting.is_empty() {
+        let draining = region_names(after, new.storing);
+        let effect = format!("accept no publishes, because only draining regions remain: {draining}");
+        report.add(Kind::ClientsStopped, object, effect);
     } else if old.lasting.len() > 1 && new.lasting.len() == 1 {
         let effect = format!(
             "be stored only in {}, and not survive the loss of that region",

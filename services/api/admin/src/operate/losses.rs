@@ -17,7 +17,6 @@ use crate::consequences::of_change;
 
 /// Maximum number of lanes in a report, so that it fits in one message.
 const MAX_LANES_PER_LOSS_REPORT: usize = 5000;
-const MAX_CONSEQUENCES_PER_LOSS_REPORT: usize = 2000;
 
 /// The offsets of a lane in the leaving region and in the others.
 #[derive(Default)]
@@ -55,10 +54,12 @@ pub(super) fn forced_removal_consequences(
     for level in catalog.feature_level() + 1..=FeatureLevel::V0_3.number() {
         before.apply(Command::new(now, CatalogChange::RaiseFeatureLevel(level)))?;
     }
+    if before.has_feature_level(FeatureLevel::V0_4) {
+        // Include the effects of the drain that an earlier attempt began, unless the region is closed already.
+        let _ = before.apply(command(RegionRemovalStep::Cancel));
+    }
     let mut after = before.clone();
     after.apply(command(RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() }))?;
-    // Include the effects of the drain that an earlier attempt began, unless the region is closed already.
-    let _ = before.apply(command(RegionRemovalStep::Cancel));
     Ok(of_change(&before, &after))
 }
 
@@ -69,15 +70,8 @@ pub(super) fn removal_report(
     survey: &LogEndsByNode,
     now: Timestamp,
 ) -> Result<v1::RemovalLosses, CatalogError> {
-    let mut consequences = forced_removal_consequences(catalog, region, now)?;
-    consequences.sort_by_key(|consequence| consequence.kind);
-    let omitted_consequences = consequences.len().saturating_sub(MAX_CONSEQUENCES_PER_LOSS_REPORT) as u64;
-    consequences.truncate(MAX_CONSEQUENCES_PER_LOSS_REPORT);
-    Ok(v1::RemovalLosses {
-        consequences,
-        omitted_consequences,
-        ..compute_removal_losses(catalog, region, survey)
-    })
+    let consequences = forced_removal_consequences(catalog, region, now)?;
+    Ok(v1::RemovalLosses { consequences, ..compute_removal_losses(catalog, region, survey) })
 }
 
 fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsByNode) -> v1::RemovalLosses {

@@ -629,7 +629,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     },
     LayerRule {
         crate_name: "meridian-resources",
-        allowed_crates: &["meridian-access", "meridian-sdk", "meridian-types"],
+        allowed_crates: &["meridian-access", "meridian-sdk", "meridian-types", "meridian-wire"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic", "kube", "k8s-openapi"],
     },
     LayerRule {

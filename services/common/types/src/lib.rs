@@ -39,6 +39,6 @@ pub use partitioner::{murmur2, partition_for_key};
 pub use principal::Principal;
 pub use priority::Priority;
 pub use shard_of::{ShardRange, shard_of, shard_of_group};
-pub use size::parse_bytes;
+pub use size::{parse_byte_quantity, parse_bytes, parse_duration};
 pub use suggestions::did_you_mean;
 pub use text::{NumbersError, counted, format_bytes, format_exact_duration, listed, there_are, writer_name};

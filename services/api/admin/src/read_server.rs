@@ -33,10 +33,12 @@ use meridian_reads::extents::extents_to_wire;
 use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, transaction_status_to_wire};
 use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEvents};
+use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::node_report::node_report;
 use meridian_reads::receipt_exchange::send_receipts;
 use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::seals::handle_seal_lanes;
+use meridian_reads::shard_copies::local_shard_copies;
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_reads::visibility::domain_term;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
@@ -411,10 +413,20 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadAtRiskResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) =
-            split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
+        let shards = parse_shards(&[request.shards, request.mirrored_shards].concat())?;
+        let (served_shards, not_here) = split_served_and_unserved_shards(&admin, shards);
         let (outbound, at_risk) = local_data_at_risk(admin.reads(), served_shards).await?;
         Ok(Response::new(v1::ReadAtRiskResponse { outbound, at_risk: Some(at_risk), not_here }))
+    }
+
+    async fn read_copies(
+        &self,
+        request: Request<v1::ReadCopiesRequest>,
+    ) -> Result<Response<v1::ReadCopiesResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let shards = run_blocking(move || local_shard_copies(admin.reads(), node, request.shards)).await?;
+        Ok(Response::new(v1::ReadCopiesResponse { shards }))
     }
 
     async fn read_node(

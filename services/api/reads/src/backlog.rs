@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use meridian_mirror::{DurableMark, FrameAgeEstimator};
-use meridian_shard::LogReader;
+use meridian_shard::{LogReader, ShardTotals};
 use meridian_storage::FrameKind;
 use meridian_types::{Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
@@ -12,7 +12,10 @@ use meridian_wire::{ApiError, v1};
 use crate::local_replicas::run_blocking;
 use crate::loss::{MissingFrames, frames_at_risk};
 use crate::reads::ReadRouter;
+use crate::shard_copies::is_current_leader;
 use crate::skipped_history::ShardMirror;
+use crate::sole_copies::sole_copies_of;
+use crate::sole_copy_survey::SurveyScope;
 
 /// The size of each read in the search for a shard's next event.
 const MAX_BYTES_PER_EVENT_LOOKUP_READ: usize = 16 * 1024;
@@ -37,19 +40,20 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
         catalog.event_storing_regions().filter(|row| row.name != reads.local_node().region).collect();
     let mut region_backlogs = vec![v1::Backlog::default(); other_regions.len()];
     let mut is_backlog_known = vec![true; other_regions.len()];
-    let mut at_risk = v1::AtRisk::default();
-    for shard in shards.iter().filter_map(|shard| reads.shard_host().get(*shard)) {
-        let mirrors =
-            other_regions.iter().enumerate().filter(|(_, row)| catalog.may_store_shard(row.id, shard.id.no));
-        let mirrors: Vec<_> = mirrors.collect();
-        // Skip shards that are restricted to this region. Their events would count as at risk forever, and hide the
-        // real lag.
-        let is_restricted_to_one = mirrors.is_empty() && !other_regions.is_empty();
-        if is_restricted_to_one
-            || !catalog.may_store_shard(reads.shard_host().local_origin().region, shard.id.no)
-        {
+    let mut at_risk = v1::AtRisk { sole_copies: Some(v1::SoleCopies::default()), ..v1::AtRisk::default() };
+    let local_origin = reads.shard_host().local_origin();
+    for &id in shards.iter().filter(|shard| catalog.may_store_shard(local_origin.region, shard.no)) {
+        let Some(shard) = reads.shard_host().get(id) else {
+            add_unknown_shard(&mut at_risk, id.origin == local_origin);
+            continue;
+        };
+        let scope = SurveyScope::of(&catalog, local_origin, id);
+        if !scope.has_backlog {
+            add_sole_copies(&mut at_risk, sole_copies_of(reads, &shard, &scope, ShardTotals::default()));
             continue;
         }
+        let mirrors =
+            other_regions.iter().enumerate().filter(|(_, row)| catalog.may_store_shard(row.id, id.no));
         reads.frame_ages_by_shard().sample_applied_seq(&shard);
         let frame_ages = reads.frame_ages_by_shard().get(shard.id);
         let event_ages = EventAgeLookup {
@@ -64,6 +68,7 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
         let mut copies = Vec::new();
         for (index, row) in mirrors {
             let mark = reported_marks.iter().find(|(region, _)| *region == row.name).map(|(_, mark)| *mark);
+            let mark = mark.filter(|mark| mark.is_from(row.incarnation));
             region_marks.push(mark);
             copies.push(ShardMirror {
                 history_start_time: row.history_start(),
@@ -84,10 +89,12 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
             .ok();
         let skipped =
             skipped.filter(|skipped| skipped.event_count == 0 || region_marks.iter().all(Option::is_some));
+        add_sole_copies(&mut at_risk, sole_copies_of(reads, &shard, &scope, skipped.unwrap_or_default()));
         match frames_at_risk(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks)
             .zip(skipped)
         {
             Some((missing_frames, skipped)) => {
+                at_risk.unknown_shards += u32::from(!is_current_leader(reads, &shard));
                 at_risk.events += skipped.event_count;
                 at_risk.skipped_events += skipped.event_count;
                 at_risk.bytes += skipped.payload_bytes;
@@ -172,4 +179,21 @@ pub fn add_data_at_risk(total: &mut v1::AtRisk, part: &v1::AtRisk) {
     total.age_unknown |= part.age_unknown;
     total.unknown_shards += part.unknown_shards;
     total.skipped_events += part.skipped_events;
+    if let Some(sole_copies) = part.sole_copies {
+        add_sole_copies(total, sole_copies);
+    }
+}
+
+/// Counts a shard without figures. Only a shard that this region writes can have a backlog.
+pub fn add_unknown_shard(total: &mut v1::AtRisk, is_written_here: bool) {
+    total.unknown_shards += u32::from(is_written_here);
+    total.sole_copies.get_or_insert_default().unknown_shards += 1;
+}
+
+fn add_sole_copies(total: &mut v1::AtRisk, part: v1::SoleCopies) {
+    let total = total.sole_copies.get_or_insert_default();
+    total.events += part.events;
+    total.bytes += part.bytes;
+    total.unknown_shards += part.unknown_shards;
+    total.age_ms = total.age_ms.max(part.age_ms);
 }

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use meridian_types::{Clock as _, RegionId, SteadyClock, Timestamp};
+use meridian_types::{Clock as _, RegionId, ShardId, SteadyClock, Timestamp};
 use meridian_wire::v1::RegionWord;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::sole_copy_survey::ShardSurvey;
 use meridian_overview::{
     DiskSamples, IngestSamples, RegionHistory, RegionStatusCache, StallTracker, StatusQuery,
 };
@@ -24,6 +25,8 @@ pub struct OverviewState {
     pub history: Mutex<RegionHistory>,
     /// The transactions that stall this region's readers.
     pub stall_tracker: Mutex<StallTracker>,
+    /// The last count of the sole copies in each shard that this node leads.
+    pub(crate) shard_surveys: Mutex<BTreeMap<ShardId, ShardSurvey>>,
     region_caches: Mutex<BTreeMap<RegionId, RegionStatusCache>>,
     status_received: watch::Sender<()>,
 }

@@ -490,11 +490,31 @@ impl PeerReadClient<'_> {
         node: NodeId,
         shards: &[ShardId],
     ) -> Result<v1::ReadAtRiskResponse, PeerError> {
-        let shards = shards.iter().map(|shard| (*shard).into()).collect();
-        let request = v1::ReadAtRiskRequest { call: self.call_header(node), shards };
+        let mut request = v1::ReadAtRiskRequest { call: self.call_header(node), ..Default::default() };
+        for &shard in shards {
+            if shard.origin == self.0.shard_host().local_origin() {
+                request.shards.push(shard.into());
+            } else {
+                request.mirrored_shards.push(shard.into());
+            }
+        }
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_at_risk(request).await?.into_inner()) });
         self.await_unless_unreachable(node, response).await
+    }
+
+    /// Returns what the region of `node` stores of those `shards` that the node leads.
+    pub(crate) async fn shard_copies(
+        self,
+        node: NodeId,
+        shards: Vec<v1::ShardCopy>,
+    ) -> Result<Vec<v1::ShardCopy>, PeerError> {
+        let request = v1::ReadCopiesRequest { call: self.call_header(node), shards };
+        let mut client = self.client(node)?.max_decoding_message_size(2 * MAX_MESSAGE_BYTES);
+        self.await_unless_unreachable(node, async {
+            Ok(client.read_copies(request).await?.into_inner().shards)
+        })
+        .await
     }
 
     /// Returns a node's status report, or `None` if it runs release 0.1.0, which lacks the call.

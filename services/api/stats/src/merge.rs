@@ -35,11 +35,15 @@ impl GroupStatsRow {
 }
 
 /// Sums the traffic of all nodes. The size is that of the region that retains the most bytes.
+///
+/// The bytes written in 24 hours are the larger of two sums. The logs' sum is too low for a day after an upgrade or a
+/// replica's move, and the gateways' sum after a restart.
 pub fn merge_streams(reports: &[(RegionId, v1::ReadStatsResponse)]) -> HashMap<StreamId, StreamTotals> {
     let mut regions: Vec<RegionId> = reports.iter().map(|(region, _)| *region).collect();
     regions.sort_unstable();
     regions.dedup();
     let mut streams: HashMap<StreamId, StreamTotals> = HashMap::new();
+    let mut daily_bytes: HashMap<u64, (u64, u64)> = HashMap::new();
     for region in regions {
         let mut region_sizes: HashMap<u64, (u64, u64)> = HashMap::new();
         let region_reports = reports.iter().filter(|(reporting_region, _)| *reporting_region == region);
@@ -53,7 +57,10 @@ pub fn merge_streams(reports: &[(RegionId, v1::ReadStatsResponse)]) -> HashMap<S
             totals.write_rate.bytes += f64::from(part.write_bytes);
             totals.read_rate.events += f64::from(part.read_events);
             totals.read_rate.bytes += f64::from(part.read_bytes);
-            totals.written_bytes_24h = totals.written_bytes_24h.saturating_add(part.written_bytes_24h);
+            let (published, appended) = daily_bytes.entry(part.stream_id).or_default();
+            *published = published.saturating_add(part.written_bytes_24h);
+            *appended = appended.saturating_add(part.appended_bytes_24h);
+            totals.written_bytes_24h = (*published).max(*appended);
         }
     }
     streams

@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use meridian_admin::admin::Admin;
 use meridian_groups::stats::GroupSampler;
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::written_bytes::appended_bytes_24h;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -36,8 +37,8 @@ const TIME_SLOTS_BETWEEN_PRUNES: u32 = 60;
 /// Number of client requests that may build their responses at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 
-/// Each stream's retained bytes and number of retained offsets.
-type StreamSizes = HashMap<StreamId, (u64, u64)>;
+/// Each stream's retained bytes, number of retained offsets, and bytes appended in the last 24 hours.
+type StreamSizes = HashMap<StreamId, (u64, u64, u64)>;
 
 /// A clock that starts at the wall clock's time and never jumps.
 struct MonotonicClock {
@@ -187,10 +188,14 @@ impl StatsCollector {
             let shards =
                 host.all_shards().into_iter().filter(|shard| shard.progress().leader_epoch.is_some());
             let led_shards: BTreeSet<ShardId> = shards.map(|shard| shard.id).collect();
-            let mut sizes = StreamSizes::new();
-            for (lane, state) in host.reader().all_lanes()? {
+            let mut lanes = host.reader().all_lanes()?;
+            lanes.retain(|(_, state)| led_shards.contains(&state.shard));
+            let appended = appended_bytes_24h(self.admin().reads(), &lanes)?;
+            let mut sizes: StreamSizes =
+                appended.into_iter().map(|(stream, bytes)| (stream, (0, 0, bytes))).collect();
+            for (lane, state) in lanes {
                 let offsets = state.end_offset.count_since(state.start_offset);
-                if offsets > 0 && lane.partition != ORDER_PARTITION && led_shards.contains(&state.shard) {
+                if offsets > 0 && lane.partition != ORDER_PARTITION {
                     let size = sizes.entry(lane.stream).or_default();
                     size.0 += state.total_bytes.saturating_sub(state.dropped_bytes);
                     size.1 += offsets;
@@ -233,7 +238,7 @@ impl StatsCollector {
             if size.is_none() && summary.is_none() {
                 continue;
             }
-            let (size_bytes, size_events) = size.unwrap_or_default();
+            let (size_bytes, size_events, appended_bytes) = size.unwrap_or_default();
             let ([write_events, write_bytes, read_events, read_bytes], written_bytes_24h) =
                 summary.unwrap_or_default();
             streams.push(v1::NodeStreamStats {
@@ -245,6 +250,7 @@ impl StatsCollector {
                 read_events,
                 read_bytes,
                 written_bytes_24h,
+                appended_bytes_24h: appended_bytes,
             });
         }
         drop(history);

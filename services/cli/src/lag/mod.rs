@@ -14,7 +14,7 @@ use meridian_terminal::output::TextPage;
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::report::{DataAtRiskRow, LagReport, LinkLagRow, build_lag_report};
+use self::report::{DataAtRiskRow, LagReport, LinkLagRow, SoleCopiesRow, build_lag_report};
 use crate::overview::ClusterOverviewClient;
 
 /// How long to wait for a single node to report on the whole cluster. After this time, the command queries each node
@@ -202,10 +202,12 @@ fn data_at_risk_footnote(report: &LagReport) -> Option<&'static str> {
 /// Describes a region's data at risk in one line.
 fn describe_data_at_risk(risk: &DataAtRiskRow) -> String {
     let region = &risk.region;
+    let sole_note = describe_sole_copies(risk.sole_copies.as_ref())
+        .map(|text| format!("; also stored only in {region}: {text}"))
+        .unwrap_or_default();
     let risk_summary = match risk.events {
-        0 if risk.shards_with_unknown_risk == 0 => {
-            return format!("data at risk (RPO) in {region}: 0 events");
-        }
+        0 if risk.shards_with_unknown_risk == 0 && sole_note.is_empty() => "0 events".to_owned(),
+        0 if risk.shards_with_unknown_risk == 0 => "0 events waiting to be mirrored".to_owned(),
         0 => "unknown".to_owned(),
         events => {
             let oldest_age_text = match risk.oldest_event_age_seconds {
@@ -232,7 +234,20 @@ fn describe_data_at_risk(risk: &DataAtRiskRow) -> String {
             format!("; the other regions skipped {} because of --from", human::format_event_count(events))
         }
     };
-    format!("data at risk (RPO) in {region}: {risk_summary}{skipped_note}{unknown_note}")
+    format!("data at risk (RPO) in {region}: {risk_summary}{skipped_note}{unknown_note}{sole_note}")
+}
+
+/// Returns `None` if the region is known to have no sole copies.
+fn describe_sole_copies(sole: Option<&SoleCopiesRow>) -> Option<String> {
+    let Some(sole) = sole else { return Some("unknown (needs release 0.4.0)".to_owned()) };
+    let amount = format!("{}, {}", human::format_event_count(sole.events), human::format_bytes(sole.bytes));
+    let shards = human::format_count_with_noun(sole.unknown_shards.into(), "shard");
+    match (sole.events, sole.unknown_shards) {
+        (0, 0) => None,
+        (_, 0) => Some(amount),
+        (0, _) => Some(format!("unknown ({shards} not compared with other regions)")),
+        _ => Some(format!("at least {amount} ({shards} not compared with other regions)")),
+    }
 }
 
 fn format_age(seconds: f64) -> String {
@@ -255,6 +270,7 @@ mod tests {
                 events_skipped_by_mirrors: 0,
                 oldest_event_age_seconds,
                 shards_with_unknown_risk,
+                sole_copies: Some(SoleCopiesRow::default()),
             })
         };
         assert_eq!(describe_risk_of(0, Some(0.0), 0), "data at risk (RPO) in us: 0 events");
@@ -266,7 +282,19 @@ mod tests {
             events_skipped_by_mirrors: 0,
             oldest_event_age_seconds: None,
             shards_with_unknown_risk: 0,
+            sole_copies: None,
         };
+        let sole =
+            |events, unknown_shards| Some(SoleCopiesRow { events, bytes: 70, unknown_shards, age_ms: 0 });
+        for (sole_copies, text) in [
+            (None, "unknown"),
+            (sole(0, 2), "unknown (2 shards"),
+            (sole(7, 0), "7 events, 70 B"),
+            (sole(7, 2), "at least 7"),
+        ] {
+            let line = describe_data_at_risk(&DataAtRiskRow { sole_copies, ..make_risk_row(0) });
+            assert!(line.contains(&format!("mirrored; also stored only in us: {text}")), "{line}");
+        }
         let report_with_risk = |events| LagReport {
             links: vec![],
             data_at_risk: vec![make_risk_row(events)],

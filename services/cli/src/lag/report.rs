@@ -93,6 +93,18 @@ pub(super) struct DataAtRiskRow {
     /// Number of shards whose data at risk is unknown and not included.
     #[serde(rename = "unknown_shards")]
     pub shards_with_unknown_risk: u32,
+    /// `None` if the region runs a release before 0.4.0.
+    pub sole_copies: Option<SoleCopiesRow>,
+}
+
+/// The events that only the region stores, in addition to those that wait to be mirrored.
+#[derive(Debug, Default, PartialEq, Serialize)]
+pub(super) struct SoleCopiesRow {
+    pub events: u64,
+    pub bytes: u64,
+    pub unknown_shards: u32,
+    /// Age of the comparison with the other regions.
+    pub age_ms: u64,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -145,6 +157,12 @@ fn data_at_risk_row(region: &str, risk: &AtRisk) -> DataAtRiskRow {
         events_skipped_by_mirrors: risk.skipped_events,
         oldest_event_age_seconds: age_seconds_if_known(risk.oldest_ms, risk.age_unknown),
         shards_with_unknown_risk: risk.unknown_shards,
+        sole_copies: risk.sole_copies.map(|sole| SoleCopiesRow {
+            events: sole.events,
+            bytes: sole.bytes,
+            unknown_shards: sole.unknown_shards,
+            age_ms: sole.age_ms,
+        }),
     }
 }
 

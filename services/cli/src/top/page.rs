@@ -89,6 +89,10 @@ fn render_region_lines(region: &WorldRegion) -> Vec<StyledLine> {
             format!("unknown for {}", human::format_count_with_noun(unknown_shard_count.into(), "shard"));
         StyledLine::default().append_at_column(36, StyledLine::styled(Severity::Warning, text))
     });
+    let sole_copies_line = at_risk
+        .as_ref()
+        .and_then(format_sole_copies)
+        .map(|text| StyledLine::default().append_at_column(36, StyledLine::styled(Severity::Warning, text)));
     let unreachable_notice = match (region.unreachable.as_str(), region.age_ms) {
         ("", _) => None,
         (reason, Some(age)) => Some(format!("  status is {} old: {reason}", format_millis(age))),
@@ -96,7 +100,7 @@ fn render_region_lines(region: &WorldRegion) -> Vec<StyledLine> {
     };
     let unreachable_notice =
         unreachable_notice.map(|unreachable_notice| StyledLine::styled(Severity::Error, unreachable_notice));
-    [Some(row), unknown_shards_line, unreachable_notice].into_iter().flatten().collect()
+    [Some(row), unknown_shards_line, sole_copies_line, unreachable_notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of
@@ -109,12 +113,24 @@ fn format_region_data_at_risk(region: &WorldRegion) -> StyledLine {
     }
 }
 
+/// Returns `None` if the region is known to have no sole copies.
+fn format_sole_copies(at_risk: &AtRisk) -> Option<String> {
+    let count = match at_risk.sole_copies.map(|sole| (sole.events, sole.unknown_shards)) {
+        Some((0, 0)) => return None,
+        None | Some((0, _)) => "unknown".to_owned(),
+        Some((events, 0)) => human::format_count(events),
+        Some((events, _)) => format!("{}+", human::format_count(events)),
+    };
+    Some(format!("stored only here: {count}"))
+}
+
 /// Formats the number, size and age of the events at risk.
 fn format_data_at_risk(at_risk: &AtRisk) -> StyledLine {
-    let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown, skipped_events } = *at_risk;
+    let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown, skipped_events, .. } = *at_risk;
     StyledLine::styled(
         Severity::Warning,
         match (events, unknown_shards) {
+            (0, 0) if format_sole_copies(at_risk).is_some() => "0 events waiting to be mirrored".to_owned(),
             (0, 0) => return StyledLine::plain("0 events"),
             (0, _) => "unknown".to_owned(),
             _ if age_unknown || events == skipped_events => {

@@ -91,7 +91,7 @@ pub use replica::{
     LaneMarker, LogCopy, LogOutline, RecoveredReplicaState, RefillError, RefillStep, Replica, ShardKind,
 };
 pub use replica_set::ReplicaSet;
-pub use retention::{LaneRetention, RetentionLookup, first_offset_after_time};
+pub use retention::{LaneRetention, RetentionLookup, first_offset_after_time, start_offset_for_size_limit};
 pub use retention_holds::{MirroredSeqLookup, RetentionHolds};
 pub use retire::FileRetirer;
 pub use scrub::{ScrubConfig, Scrubber};

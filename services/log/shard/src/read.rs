@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use meridian_storage::index::{
-    BarrierCounts, Index, IndexError, IndexedFrame, LaneChanges, LaneDeletion, LaneState, OpenTransaction,
-    ProducerState, TransactionStatuses,
+    BarrierCounts, Index, IndexError, IndexedFrame, LaneChanges, LaneDeletion, LaneState, MetadataRowKind,
+    OpenTransaction, ProducerState, TransactionStatuses,
 };
 use meridian_storage::volume::ReadPurpose;
 use meridian_storage::{
@@ -371,6 +371,40 @@ impl LogReader {
     /// Fails if the index cannot be read.
     pub fn batch_start_offset(&self, lane: Lane, offset: Offset) -> Result<Offset, ReadError> {
         Ok(self.index.read_lane(lane, offset, 1)?.pop().map_or(offset, |frame| frame.base_offset.min(offset)))
+    }
+
+    /// Returns the offset before which this node has none of a lane's events. Unlike the lane's start offset, it also
+    /// passes events that were skipped. Reads only the index.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn first_stored_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
+        if state.dropped_bytes == 0 || state.start_offset == state.end_offset {
+            return Ok(state.start_offset);
+        }
+        let frame = self.index.read_lane(lane, state.start_offset, 1)?.pop();
+        Ok(frame.map_or(state.end_offset, |frame| frame.previous_end.max(state.start_offset)))
+    }
+
+    /// See [`Index::metadata_row`].
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn metadata_row(&self, kind: MetadataRowKind, name: &[u8]) -> Result<Option<Vec<u8>>, ReadError> {
+        Ok(self.index.metadata_row(kind, name)?)
+    }
+
+    /// See [`Index::put_metadata_row`].
+    ///
+    /// # Errors
+    /// Fails if the index cannot be written.
+    pub fn put_metadata_row(
+        &self,
+        kind: MetadataRowKind,
+        name: &[u8],
+        value: &[u8],
+    ) -> Result<(), ReadError> {
+        Ok(self.index.put_metadata_row(kind, name, value)?)
     }
 
     /// Returns whether a checkpoint has replaced the frame on this node, so that the frame's chain hash is no longer

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_storage::index::{Index, LaneState};
+use meridian_storage::index::LaneState;
 use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::home::ORDER_PARTITION;
@@ -108,7 +108,7 @@ impl LaneRetention {
         if let Some(retained_bytes) =
             self.max_retained_bytes.filter(|_| state.end_offset > self.size_counts_from)
         {
-            let size_start = start_offset_for_size_limit(reader.index(), lane, state, retained_bytes)?;
+            let size_start = start_offset_for_size_limit(reader, lane, state, retained_bytes)?;
             if size_start >= self.size_counts_from {
                 start_offset = start_offset.max(size_start);
             }
@@ -157,8 +157,11 @@ fn readable_header(read: Result<Option<FrameHeader>, ReadError>) -> Result<Optio
 }
 
 /// Returns the latest start offset that leaves at least `retained_bytes` in the lane.
-fn start_offset_for_size_limit(
-    index: &Index,
+///
+/// # Errors
+/// Fails if the index cannot be read.
+pub fn start_offset_for_size_limit(
+    reader: &LogReader,
     lane: Lane,
     state: &LaneState,
     retained_bytes: u64,
@@ -166,7 +169,7 @@ fn start_offset_for_size_limit(
     let (mut start, mut stored_bytes) =
         (state.start_offset, state.total_bytes.saturating_sub(state.dropped_bytes));
     while stored_bytes > retained_bytes {
-        let indexed_frames = index.read_lane(lane, start, INDEX_ENTRIES_PER_LOOKUP)?;
+        let indexed_frames = reader.index().read_lane(lane, start, INDEX_ENTRIES_PER_LOOKUP)?;
         if indexed_frames.is_empty() {
             break;
         }

@@ -142,6 +142,8 @@ impl ClientServers {
         tasks.spawn(billing.metering_service().clone().run_metering());
         tasks.spawn(run_billing_gauge_updates(billing.clone()));
         tasks.spawn(admin_api.clone().run_shard_end_sampler());
+        tasks.spawn(meridian_reads::sole_copies::run_sole_copy_surveys(admin_api.reads().clone()));
+        tasks.spawn(meridian_reads::written_bytes::run_written_bytes_snapshots(admin_api.reads().clone()));
         tasks.spawn(admin_api.clone().watch_deletions());
         tasks.spawn(meridian_admin::operate::set_draining::run_shard_set_draining(admin_api.clone()));
         tasks.spawn(meridian_admin::operate::set_erasure::run_shard_set_erasure(admin_api.clone()));

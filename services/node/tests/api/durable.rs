@@ -149,6 +149,10 @@ async fn region_is_no_copy_of_the_events_that_it_skipped() {
     wait_until("only the skipped event is at risk", async || {
         let lag = us.cluster().get_lag(v1::GetLagRequest::default()).await.unwrap().into_inner();
         lag.at_risk.is_some_and(|risk| (risk.events, risk.skipped_events, risk.unknown_shards) == (1, 1, 0))
+            && lag
+                .at_risk
+                .and_then(|risk| risk.sole_copies)
+                .is_some_and(|sole| (sole.events, sole.unknown_shards) == (0, 0))
     })
     .await;
     wait_until("a forced removal of us would lose it", async || {

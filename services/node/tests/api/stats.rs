@@ -108,6 +108,15 @@ async fn combines_all_regions_and_reports_one_that_is_down() {
             && groups.eq([("eu", v1::GroupHealth::Unspecified)])
     })
     .await;
+
+    nodes[1].restart().await;
+    wait_until("the bytes written in eu survive its restart", async || {
+        let page = list_streams(&nodes[0], v1::ListStreamStatsRequest::default()).await;
+        page.coverage.as_ref().unwrap().missing_nodes.is_empty()
+            && page.streams.iter().map(|row| row.size_events).eq([1, 0, 3])
+            && page.streams.iter().all(|row| row.written_bytes_24h == row.size_bytes)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use meridian_shard::ShardTotals;
-use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
+use meridian_types::{Incarnation, LeaderEpoch, RegionName, Seq, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 /// How far another region has durably stored a shard, as that region reported.
@@ -16,6 +16,13 @@ pub struct DurableMark {
     pub totals: ShardTotals,
     /// The mirroring region's incarnation and the mirror's leader epoch. A report with an older pair is ignored.
     pub incarnation_and_epoch: (u32, LeaderEpoch),
+}
+
+impl DurableMark {
+    /// False for a report from before the mirroring region's `incarnation`, whose data was lost with its disks.
+    pub fn is_from(&self, incarnation: Incarnation) -> bool {
+        self.incarnation_and_epoch.0 >= u32::from(incarnation.0)
+    }
 }
 
 /// Cancelled waiters are not swept until there are more waiters than this.

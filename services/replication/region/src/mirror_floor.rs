@@ -33,10 +33,7 @@ fn min_mirrored_seq(state: &Catalog, shard: ShardId, marks: &[(RegionName, Durab
     let mirrored_seqs = regions_with_nodes.filter_map(|region| {
         let durable_mark =
             marks.iter().find(|(name, _)| *name == region.name).map(|(_, durable_mark)| *durable_mark);
-        // Ignore a report from an earlier incarnation of the mirroring region, because that incarnation's data was
-        // lost with its disks.
-        let durable_mark = durable_mark
-            .filter(|durable_mark| durable_mark.incarnation_and_epoch.0 >= u32::from(region.incarnation.0));
+        let durable_mark = durable_mark.filter(|durable_mark| durable_mark.is_from(region.incarnation));
         let unreported_seq = (region.state != RegionState::Joining).then_some(Seq::ZERO);
         durable_mark.map(|durable_mark| durable_mark.seq).or(unreported_seq)
     });

@@ -103,6 +103,14 @@ pub(crate) fn set_at_risk_gauges(metrics: &Metrics, region: &str, at_risk: &AtRi
         oldest_event_age.map(|oldest_event_age| saturating_i64(oldest_event_age.as_millis())),
     );
     set_or_remove_gauge(&metrics.at_risk_unknown_shards, &label, Some(at_risk.unknown_shards.into()));
+    let sole = at_risk.sole_copies;
+    set_or_remove_gauge(&metrics.sole_copy_events, &label, sole.map(|sole| saturating_i64(sole.events)));
+    set_or_remove_gauge(&metrics.sole_copy_bytes, &label, sole.map(|sole| saturating_i64(sole.bytes)));
+    set_or_remove_gauge(
+        &metrics.sole_copy_unknown_shards,
+        &label,
+        sole.map(|sole| i64::from(sole.unknown_shards)),
+    );
 }
 
 fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {

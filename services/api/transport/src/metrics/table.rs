@@ -162,6 +162,10 @@ metrics! {
         at_risk_bytes: Family<RegionLabel, Gauge>, "Bytes of the batches counted in at_risk_events";
         at_risk_seconds: Family<RegionLabel, SecondsGauge>, "Age in seconds of the oldest event counted in at_risk_events; absent if unknown";
         at_risk_unknown_shards: Family<RegionLabel, Gauge>, "Shards whose data at risk is unknown: other regions may not have all their events";
+        sole_copy_events: Family<RegionLabel, Gauge>, "Events that only this region stores, in addition to at_risk_events, in the shards that this \
+         node leads. The true number may be higher if sole_copy_unknown_shards is not 0";
+        sole_copy_bytes: Family<RegionLabel, Gauge>, "Estimated bytes of the events counted in sole_copy_events";
+        sole_copy_unknown_shards: Family<RegionLabel, Gauge>, "Shards that could not be compared with the copies in other regions";
 
         leaderless_shards: Gauge, "Shards in this region for which this node cannot find or reach a leader";
         damaged_shards: Gauge, "Shards that are still catching up after this node lost, or may have lost, their latest log entries";

@@ -95,6 +95,8 @@ pub enum MetadataRowKind {
     RetentionClock = 5,
     /// The scrubber's progress, and the damaged volume files. Earlier releases ignore these rows.
     Scrub = 16,
+    /// An hourly snapshot of the bytes written to each stream of a shard. Earlier releases ignore these rows.
+    WrittenBytes = 17,
 }
 
 impl Index {

@@ -81,8 +81,8 @@ export class FakeCluster {
         atRisk: this.isDown(name)
           ? { unknownShards: SHARDS }
           : index === 0
-            ? { events: BigInt(1200 + (now % 90)), bytes: 1_300_000n, oldestMs: 180n }
-            : {},
+            ? { events: BigInt(1200 + (now % 90)), bytes: 1_300_000n, oldestMs: 180n, soleCopies: {} }
+            : { soleCopies: {} },
         published: { events: publishRate(now, index), bytes: publishRate(now, index) * 1100 },
         nodes: this.nodesOf(index).map((id) => this.node(id)),
         history: times.map((ms) => ({

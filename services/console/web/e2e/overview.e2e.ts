@@ -116,7 +116,7 @@ test('shows a failed region as unreachable in its card and its links, with the r
   await screenshot(page, 'link');
   await page.keyboard.press('Escape');
   await link.waitFor({ state: 'detached' });
-  await card.getByText('Peak at risk, last 24 h').waitFor();
+  await card.getByText('Peak unmirrored, last 24 h').waitFor();
   expect(errors).toEqual([]);
 });
 

@@ -6,6 +6,8 @@ import type { Tone } from '../ui/status-badge';
 
 /** Events that stay unmirrored for longer than this are considered late. */
 const MAX_IN_FLIGHT_MS = 10_000n;
+/** The age of a comparison with the other regions is shown from this age on. */
+const MAX_RECENT_COMPARISON_MS = 15_000n;
 
 export interface DataAtRisk {
   tone: Tone;
@@ -40,14 +42,51 @@ export function explainDataAtRisk(
   regionCount: number,
 ): DataAtRisk {
   const risk = regionDataAtRisk(region);
-  if (risk.tone === 'good') return { ...risk, details: 'Nothing would be lost' };
+  if (risk.tone === 'good') return { ...risk, details: joinDetails('Nothing would be lost', risk.details) };
   if (risk.summary === 'unknown') return risk;
   if (regionCount <= 1) return { ...risk, tone: 'quiet', details: 'There is no other region to mirror them' };
-  return risk.tone === 'busy' && region.atRisk?.unknownShards === 0 ? { ...risk, tone: 'good' } : risk;
+  const isOnlyInFlight =
+    risk.tone === 'busy' &&
+    region.atRisk !== undefined &&
+    isComplete(region.atRisk) &&
+    region.atRisk.skippedEvents === 0n &&
+    region.atRisk.soleCopies?.events === 0n;
+  return isOnlyInFlight ? { ...risk, tone: 'good' } : risk;
 }
 
+function isComplete(risk: AtRisk): boolean {
+  return risk.unknownShards === 0 && risk.soleCopies?.unknownShards === 0;
+}
+
+function joinDetails(...parts: string[]): string {
+  return parts.filter((part) => part !== '').join('; ');
+}
+
+/** Everything that would be lost: the unmirrored events, and the others that only this region stores. */
 export function dataAtRisk(risk: AtRisk | undefined): DataAtRisk {
   if (risk === undefined) return { tone: 'unknown', summary: 'unknown', details: '' };
+  const unmirrored = unmirroredEvents(risk);
+  const { events = 0n, bytes = 0n, unknownShards = 0, ageMs = 0n } = risk.soleCopies ?? {};
+  const details = joinDetails(
+    events > 0n && risk.events > 0n
+      ? `${unmirrored.summary} unmirrored, ${unmirrored.details}`
+      : unmirrored.details,
+    events > 0n ? `${pluralise(events, 'event')} (${formatBytes(bytes)}) stored only in this region` : '',
+    unknownShards > 0 ? `${pluralise(unknownShards, 'shard')} not compared with other regions` : '',
+    risk.soleCopies === undefined ? 'releases before 0.4.0 count only unmirrored events' : '',
+    ageMs > MAX_RECENT_COMPARISON_MS ? `compared ${formatDuration(ageMs)} ago` : '',
+  );
+  const total = risk.events + events;
+  if (total === 0n)
+    return isComplete(risk) ? { ...unmirrored, details } : { tone: 'unknown', summary: 'unknown', details };
+  return {
+    tone: unmirrored.tone === 'bad' ? 'bad' : 'busy',
+    summary: `${isComplete(risk) ? '' : 'at least '}${pluralise(total, 'event')}`,
+    details,
+  };
+}
+
+function unmirroredEvents(risk: AtRisk): DataAtRisk {
   const { events, unknownShards } = risk;
   const unknownShardsNote = unknownShards === 0 ? '' : `no data for ${pluralise(unknownShards, 'shard')}`;
   if (events === 0n) {
@@ -61,8 +100,6 @@ export function dataAtRisk(risk: AtRisk | undefined): DataAtRisk {
   return {
     tone: isLate ? 'bad' : 'busy',
     summary: pluralise(events, 'event'),
-    details: [`${formatBytes(risk.bytes)}, ${oldest}`, unknownShardsNote]
-      .filter((part) => part !== '')
-      .join('; '),
+    details: joinDetails(`${formatBytes(risk.bytes)}, ${oldest}`, unknownShardsNote),
   };
 }

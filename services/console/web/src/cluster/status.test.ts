@@ -5,6 +5,7 @@ import {
   Link_Control,
   Link_State,
   type LinkSchema,
+  SoleCopiesSchema,
   WorldLink_State,
   WorldLinkSchema,
 } from '../gen/meridian/v1/cluster_pb';
@@ -13,7 +14,8 @@ import { countDownNodes, nodeState, pickRegionNode } from './node-state';
 import { formatReplicationLag, linkState, replicationLag } from './replication-lag';
 
 test('describes known and unknown data at risk', () => {
-  const of = (risk: MessageInitShape<typeof AtRiskSchema>) => dataAtRisk(create(AtRiskSchema, risk));
+  const of = (risk: MessageInitShape<typeof AtRiskSchema>) =>
+    dataAtRisk({ ...create(AtRiskSchema, risk), soleCopies: create(SoleCopiesSchema) });
   expect(dataAtRisk(undefined)).toMatchObject({ tone: 'unknown', summary: 'unknown' });
   expect(of({})).toEqual({ tone: 'good', summary: '0 events', details: '' });
   expect(of({ events: 7n, bytes: 70n, oldestMs: 2000n })).toEqual({
@@ -36,12 +38,28 @@ test('old unmirrored events are no fault in a cluster of one region', () => {
   const region = {
     unreachable: '',
     ageMs: 0n,
-    atRisk: create(AtRiskSchema, { events: 7n, oldestMs: 60_000n }),
+    atRisk: create(AtRiskSchema, { events: 7n, oldestMs: 60_000n, soleCopies: {} }),
   };
   expect(explainDataAtRisk(region, 1)).toMatchObject({ tone: 'quiet', summary: '7 events' });
   expect(explainDataAtRisk(region, 2).tone).toBe('bad');
-  const inFlight = create(AtRiskSchema, { events: 7n, oldestMs: 100n });
+  const inFlight = create(AtRiskSchema, { events: 7n, oldestMs: 100n, soleCopies: {} });
   expect(explainDataAtRisk({ ...region, atRisk: inFlight }, 2).tone).toBe('good');
+});
+
+test('says that nothing would be lost only if that is known', () => {
+  const of = (risk: MessageInitShape<typeof AtRiskSchema>) =>
+    explainDataAtRisk({ unreachable: '', ageMs: 0n, atRisk: create(AtRiskSchema, risk) }, 2);
+  expect(of({ soleCopies: {} }).details).toBe('Nothing would be lost');
+  expect(of({ soleCopies: { ageMs: 20_000n } }).details).toContain('; compared 20');
+  expect(of({}).summary).toBe('unknown');
+  expect(of({ soleCopies: { unknownShards: 1 } }).summary).toBe('unknown');
+  expect(of({ soleCopies: { events: 7n, bytes: 70n } })).toEqual({
+    tone: 'busy',
+    summary: '7 events',
+    details: '7 events (70 B) stored only in this region',
+  });
+  expect(of({ events: 2n, soleCopies: { events: 7n, unknownShards: 1 } }).summary).toBe('at least 9 events');
+  expect(of({ events: 2n, skippedEvents: 2n, soleCopies: {} }).tone).toBe('busy');
 });
 
 test('shows no number for an unknown lag', () => {

@@ -46,6 +46,8 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
   // The history is sampled at intervals, so it may not have the current value yet.
   const currentAtRisk = atRisk.summary === 'unknown' ? undefined : Number(region.atRisk?.events ?? 0n);
   const knownAtRisk = [...atRiskHistory, currentAtRisk].filter((events) => events !== undefined);
+  // The history starts afresh when all nodes of the region restart.
+  const historyMs = overview.nowMs - Number(history[0]?.atMs ?? overview.nowMs);
   // A disk that fills within a day is flagged on its node's chip instead.
   const full = isReachable ? firstToFill(region.nodes) : undefined;
   return (
@@ -96,11 +98,16 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
             values={trend((sample) => sample.published?.events)}
           />
         </dd>
-        <dt>Peak at risk, last {range.label}</dt>
-        <dd>{knownAtRisk.length === 0 ? 'no data yet' : pluralise(Math.max(...knownAtRisk), 'event')}</dd>
+        <dt>Peak unmirrored, last {range.label}</dt>
+        <dd>
+          {knownAtRisk.length === 0 ? 'no data yet' : pluralise(Math.max(...knownAtRisk), 'event')}
+          {historyMs > 0 && historyMs < 0.95 * range.ms && (
+            <span className="muted"> in {formatDuration(historyMs)} of history</span>
+          )}
+        </dd>
         <dd>
           <Sparkline
-            label={`Events at risk in ${name} over the last ${range.label}`}
+            label={`Unmirrored events in ${name} over the last ${range.label}`}
             values={atRiskHistory}
           />
         </dd>

@@ -148,10 +148,10 @@ export function RegionPage() {
             lines={{ published: ({ published }) => published?.events }}
           />
           <HistoryChart
-            title="Events at risk"
+            title="Unmirrored events"
             samples={history}
             untilMs={nowMs}
-            lines={{ 'at risk': ({ atRiskEvents }) => atRiskEvents }}
+            lines={{ unmirrored: ({ atRiskEvents }) => atRiskEvents }}
           />
         </div>
       </Panel>

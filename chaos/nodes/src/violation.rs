@@ -63,6 +63,8 @@ pub enum Invariant {
     OffsetsAreNotReused,
     /// With `--keep-offsets`, an imported stream has the topic's committed events and end, at the same offsets.
     ImportsMatchTheSource,
+    /// A region's data at risk, unless it is reported as unknown, is at least what the loss of that region destroys.
+    DataAtRiskIsReported,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

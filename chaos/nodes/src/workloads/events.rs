@@ -16,6 +16,7 @@ use meridian_sdk::{ConsumeError, ConsumerOptions, Item, Reason, SdkError, StartF
 use tokio::time::{Instant, sleep, timeout};
 
 use self::history::{History, ReadEvent, Reading};
+use super::at_risk::check_isolated_regions;
 use super::writer::{POLL_INTERVAL, Position, Writer};
 use crate::context::Context;
 use crate::plan::StreamKind;
@@ -56,7 +57,8 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     };
     let work = Box::pin(futures::future::join(readers, publish_and_replay));
     let work = context.within_bound("publishing and reading", work);
-    let (progress, terms) = futures::future::join(work, Box::pin(lease::watch_terms(writer))).await;
+    let (terms, risk) = (Box::pin(lease::watch_terms(writer)), Box::pin(check_isolated_regions(writer)));
+    let (progress, terms, ()) = futures::future::join3(work, terms, risk).await;
     let history = History { live, replays, deletable_before: None };
     let mut violations = history.check(&writer.sent());
     if has_home {

@@ -1,5 +1,6 @@
 //! The workloads. Each records what its clients see, and checks that history against what users are promised.
 
+mod at_risk;
 mod backup;
 mod bank;
 pub mod disks;

@@ -12,6 +12,7 @@ use meridian_sim_hosts::control::{Exit, Fault, Impairment, inject};
 use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
 
+use super::at_risk::{RiskReport, check_lost_region, collect_reports};
 use super::events::history::{History, Reading};
 use super::events::read;
 use super::writer::{POLL_INTERVAL, Position, SentEvent, Writer, acknowledged_events};
@@ -33,6 +34,8 @@ struct Operator<'a> {
     replacement: &'a Node,
     /// The spare region's events whose acknowledgements list no other region.
     at_risk: RefCell<BTreeSet<Position>>,
+    /// The spare region's last reports before it lost its disk.
+    risk_reports: RefCell<Vec<RiskReport>>,
     /// The incarnation that has lost its disk.
     lost_origin: Cell<Option<Origin>>,
     /// The number and position of each event that a finished reader has received.
@@ -49,6 +52,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         first_node: nodes[0],
         replacement: nodes[1],
         at_risk: RefCell::default(),
+        risk_reports: RefCell::default(),
         lost_origin: Cell::default(),
         received: RefCell::default(),
     };
@@ -99,7 +103,13 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         );
         let required = OnceCell::from(required);
         let regions = context.regions().iter().copied().chain(remaining_region);
-        join_all(regions.map(|region| operator.check_reader("the final reader", region, &required))).await;
+        let survivors =
+            join_all(regions.map(|region| operator.check_reader("the final reader", region, &required)))
+                .await;
+        if let Some(lost) = operator.lost_origin.get() {
+            let received = survivors.into_iter().flatten().map(|(number, _)| number).collect();
+            Box::pin(check_lost_region(writer, lost, operator.risk_reports.take(), received)).await;
+        }
     }
     let reuse = find_reused_position(&writer.sent(), &operator.received.take());
     Ok(writer.finish(reuse))
@@ -191,7 +201,11 @@ impl Operator<'_> {
         let to = cluster.hosts(|other| regions.contains(&other.region));
         cluster.add_to_timeline(format_args!("{} loses its links to {regions:?}", node.name()));
         inject(Fault::Network(Impairment { from: vec![node.host], to, added_latency: None }, Duration::MAX));
-        sleep_up_to(2000).await;
+        tokio::select! {
+            biased;
+            () = sleep_up_to(2000) => {}
+            () = Box::pin(collect_reports(&self.writer, SPARE_REGION, &self.risk_reports)) => {}
+        }
         cluster.add_to_timeline(format_args!("{} is lost with its disk", node.name()));
         self.lost_origin.set(Some(origin));
         node.holds.set(1);

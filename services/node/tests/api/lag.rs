@@ -50,19 +50,19 @@ async fn wait_for_sole_copies(node: &TestNode, events: Option<u64>, description:
 async fn events_that_only_one_region_stores_are_sole_copies() {
     simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu"], |config| {
-        config.storage.retention_check_every = ConfigDuration::from_millis(100);
+        config.storage.retention_check_every = ConfigDuration::from_millis(1_000);
     })
     .await;
     let only_in_us = Some(v1::StreamRegions { names: vec!["us".into()] });
     let expiring_in = |region: &str| {
-        let retention = v1::RegionRetention { retention_ms: Some(1_000), retention_bytes: None };
+        let retention = v1::RegionRetention { retention_ms: Some(60_000), retention_bytes: None };
         v1::StreamSettings { region_retention: [(region.to_owned(), retention)].into(), ..Default::default() }
     };
     for (stream, settings, events) in [
         ("restricted", v1::StreamSettings { regions: only_in_us, ..Default::default() }, 1),
         ("brief-in-eu", expiring_in("eu"), 2),
         ("brief-in-us", expiring_in("us"), 4),
-        ("everywhere", v1::StreamSettings::default(), 8),
+        ("everywhere", v1::StreamSettings::default(), 8_usize),
     ] {
         let settings = Some(v1::StreamSettings { partitions: 1, ..settings });
         let request =
@@ -76,6 +76,7 @@ async fn events_that_only_one_region_stores_are_sole_copies() {
         })
         .await;
     }
+    tokio::time::sleep(Duration::from_secs(60)).await;
     wait_for_sole_copies(&nodes[0], Some(3), "us counts what eu may not store or has deleted").await;
     wait_for_sole_copies(&nodes[1], Some(4), "eu counts what the origin has deleted").await;
     assert_eq!(nodes[0].read_metric(r#"meridian_sole_copy_events{region="us"}"#).await, 3);

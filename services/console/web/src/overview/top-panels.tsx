@@ -3,7 +3,7 @@
 import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
 import { type QueryResult, useRpcQuery } from '../api/calls';
-import { CoverageNotice, HistoryStartNote } from '../cluster/coverage-notice';
+import { CoverageNotice } from '../cluster/coverage-notice';
 import {
   type GroupHealth,
   ListGroupStatsRequest_Sort,
@@ -76,9 +76,7 @@ export function TopPanels({ tenant }: { tenant: string }) {
             name: <StreamLink stream={stream} />,
             value: Number(writtenBytes24h),
           }))}
-        >
-          <HistoryStartNote coverage={streams.data?.coverage} />
-        </Ranking>
+        />
       </div>
     </>
   );

@@ -2,7 +2,7 @@ import { getRouteApi } from '@tanstack/react-router';
 import { Layers, Plus, SearchX } from 'lucide-react';
 import { useCallback } from 'react';
 import { usePages } from '../api/pages';
-import { CoverageNotice, HistoryStartNote } from '../cluster/coverage-notice';
+import { CoverageNotice } from '../cluster/coverage-notice';
 import { ListStreamStatsRequest_Sort, StatsService, type StreamStats } from '../gen/meridian/v1/stats_pb';
 import { pluralise } from '../text/format';
 import { CommandLine } from '../ui/command-line';
@@ -145,7 +145,6 @@ function StreamsPanel({ tenant }: { tenant: string }) {
       ) : (
         !isLoading && <NoStreams tenant={tenant} q={q} />
       )}
-      {order?.id === 'growth' && <HistoryStartNote coverage={coverage} />}
     </Panel>
   );
 }

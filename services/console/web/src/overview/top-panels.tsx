@@ -91,10 +91,9 @@ interface RankingProps {
   rows: readonly { key: string; name: ReactNode; status?: ReactNode; value: number }[] | undefined;
   format: (value: number) => string;
   empty: string;
-  children?: ReactNode;
 }
 
-function Ranking({ title, more, query, rows: all, format, empty, children }: RankingProps) {
+function Ranking({ title, more, query, rows: all, format, empty }: RankingProps) {
   const rows = all?.filter(({ value }) => value > 0);
   const largest = rows?.[0]?.value;
   return (
@@ -113,7 +112,6 @@ function Ranking({ title, more, query, rows: all, format, empty, children }: Ran
           ))}
         </ol>
       )}
-      {children}
     </Panel>
   );
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use meridian_types::{format_bytes, format_exact_duration, parse_bytes};
+pub use meridian_types::{format_bytes, format_exact_duration, parse_bytes, parse_duration};
 
 /// Formats a number with thousands separators, such as `336,776`.
 pub fn format_count(number: u64) -> String {
@@ -71,31 +71,6 @@ pub fn format_short_count(number: u64) -> String {
     }
 }
 
-/// Parses a duration such as `500ms`, `30s`, `2m`, `1h` or `7d`. A number without a unit is rejected.
-///
-/// # Errors
-/// Returns a message that describes the accepted forms.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = split_number_and_unit(text);
-    let unit_secs = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" | "min" => 60.0,
-        "h" => 3600.0,
-        "d" => 86400.0,
-        "w" => 604_800.0,
-        _ => {
-            return Err(format!(
-                "invalid duration {text:?}: expected a value such as 500ms, 30s, 2m, 1h, 7d or 1w"
-            ));
-        }
-    };
-    let number: f64 = number
-        .parse()
-        .map_err(|_| format!("invalid duration {text:?}: expected a value such as 500ms, 30s or 2m"))?;
-    Duration::try_from_secs_f64(number * unit_secs).map_err(|_| format!("{text:?} is out of range"))
-}
-
 /// Parses a label of the form `KEY=VALUE`.
 ///
 /// # Errors
@@ -122,13 +97,6 @@ pub fn escape_control_chars(text: &str) -> String {
 pub fn escape_multiline_text(text: &str) -> String {
     let escape_line = |line: &str| line.split('\t').map(escape_control_chars).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(escape_line).collect::<Vec<_>>().join("\n")
-}
-
-fn split_number_and_unit(text: &str) -> (&str, &str) {
-    let text = text.trim();
-    let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_start);
-    (number, unit.trim())
 }
 
 #[cfg(test)]

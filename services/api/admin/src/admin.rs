@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use meridian_gateway::Gateway;
 use meridian_groups::manager::GroupManager;
+use meridian_metadata::PlacementHandle;
 use meridian_metering::billing::state::BillingManager;
 use meridian_reads::context::NodeContext;
 use meridian_reads::reads::ReadRouter;
 use meridian_types::{NodeId, RegionId};
+use meridian_wire::v1::consequence::Kind;
 use parking_lot::Mutex;
 
 use crate::gap_holders::RegionsByGapCache;
@@ -24,6 +26,7 @@ struct AdminState {
     unreachable_addresses: UnreachableAddresses,
     remote_endpoints_by_listener: EndpointsByListener,
     unreachable_home_regions: Mutex<BTreeSet<RegionId>>,
+    long_dry_run_lock: tokio::sync::Mutex<()>,
 }
 
 /// Manages streams, nodes and shards, and reports the state of the cluster. Cheap to clone.
@@ -43,6 +46,37 @@ impl Admin {
     pub fn with_gateway(&self, gateway: Gateway) -> Self {
         let billing = self.billing.with_gateway(gateway.clone());
         Self { groups: self.groups.with_gateway(gateway), billing, state: self.state.clone() }
+    }
+
+    /// See [`Gateway::outside_dry_run`].
+    pub(crate) fn outside_dry_run(&self) -> Self {
+        self.with_gateway(self.gateway().outside_dry_run())
+    }
+
+    /// Returns the `Admin` for a call that has a `dry_run` field of its own, and sets that field in a dry run.
+    pub(crate) fn with_own_dry_run(&self, dry_run: &mut bool) -> Self {
+        *dry_run |= self.is_dry_run();
+        self.outside_dry_run()
+    }
+
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.gateway().dry_run().is_some()
+    }
+
+    /// Adds a consequence if this is a dry run. `effect` completes "OBJECT will …".
+    pub(crate) fn report_consequence(&self, kind: Kind, object: &str, effect: &str) {
+        if let Some(dry_run) = self.gateway().dry_run() {
+            dry_run.report(kind, object, effect);
+        }
+    }
+
+    /// Returns this region's placement group, or its fork in a dry run.
+    pub(crate) fn placement_group(&self) -> &PlacementHandle {
+        self.gateway().dry_run().map_or(self.region().placement_group(), |dry_run| &dry_run.placement)
+    }
+
+    pub(crate) fn long_dry_run_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.state.long_dry_run_lock
     }
 
     pub fn gateway(&self) -> &Gateway {

@@ -81,7 +81,7 @@ impl Gateway {
             catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
         unconfirmed_nodes.extend(skipped_nodes);
         unconfirmed_nodes.remove(&self.local_node().node);
-        if may_add_lanes && !unconfirmed_nodes.is_empty() {
+        if may_add_lanes && !unconfirmed_nodes.is_empty() && self.dry_run().is_none() {
             // Wait for the catalog's read leases to expire. Until then, a node that has just been cut off trusts its
             // old catalog, and reports the added partitions as not found.
             tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.read_lease_duration()))
@@ -118,6 +118,9 @@ impl Gateway {
 
     /// Counts a rejection by the stream or partition quota. The catalog enforces these two quotas but has no metrics.
     fn count_quota_rejection(&self, rejection: &CatalogError) {
+        if self.dry_run().is_some() {
+            return;
+        }
         let quota_name = rejection.details.get("quota").map(String::as_str);
         let quota_label = ["streams", "partitions"].into_iter().find(|resource| quota_name == Some(resource));
         if let Some((subject, quota_label)) = rejection.details.get("subject").cloned().zip(quota_label) {

@@ -52,7 +52,7 @@ pub async fn wait_for_latest_schemas(gateway: &Gateway) -> Result<(), ApiError> 
     let Err(cause) = Box::pin(gateway.catalog().read_barrier_failing_on_outage()).await else {
         return Ok(());
     };
-    Box::pin(gateway.region().fetch_schemas(&gateway.catalog().state())).await;
+    Box::pin(gateway.region().fetch_schemas(&gateway.reads().catalog().state())).await;
     let message = format!("this node may lack recent schemas, because the catalog is unavailable ({cause})");
     Err(ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1)))
 }

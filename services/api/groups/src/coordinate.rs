@@ -5,6 +5,7 @@
 mod adoption;
 mod colocation;
 mod commit;
+mod dry_run;
 mod failover;
 pub(crate) mod handover;
 mod heartbeat;
@@ -19,12 +20,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use meridian_coordination::domain_terms::first_group_term;
 use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_settings, saturating_millis};
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::subscription::{OriginFilter, Reader, changed_subscription};
+use meridian_gateway::gateway::dry_run::DryRun;
 use meridian_region::LeaderLocation;
 use meridian_shard::ShardHandle;
 use meridian_types::{Cursor, Hlc, Partition, StreamName};
@@ -76,7 +79,42 @@ fn active_in_other_region_error(region: &str) -> ApiError {
     ApiError::new(Reason::GroupInUse, message).with("region", region)
 }
 
+/// Checks that an existing group has the requested scope, if one is requested.
+fn check_scope_matches(
+    id: &GroupId,
+    is_group_global: bool,
+    scope: v1::GroupScope,
+    reason: Reason,
+) -> Result<(), ApiError> {
+    let is_global = scope == v1::GroupScope::Global;
+    if scope != v1::GroupScope::Unspecified && is_group_global != is_global {
+        let scope_name = |is_global| if is_global { "global" } else { "region" };
+        let remedy = match is_global {
+            true => "make the group global with `meridian group update --scope global`",
+            false => "omit the scope, or use another name",
+        };
+        let message = format!(
+            "group {} has scope {}, not {}; {remedy}",
+            id.name,
+            scope_name(is_group_global),
+            scope_name(is_global)
+        );
+        return Err(ApiError::new(reason, message));
+    }
+    Ok(())
+}
+
 impl GroupManager {
+    /// Answers a request in place of the coordinator. Boxed, because it sends requests to the coordinator itself.
+    pub(crate) fn answer_in_dry_run<'a>(
+        &'a self,
+        state: &'a DryRun,
+        id: &'a GroupId,
+        request: v1::AskGroupRequest,
+    ) -> BoxFuture<'a, Result<Answer, ApiError>> {
+        Box::pin(dry_run::answer(self, state, id, request))
+    }
+
     pub(crate) fn now(&self) -> CurrentTime {
         CurrentTime { instant: Instant::now(), wall_time: self.clock().now() }
     }
@@ -247,7 +285,12 @@ impl GroupManager {
             Ask::Update(update) => Box::pin(call.update_group(&update)).await.map(Answer::Updated),
             // Query other regions only if `stream` is set. A query from another region leaves `stream` unset, and must
             // not trigger further remote queries.
-            Ask::Get(get) => call.describe_group(get.stream.is_some()).await.map(Answer::Group),
+            Ask::Get(get) => {
+                if !request.check_unused_for.is_empty() {
+                    Box::pin(call.check_unused_for(&request.check_unused_for)).await?;
+                }
+                call.describe_group(get.stream.is_some()).await.map(Answer::Group)
+            }
             Ask::Reset(reset) => call
                 .reset(reset.dry_run)
                 .await
@@ -458,20 +501,7 @@ impl GroupRequestContext<'_> {
         if !group_existed {
             self.record_home_term(group);
         }
-        if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
-            let scope_name = |is_global| if is_global { "global" } else { "region" };
-            let remedy = match is_global {
-                true => "make the group global with `meridian group update --scope global`",
-                false => "omit the scope, or use another name",
-            };
-            let message = format!(
-                "group {} has scope {}, not {}; {remedy}",
-                self.id.name,
-                scope_name(group.is_global),
-                scope_name(is_global)
-            );
-            return Err(ApiError::new(reason, message));
-        }
+        check_scope_matches(&self.id, group.is_global, scope, reason)?;
         Ok((group, group_existed))
     }
 

@@ -14,12 +14,14 @@ use meridian_gateway::cursors::parse_stream_cursor;
 use meridian_metadata::catalog::{FeatureLevel, StreamRow, survives_region_loss};
 use meridian_types::{
     Cursor, NodeId, Partition, Principal, RegionId, ShardId, StreamId, StreamName, TenantId, Timestamp,
+    counted,
 };
 use meridian_wire::{ApiError, NODE_METADATA_KEY, Reason, v1};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
+use v1::consequence::Kind;
 use v1::group_start::From;
 
 use super::errors::{invalid_argument, parse_group_name};
@@ -92,6 +94,7 @@ impl GroupApi {
         let cursor = match start.and_then(|start| start.from.as_ref()) {
             None | Some(From::Earliest(_)) => return Ok(Vec::new()),
             Some(From::Latest(_)) => latest_cursor(self.0.gateway(), row).await?,
+            Some(From::TimeMs(_)) if self.0.gateway().is_proposed_stream(row.id) => return Ok(Vec::new()),
             Some(From::TimeMs(time)) => {
                 let mut cursor = Cursor::start(row.id);
                 for extent in extents_for_seek(self.0.reads(), row, Some(Timestamp(*time))).await? {
@@ -520,13 +523,18 @@ impl GroupApi {
                 Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
                 other => return Err(unexpected_response_error(&other)),
             };
-        let (again, skipped) = Box::pin(self.0.count_reset_events(
-            &stream_row,
-            old_cursor.clone(),
-            new_cursor.clone(),
-            &origins,
-        ))
-        .await?;
+        let (again, skipped) = if self.0.gateway().is_proposed_stream(id.stream) {
+            (0, 0)
+        } else {
+            Box::pin(self.0.count_reset_events(&stream_row, old_cursor.clone(), new_cursor.clone(), &origins))
+                .await?
+        };
+        for (verb, count) in [("skip", skipped + redriven_count), ("repeat", again)] {
+            if count > 0 {
+                let effect = format!("{verb} {}", counted(count, "event"));
+                self.0.report_consequence(&id, group.queue.is_some(), Kind::GuaranteeWeakened, &effect);
+            }
+        }
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
         Ok(v1::ResetGroupResponse {
             before: old_cursor,

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
+use meridian_coordination::stored::GroupId;
 use meridian_gateway::Gateway;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::ReadRouter;
 use meridian_types::{Lane, Offset};
+use meridian_wire::v1::consequence::Kind;
 use parking_lot::Mutex;
 
 use crate::runtime::catch_up::CatchUpEstimator;
@@ -63,6 +65,17 @@ impl GroupManager {
     /// Whether the cluster may store handovers. Release 0.3.0 would ignore one, and keep the group active.
     pub(crate) fn supports_handovers(&self) -> bool {
         self.catalog().state().has_feature_level(FeatureLevel::V0_4)
+    }
+
+    /// Adds a consequence if this is a dry run. `effect` completes "GROUP will …".
+    pub(crate) fn report_consequence(&self, id: &GroupId, is_queue: bool, kind: Kind, effect: &str) {
+        let catalog = self.catalog().state();
+        if let Some(dry_run) = self.gateway.dry_run()
+            && let Some((tenant, stream)) = catalog.tenant(id.tenant).zip(catalog.stream(id.stream))
+        {
+            let noun = if is_queue { "queue" } else { "group" };
+            dry_run.report(kind, &format!("{noun} {}/{}@{}", tenant.name, stream.name, id.name), effect);
+        }
     }
 
     pub fn gateway(&self) -> &Gateway {

@@ -61,6 +61,23 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
         error.message.push_str(". If its regions are lost, first run `meridian region remove --force`");
         error
     })?;
+    let local_region = manager.shard_host().local_origin().region;
+    let refusal = |id: &GroupId, is_queue: bool, region: RegionId| {
+        let hint = disable_protection_hint(&catalog, id, is_queue, region);
+        let message = format!("cannot delete stream {}: its {hint}", stream.name);
+        ApiError::new(Reason::CatalogRefused, message).with("group", &id.name)
+    };
+    let proposed =
+        manager.gateway().dry_run().map(|dry_run| dry_run.groups_of(stream.id)).unwrap_or_default();
+    for (name, group) in &proposed {
+        if let Some(group) = group.as_ref().filter(|group| group.deletion_protection) {
+            let id = GroupId { tenant: stream.tenant, name: name.clone(), stream: stream.id };
+            return Err(refusal(&id, group.queue.is_some(), local_region));
+        }
+    }
+    if manager.gateway().is_proposed_stream(stream.id) {
+        return Ok(());
+    }
     let mut shards: Vec<ShardId> = Vec::new();
     for region in catalog.regions() {
         shards.extend(catalog.group_state_shards(region.id, stream.tenant));
@@ -82,12 +99,13 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
             {
                 continue;
             }
-            if region == manager.shard_host().local_origin().region
-                || !region_confirms_unprotected(manager, id, region).await
+            if proposed.contains_key(&id.name)
+                && (region == local_region || catalog.domain_of(stream.id).is_some())
             {
-                let hint = disable_protection_hint(&catalog, id, row.stored_group.queue.is_some(), region);
-                let message = format!("cannot delete stream {}: its {hint}", stream.name);
-                return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
+                continue;
+            }
+            if region == local_region || !region_confirms_unprotected(manager, id, region).await {
+                return Err(refusal(id, row.stored_group.queue.is_some(), region));
             }
         }
     }

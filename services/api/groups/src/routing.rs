@@ -78,6 +78,9 @@ impl GroupManager {
         id: &GroupId,
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
+        if let Some(dry_run) = self.gateway().dry_run() {
+            return self.answer_in_dry_run(dry_run, id, request).await;
+        }
         let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
         let is_transient = |error: &ApiError| match error.reason {
             Reason::NotLeader | Reason::ShardUnreachable => true,
@@ -196,7 +199,7 @@ impl GroupManager {
     /// Waits, up to a timeout, until the other regions know of a global group. A member that joins in a region that
     /// does not yet know of the group would create a regional group instead.
     pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
-        if is_covered(self, id) {
+        if is_covered(self, id) || self.gateway().dry_run().is_some() {
             return;
         }
         let deadline = Instant::now() + GROUP_PROPAGATION_TIMEOUT;

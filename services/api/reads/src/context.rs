@@ -59,7 +59,7 @@ struct Inner {
 
 /// Shared handle to the node's components and readiness. Cheap to clone.
 #[derive(Clone)]
-pub struct NodeContext(ErasedArc<Inner>);
+pub struct NodeContext(ErasedArc<Inner>, Option<ErasedArc<CatalogHandle>>);
 
 impl NodeContext {
     /// Creates the context of a node that is not yet serving. Reads fail with NOT_READY until
@@ -70,15 +70,23 @@ impl NodeContext {
             node: components.local_node.node.0,
         };
         components.metrics.node_info.get_or_create(&label).set(1);
-        Self(ErasedArc::new(Inner {
-            components,
-            receipts: Receipts::default(),
-            domain_redirects: watch::Sender::default(),
-            kafka_request_handler: OnceLock::new(),
-            is_ready: AtomicBool::new(false),
-            serves_reads: AtomicBool::new(false),
-            draining: watch::Sender::new(false),
-        }))
+        Self(
+            ErasedArc::new(Inner {
+                components,
+                receipts: Receipts::default(),
+                domain_redirects: watch::Sender::default(),
+                kafka_request_handler: OnceLock::new(),
+                is_ready: AtomicBool::new(false),
+                serves_reads: AtomicBool::new(false),
+                draining: watch::Sender::new(false),
+            }),
+            None,
+        )
+    }
+
+    /// Returns a context in which `fork` replaces the catalog.
+    pub fn with_catalog(&self, fork: CatalogHandle) -> Self {
+        Self(self.0.clone(), Some(ErasedArc::new(fork)))
     }
 
     /// Marks the node as ready: it has recovered, joined its cluster and leads its shards.
@@ -186,7 +194,7 @@ impl NodeContext {
     }
 
     pub fn catalog(&self) -> &CatalogHandle {
-        &self.0.components.catalog
+        self.1.as_deref().unwrap_or(&self.0.components.catalog)
     }
 
     pub fn shard_host(&self) -> &Arc<ShardHost> {

@@ -50,6 +50,8 @@ pub enum CallKind {
     UnaryWithRateCard,
     /// A call with one request message that carries schemas, or payloads to decode.
     UnaryWithSchemas,
+    /// A call with one request message that carries other requests.
+    DryRun,
     /// A stream of small messages, as used by server reflection.
     SmallMessageStream,
     /// A call with one request message of at most `MAX_SMALL_MESSAGE_BYTES`.
@@ -86,6 +88,7 @@ impl CallKind {
             // a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::UnaryWithCursor,
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,
+            "/meridian.v1.DryRunService/ValidateChanges" => Self::DryRun,
             "/meridian.v1.BillingService/PutOrganisation" => Self::UnaryWithOrganisation,
             "/meridian.v1.BillingService/PutRateCard" => Self::UnaryWithRateCard,
             "/meridian.v1.SchemaService/RegisterSchema"
@@ -115,9 +118,11 @@ impl CallKind {
     /// Fails if the message exceeds this call's size limit.
     pub fn required_permit_bytes(self, message_bytes: u64) -> Result<u64, ApiError> {
         let limit_bytes = match self {
-            Self::Publish | Self::PublishBatches | Self::PlaceBatches | Self::UnaryWithSchemas => {
-                MAX_MESSAGE_BYTES
-            }
+            Self::Publish
+            | Self::PublishBatches
+            | Self::PlaceBatches
+            | Self::UnaryWithSchemas
+            | Self::DryRun => MAX_MESSAGE_BYTES,
             Self::Subscribe | Self::Read | Self::UnaryWithCursor => MAX_CURSOR_REQUEST_BYTES,
             Self::DigestLanes => MAX_DIGEST_REQUEST_BYTES,
             Self::UnaryWithOrganisation => MAX_ORGANISATION_REQUEST_BYTES,
@@ -132,6 +137,7 @@ impl CallKind {
                 Self::UnaryWithSchemas => {
                     (Reason::InvalidArgument, "send fewer or smaller schemas or payloads")
                 }
+                Self::DryRun => (Reason::InvalidArgument, "validate fewer changes at once"),
                 _ => (Reason::InvalidArgument, "valid requests for this gRPC method are always smaller"),
             };
             let message = format!(

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_admin::operate::address_checks::AddressCheckServer;
-use meridian_admin::operate::node_proxy::NodeProxy;
+use meridian_admin::operate::node_proxy::{NodeProxy, cluster_service};
 use meridian_admin::operate::overview::server::OverviewServer;
 use meridian_admin::read_server::ReadServer;
 use meridian_metadata::RaftRouter;
@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
+use super::routes::dry_run_service;
 use super::{LateInitialisedServices, Node};
 use crate::config::NodeConfig;
 use crate::connection_limit::limit_connections;
@@ -70,7 +71,8 @@ pub(super) fn serve(
             .add_service(raft_router.into_service())
             .add_service(RegionServer::new(node.region.clone()).into_service())
             .add_service(ReadServer::new(services.admin_api.clone()).into_service())
-            .add_service(NodeProxy::for_peers(services.admin_api.clone()))
+            .add_service(NodeProxy::for_peers(services.admin_api.clone(), cluster_service))
+            .add_service(NodeProxy::for_peers(services.admin_api.clone(), dry_run_service))
             .add_service(
                 AddressCheckServer::new(services.admin_api.clone(), node.peer_validator.clone())
                     .into_service(),

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU32;
 use meridian_wire::v1::access_service_server::AccessServiceServer;
 use meridian_wire::v1::backup_service_server::BackupServiceServer;
 use meridian_wire::v1::billing_service_server::BillingServiceServer;
+use meridian_wire::v1::dry_run_service_server::DryRunServiceServer;
 use meridian_wire::v1::event_service_server::EventServiceServer;
 use meridian_wire::v1::group_service_server::GroupServiceServer;
 use meridian_wire::v1::link_service_server::LinkServiceServer;
@@ -23,8 +24,9 @@ use tonic_health::server::HealthReporter;
 use meridian_admin::access::access_service::AccessApi;
 use meridian_admin::admin::Admin;
 use meridian_admin::backup_service::BackupApi;
+use meridian_admin::operate::dry_run_service::DryRunApi;
 use meridian_admin::operate::link_service::LinkApi;
-use meridian_admin::operate::node_proxy::NodeProxy;
+use meridian_admin::operate::node_proxy::{NodeProxy, cluster_service};
 use meridian_admin::operate::topology_service::TopologyApi;
 use meridian_admin::streams::stream_service::StreamApi;
 use meridian_gateway::Gateway;
@@ -39,7 +41,7 @@ use meridian_stats::{StatsApi, StatsCollector};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Service names for health checks. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 17] = [
+const HEALTH_SERVICE_NAMES: [&str; 18] = [
     "",
     v1::event_service_server::SERVICE_NAME,
     v1::group_service_server::SERVICE_NAME,
@@ -54,6 +56,7 @@ const HEALTH_SERVICE_NAMES: [&str; 17] = [
     v1::schema_service_server::SERVICE_NAME,
     v1::search_service_server::SERVICE_NAME,
     v1::stats_service_server::SERVICE_NAME,
+    v1::dry_run_service_server::SERVICE_NAME,
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",
     "grpc.reflection.v1alpha.ServerReflection",
@@ -99,6 +102,39 @@ pub async fn build_routes(
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(2 * MAX_MESSAGE_BYTES)
     });
+    let backup_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        BackupServiceServer::new(BackupApi(admin.with_gateway(caller_gateway)))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    });
+    let search_service = wrap_with_auth(gateway, &SearchLimiter::default(), |limiter, caller_gateway| {
+        SearchServiceServer::new(SearchApi { gateway: caller_gateway, limiter: limiter.clone() })
+    });
+    let stats_service = wrap_with_auth(gateway, stats, |stats, caller_gateway| {
+        StatsServiceServer::new(StatsApi::new(stats.clone(), caller_gateway))
+    });
+    let dry_runs = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        NodeProxy::for_clients(admin.with_gateway(caller_gateway), dry_run_service)
+    });
+    let routes = routes_with_dry_runs(admin)
+        .add_service(health_service)
+        .add_service(reflection_builder().build_v1()?)
+        .add_service(reflection_builder().build_v1alpha()?)
+        .add_service(events)
+        .add_service(backup_service)
+        .add_service(search_service)
+        .add_service(stats_service)
+        .add_service(dry_runs);
+    Ok((routes.prepare(), health))
+}
+
+pub(super) fn dry_run_service(admin: Admin) -> DryRunServiceServer<DryRunApi> {
+    DryRunServiceServer::new(DryRunApi { admin, build_routes: routes_with_dry_runs })
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// Builds the services that have dry runs. Each dry run builds its own, from an `Admin` with forked state.
+fn routes_with_dry_runs(admin: &Admin) -> Routes {
+    let gateway = admin.gateway();
     let (group_manager, billing_service) = (admin.groups(), admin.billing());
     let group_service = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
         GroupServiceServer::new(GroupApi(group_manager.with_gateway(caller_gateway)))
@@ -112,12 +148,8 @@ pub async fn build_routes(
     let streams = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         StreamServiceServer::new(StreamApi(admin.with_gateway(caller_gateway)))
     });
-    let backup_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
-        BackupServiceServer::new(BackupApi(admin.with_gateway(caller_gateway)))
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-    });
     let cluster = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
-        NodeProxy::for_clients(admin.with_gateway(caller_gateway))
+        NodeProxy::for_clients(admin.with_gateway(caller_gateway), cluster_service)
     });
     let topology_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         TopologyServiceServer::new(TopologyApi(admin.with_gateway(caller_gateway)))
@@ -131,29 +163,15 @@ pub async fn build_routes(
     let schema_service = AuthService::new(gateway, |caller_gateway| {
         SchemaServiceServer::new(SchemaApi(caller_gateway)).max_decoding_message_size(MAX_MESSAGE_BYTES)
     });
-    let search_service = wrap_with_auth(gateway, &SearchLimiter::default(), |limiter, caller_gateway| {
-        SearchServiceServer::new(SearchApi { gateway: caller_gateway, limiter: limiter.clone() })
-    });
-    let stats_service = wrap_with_auth(gateway, stats, |stats, caller_gateway| {
-        StatsServiceServer::new(StatsApi::new(stats.clone(), caller_gateway))
-    });
-    let routes = Routes::new(health_service)
-        .add_service(reflection_builder().build_v1()?)
-        .add_service(reflection_builder().build_v1alpha()?)
-        .add_service(events)
-        .add_service(group_service)
+    Routes::new(group_service)
         .add_service(queue_service)
         .add_service(streams)
         .add_service(access_service)
         .add_service(billing_service)
-        .add_service(backup_service)
         .add_service(topology_service)
         .add_service(link_service)
         .add_service(schema_service)
-        .add_service(search_service)
-        .add_service(stats_service)
-        .add_service(cluster);
-    Ok((routes.prepare(), health))
+        .add_service(cluster)
 }
 
 /// Authenticates each call, and serves it with a server that `build_service` creates from `state` and the caller's

@@ -43,6 +43,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
         "meridian.v1.BackupService",
         "meridian.v1.BillingService",
         "meridian.v1.ClusterService",
+        "meridian.v1.DryRunService",
         "meridian.v1.EventService",
         "meridian.v1.GroupService",
         "meridian.v1.LinkService",

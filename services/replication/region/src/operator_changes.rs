@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use meridian_metadata::ProposeError;
 use meridian_metadata::placement::{Command, PlacementChange, reply_from_bytes};
 use meridian_metadata::reconcile::check_node_removal_loses_no_data;
+use meridian_metadata::{PlacementHandle, ProposeError};
 use meridian_types::{NodeId, Origin, ShardId};
 
 use crate::Region;
@@ -36,12 +36,17 @@ enum MoveTargetStatus {
 }
 
 impl Region {
-    /// Validates and applies one placement change.
+    pub fn placement_group(&self) -> &PlacementHandle {
+        &self.0.placement
+    }
+
+    /// Validates one placement change, and applies it to `placement`: this region's group, or a fork of it.
     ///
     /// # Errors
     /// Returns a [`PlacementChangeError`] if the change is rejected or cannot be applied.
     pub async fn request_placement_change(
         &self,
+        placement: &PlacementHandle,
         change: PlacementChange,
     ) -> Result<(), PlacementChangeError> {
         if let PlacementChange::MoveReplica { to_node: target_node, shard, .. } = change {
@@ -58,7 +63,7 @@ impl Region {
         {
             check_node_removal_loses_no_data(
                 &self.0.shard_catalog.past_incarnation_replicas(),
-                &self.placement(),
+                &placement.state(),
                 node,
             )
             .map_err(|rejection| PlacementChangeError::Rejected(rejection.message))?;
@@ -70,19 +75,27 @@ impl Region {
                 )));
             }
         }
-        self.request_placement_changes(vec![change]).await
+        Self::apply_placement_changes(placement, vec![change]).await
     }
 
     /// Applies several placement changes in one command.
     ///
     /// # Errors
     /// [`PlacementChangeError`] for the first rejected change.
-    pub async fn request_placement_changes(
+    pub fn request_placement_changes(
         &self,
+        changes: Vec<PlacementChange>,
+    ) -> impl Future<Output = Result<(), PlacementChangeError>> {
+        Self::apply_placement_changes(&self.0.placement, changes)
+    }
+
+    /// Like [`Region::request_placement_changes`], for a placement group or a fork of one.
+    pub async fn apply_placement_changes(
+        placement: &PlacementHandle,
         changes: Vec<PlacementChange>,
     ) -> Result<(), PlacementChangeError> {
         let command = Command { changes }.to_bytes();
-        let reply = self.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await?;
+        let reply = placement.propose_bytes(command, PROPOSE_TIMEOUT).await?;
         let outcomes = reply_from_bytes(&reply).map_err(ProposeError::from)?;
         match outcomes.into_iter().find_map(Result::err) {
             Some(rejection) => Err(PlacementChangeError::Rejected(rejection.to_string())),

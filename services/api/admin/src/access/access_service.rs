@@ -401,7 +401,8 @@ impl AccessApi {
             build_stored_key(self.0.gateway(), &key, parse_arg(&request.principal)?, expires_at).await?;
         let message = api_key_to_wire(&stored_key);
         self.commit_access_change(AccessChange::CreateApiKey(stored_key)).await?;
-        Ok(v1::CreateApiKeyResponse { key: Some(message), secret: key.reveal() })
+        let secret = if self.0.is_dry_run() { String::new() } else { key.reveal() };
+        Ok(v1::CreateApiKeyResponse { key: Some(message), secret })
     }
 
     async fn revoke_key(&self, id: &str) -> Result<v1::RevokeApiKeyResponse, ApiError> {

@@ -16,7 +16,7 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 
-use meridian_metadata::catalog::Catalog;
+use meridian_metadata::catalog::{Catalog, CommandOutcome};
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 
@@ -38,5 +38,18 @@ pub fn of_change_at(before: &Catalog, after: &Catalog, now: Timestamp) -> Vec<v1
     schemas::compare(change, &mut report);
     access::compare(change, &mut report);
     billing::compare(change, &mut report);
+    report.into_consequences()
+}
+
+/// Returns the further consequences of a call in a list that began at `initial`, if it recreates a stream of `initial`.
+pub(crate) fn of_replacement(initial: &Catalog, before: &Catalog, after: &Catalog) -> Vec<v1::Consequence> {
+    let mut report = Report::default();
+    for outcome in after.outcomes_since(before).unwrap_or_default() {
+        if let CommandOutcome::StreamCreated { stream, is_new: true } = outcome
+            && initial.stream_by_name(stream.tenant, &stream.name).is_some()
+        {
+            streams::compare_with_predecessor(Change { before: initial, after }, stream, &mut report);
+        }
+    }
     report.into_consequences()
 }

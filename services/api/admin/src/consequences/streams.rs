@@ -74,11 +74,18 @@ fn possibly_affected_streams(change: Change<'_>) -> BTreeSet<StreamId> {
     ids
 }
 
-/// Compares a new stream with the one of the same name that it replaces. In a dry run, that deletion is still pending.
-fn compare_with_predecessor(Change { before, after }: Change<'_>, new: &StreamRow, report: &mut Report) {
+/// Compares a new stream with the one of the same name that it replaces. `before` has that one, or its pending deletion.
+pub(super) fn compare_with_predecessor(
+    Change { before, after }: Change<'_>,
+    new: &StreamRow,
+    report: &mut Report,
+) {
     let deleted = before.stream_deletions().map(|deletion| &deletion.stream);
     let namesakes = deleted.filter(|old| old.tenant == new.tenant && old.name == new.name);
-    let Some(old) = namesakes.max_by_key(|old| old.id) else { return };
+    let Some(old) = namesakes.chain(before.stream_by_name(new.tenant, &new.name)).max_by_key(|old| old.id)
+    else {
+        return;
+    };
     let residency = Residency::of(after, new.shard_set_shards);
     if let Some(effect) = Residency::of(before, old.shard_set_shards).describe_widening(&residency, after) {
         let effect = format!("{effect}, unlike the deleted stream of the same name");

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, DomainChange, FailoverDomain, domain_move_to_wire,
     majority_of_domain, regions_of_domain,
@@ -17,6 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::domain_cut::{fenced_log_ends, find_domain_cut};
+use super::dry_run::settle_domain;
 use super::mover::{
     HOME_MOVE_POLL_INTERVAL, MOVE_CANCEL_TIMEOUT, MOVE_RETRY_DELAY, MOVE_TIMEOUT,
     explain_catalog_unavailable, is_placement_leader,
@@ -79,6 +81,11 @@ pub(crate) async fn wait_for_domain(
     condition: fn(&Catalog, &FailoverDomain) -> bool,
 ) -> Option<Arc<FailoverDomain>> {
     let current = || admin.catalog().state().homes().domain(tenant).cloned();
+    if admin.is_dry_run() {
+        // After an error, the domain does not meet the condition, which the caller reports.
+        let _ = settle_domain(admin, tenant).boxed().await;
+        return current();
+    }
     let mut applied = admin.catalog().watch_applied_entry_count();
     let is_met = |_: &u64| current().is_none_or(|domain| condition(&admin.catalog().state(), &domain));
     let _ = timeout(MOVE_TIMEOUT + MOVE_CANCEL_TIMEOUT, applied.wait_for(is_met)).await;
@@ -252,7 +259,8 @@ pub(crate) async fn lagging_nodes(admin: &Admin, tenant: TenantId) -> BTreeSet<N
     let nodes = admin.reads().nodes_in(|region| regions.contains(&region)).into_iter().collect();
     let entry_count = admin.catalog().status().applied_index.map_or(0, |index| index + 1);
     let deadline = (Instant::now() + REGION_UNREACHABLE_TIMEOUT).into_std();
-    Box::pin(admin.catalog().wait_for_propagation(entry_count, nodes, deadline)).await
+    // A dry run asks the real nodes too.
+    Box::pin(admin.reads().catalog().wait_for_propagation(entry_count, nodes, deadline)).await
 }
 
 /// Whether the required number of regions store what earlier terms confirmed. Earlier homes' logs have no receipts.

@@ -8,6 +8,7 @@ pub mod catalog_leader;
 pub(crate) mod cut;
 mod domain_cut;
 pub mod domain_mover;
+mod dry_run;
 pub mod excluded_commits;
 pub(crate) mod failover_records;
 mod forced_cut;

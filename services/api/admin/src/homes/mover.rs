@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use meridian_groups::home_failover::take_over_groups;
 use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, FeatureLevel, HomeChange, StreamRow, possible_homes,
@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::cut::{choose_cut_offsets, find_planned_cut, stored_lane_offset_ranges};
+use super::dry_run::finish_home_moves;
 use super::forced_cut::find_forced_cut;
 use super::voters::{OutdatedVoterDetector, find_cut_and_next_voters};
 use crate::admin::Admin;
@@ -153,6 +154,10 @@ async fn begin_move_and_wait(
     requested: Move,
 ) -> Result<(), ApiError> {
     begin_move(admin, streams, requested).await.map_err(explain_catalog_unavailable)?;
+    if admin.is_dry_run() {
+        let ids: BTreeSet<StreamId> = streams.iter().map(|(stream, _)| *stream).collect();
+        return finish_home_moves(admin, ids).boxed().await;
+    }
     let has_ended = |_: &u64| {
         let catalog = admin.catalog().state();
         streams

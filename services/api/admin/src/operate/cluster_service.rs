@@ -7,6 +7,7 @@ use meridian_groups::content_keys::count_unencrypted_rows;
 use meridian_metadata::catalog::StreamRow;
 use meridian_shard::LaneRange;
 use meridian_types::{Lane, Offset};
+use meridian_wire::v1::consequence::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
@@ -21,7 +22,7 @@ use meridian_reads::digests::{parse_ranges, unknown_origin_error};
 use meridian_reads::node_report::inbound_links;
 use meridian_reads::residency::extents_on_this_node;
 
-pub(crate) struct ClusterApi(pub Admin);
+pub struct ClusterApi(pub Admin);
 
 impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
@@ -207,7 +208,21 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         request: Request<v1::SkipTransactionsRequest>,
     ) -> Result<Response<v1::SkipTransactionsResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.0.skip_transactions(request.into_inner()).await)
+        let mut request = request.into_inner();
+        let admin = self.0.with_own_dry_run(&mut request.dry_run);
+        let result = admin.skip_transactions(request).await;
+        if let Ok(response) = &result
+            && !response.transactions.is_empty()
+        {
+            let effect =
+                "let its readers skip the stalled transactions, even if they turn out to be committed";
+            self.0.report_consequence(
+                Kind::GuaranteeWeakened,
+                &format!("region {}", response.region),
+                effect,
+            );
+        }
+        self.0.gateway().to_grpc_response(result)
     }
 
     async fn digest_lane(

@@ -19,7 +19,8 @@ pub(crate) async fn check_no_divergence(admin: &Admin, lanes: &[Lane], action: &
     if shards.is_empty() || !catalog.has_feature_level(FeatureLevel::V0_4) {
         return Ok(());
     }
-    let overview = Box::pin(cluster_overview(admin, &v1::GetWorldRequest::default())).await?;
+    let real = admin.outside_dry_run();
+    let overview = Box::pin(cluster_overview(&real, &v1::GetWorldRequest::default())).await?;
     for shard in shards {
         if let Some(link) = overview.links.iter().find(|link| reports_divergence(link, shard)) {
             let message = format!(

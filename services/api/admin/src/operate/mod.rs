@@ -10,6 +10,7 @@ pub mod at_risk;
 pub(crate) mod cluster_service;
 pub(crate) mod diverged_mirrors;
 pub mod drain;
+pub mod dry_run_service;
 pub mod extra_listeners;
 pub mod failover;
 pub mod gauges;

@@ -1,5 +1,5 @@
-//! A proxy for ClusterService. A call for another node (`meridian-node: ID`) is forwarded to that node's peer listener,
-//! so operators need only one working address.
+//! A proxy for ClusterService and DryRunService. A call for another node (`meridian-node: ID`) is forwarded to that
+//! node's peer listener, so operators need only one working address.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use meridian_metadata::catalog::NodeRow;
 use meridian_transport::connections::Connection;
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_server::ClusterServiceServer;
-use meridian_wire::{ApiError, CLUSTER_METADATA_KEY, ConnectedNode, NODE_METADATA_KEY, Reason};
+use meridian_wire::{ApiError, CLUSTER_METADATA_KEY, ConnectedNode, NODE_METADATA_KEY, Reason, Rpc as _, v1};
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tonic::{Code, Status};
@@ -36,34 +36,44 @@ enum CallSource {
     Peer,
 }
 
-/// Serves `ClusterService` on the client or peer listener, and forwards client calls that are addressed to another
-/// node.
-#[derive(Clone)]
-pub struct NodeProxy {
-    admin: Arc<OnceLock<Admin>>,
-    caller: CallSource,
+type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+pub fn cluster_service(admin: Admin) -> ClusterServiceServer<ClusterApi> {
+    ClusterServiceServer::new(ClusterApi(admin))
 }
 
-impl NodeProxy {
+/// Serves `S` on the client or peer listener, and forwards client calls that are addressed to another node.
+#[derive(Clone)]
+pub struct NodeProxy<S> {
+    admin: Arc<OnceLock<Admin>>,
+    caller: CallSource,
+    make_service: fn(Admin) -> S,
+}
+
+impl<S> NodeProxy<S> {
     /// Creates the proxy for the client listener.
-    pub fn for_clients(admin: Admin) -> Self {
-        Self { admin: Arc::new(OnceLock::from(admin)), caller: CallSource::Client }
+    pub fn for_clients(admin: Admin, make_service: fn(Admin) -> S) -> Self {
+        Self { admin: Arc::new(OnceLock::from(admin)), caller: CallSource::Client, make_service }
     }
 
     /// Creates the proxy for the peer listener. It rejects calls until `admin` is set during startup.
-    pub fn for_peers(admin: Arc<OnceLock<Admin>>) -> Self {
-        Self { admin, caller: CallSource::Peer }
+    pub fn for_peers(admin: Arc<OnceLock<Admin>>, make_service: fn(Admin) -> S) -> Self {
+        Self { admin, caller: CallSource::Peer, make_service }
     }
 }
 
-impl NamedService for NodeProxy {
-    const NAME: &'static str = <ClusterServiceServer<ClusterApi> as NamedService>::NAME;
+impl<S: NamedService> NamedService for NodeProxy<S> {
+    const NAME: &'static str = S::NAME;
 }
 
-impl Service<Request<Body>> for NodeProxy {
+impl<S> Service<Request<Body>> for NodeProxy<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>
+        + 'static,
+{
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -74,7 +84,10 @@ impl Service<Request<Body>> for NodeProxy {
             let error = ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         };
-        let caller = self.caller;
+        let (caller, make_service) = (self.caller, self.make_service);
+        let serve = move |admin: Admin, request: Request<Body>| -> ResponseFuture {
+            make_service(admin).call(request)
+        };
         // Reject removed nodes explicitly, because their certificates may remain valid for a long time.
         if let Some(node) = ConnectedNode::from_extensions(request.extensions())
             && admin.catalog().state().is_node_removed(node)
@@ -87,7 +100,16 @@ impl Service<Request<Body>> for NodeProxy {
         }
         Box::pin(async move {
             let response = match forward_target(&admin, caller, request.headers()) {
-                Ok(None) => handle_locally(&admin, caller, request).await,
+                Ok(None) => {
+                    let admitted = admit_locally(&admin, caller, &request);
+                    match admitted {
+                        Ok(admitted) => {
+                            let Ok(response) = serve(admitted, request).await;
+                            Ok(response)
+                        }
+                        Err(error) => Err(error),
+                    }
+                }
                 Ok(Some(node)) => match forward(&admin, &node, request).await {
                     Ok(response) => {
                         admin.gateway().record_remote_denial(&response);
@@ -149,20 +171,14 @@ fn set_listener_header(request: &mut Request<Body>) {
     }
 }
 
-/// Handles a call that was authenticated by this node's client listener or by the node that forwarded it.
-async fn handle_locally(
-    admin: &Admin,
-    caller: CallSource,
-    request: Request<Body>,
-) -> Result<Response<Body>, ApiError> {
-    let admin = match caller {
+/// Returns the `Admin` for a call that was authenticated by this node's client listener or by the node that forwarded it.
+fn admit_locally(admin: &Admin, caller: CallSource, request: &Request<Body>) -> Result<Admin, ApiError> {
+    Ok(match caller {
         CallSource::Client => admin.clone(),
         CallSource::Peer => {
             admin.with_gateway(admin.gateway().admit_forwarded_call(request.uri().path(), request.headers())?)
         }
-    };
-    let Ok(response) = ClusterServiceServer::new(ClusterApi(admin)).call(request).await;
-    Ok(response)
+    })
 }
 
 /// Returns the node to forward a call to, or `None` if the call is for this node.
@@ -225,6 +241,7 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
             .with("address", &node.peer_address)
     };
     let (parts, body) = request.into_parts();
+    let is_dry_run = parts.uri.path() == v1::ValidateChangesRequest::PATH;
     let mut forwarded_request = Request::new(body);
     (*forwarded_request.method_mut(), *forwarded_request.uri_mut(), *forwarded_request.version_mut()) =
         (parts.method, parts.uri, parts.version);
@@ -246,6 +263,8 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
         // find out why the call was not served.
         let status = Status::from_header_map(response.headers());
         let reason = match status {
+            // The client then knows that the change cannot be checked.
+            Some(status) if status.code() == Code::Unimplemented && is_dry_run => return Ok(response),
             Some(status) if status.code() == Code::Unimplemented => {
                 "that node's release does not accept forwarded requests".to_owned()
             }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, PendingRestore, RestoreRegion};
 use meridian_metadata::placement::{JoinRequest, NodeState, PlacementChange};
-use meridian_region::{NodeLiveness, find_live_suspect_and_witness, seal_region, survey_surviving_data};
+use meridian_region::{
+    NodeLiveness, Region, find_live_suspect_and_witness, seal_region, survey_surviving_data,
+};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint_host, parse_uuid, v1};
@@ -185,8 +187,7 @@ impl Admin {
                     PlacementChange::DrainNode { node },
                     PlacementChange::RemoveNode { node },
                 ];
-                self.region()
-                    .request_placement_changes(changes)
+                Region::apply_placement_changes(self.placement_group(), changes)
                     .await
                     .map_err(|error| self.placement_error(error))?;
             }
@@ -194,6 +195,9 @@ impl Admin {
         }
         self.enable_node_membership_changes(CATALOG_PROPOSAL_TIMEOUT).await?;
         self.change_catalog(catalog::CatalogChange::RemoveNode(node), CATALOG_PROPOSAL_TIMEOUT).await?;
+        if self.is_dry_run() {
+            return Ok(v1::RemoveNodeResponse {});
+        }
         if node == self.local_node().node {
             let message = format!(
                 "node {node} has been removed, so it cannot report when its removal is complete; send \
@@ -352,7 +356,7 @@ impl Admin {
     /// Builds the join request for a node that the catalog lists in this region, but that has never joined the region's
     /// placement. Returns `None` for any other node.
     fn pending_join_request(&self, node: NodeId) -> Option<JoinRequest> {
-        let (state, catalog) = (self.region().placement(), self.catalog().state());
+        let (state, catalog) = (self.placement_group().state(), self.catalog().state());
         let row = catalog.node(node)?;
         let is_local = state.region_info().is_some_and(|region_info| region_info.region == row.region);
         (is_local && state.node(node).is_none() && !state.is_node_removed(node)).then(|| JoinRequest {

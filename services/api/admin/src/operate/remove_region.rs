@@ -9,7 +9,8 @@ use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, FeatureLevel, RegionRemoval, RegionRemovalStep, RegionRow,
     RegionState, check_region_removable,
 };
-use meridian_types::{NodeId, RegionId, ShardId, ShardNo, listed};
+use meridian_types::{NodeId, RegionId, ShardId, ShardNo, counted, listed};
+use meridian_wire::v1::consequence::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::drain::{check_region_drained, query_log_ends};
@@ -95,7 +96,7 @@ async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRe
         };
         commit_removal_step(admin, id, begin).await?;
         reports = query_log_ends(admin, |_| true, Some(id)).await;
-        if may_be_catalog_voter(admin, |node| running_nodes.contains(&node)) {
+        if !admin.is_dry_run() && may_be_catalog_voter(admin, |node| running_nodes.contains(&node)) {
             let message = format!(
                 "region {} has stopped accepting publishes, but its running nodes still vote in the catalog; \
                  check that the nodes of the other regions are running, remove any lost region first, then try again",
@@ -107,7 +108,12 @@ async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRe
     let losses = removal_report(&state, id, &reports, admin.clock().now())?;
     let step = RegionRemovalStep::Force { surviving_seqs: last_surviving_seqs(&state, id, &reports) };
     let row = commit_removal_step(admin, id, step).await?;
-    tracing::warn!(region = %row.name, known_lost_events = losses.events, "removed a region by force");
+    if !admin.is_dry_run() {
+        tracing::warn!(region = %row.name, known_lost_events = losses.events, "removed a region by force");
+    } else if losses.events > 0 {
+        let effect = format!("lose at least {} that no other region has", counted(losses.events, "event"));
+        admin.report_consequence(Kind::DataErased, &format!("region {}", row.name), &effect);
+    }
     Ok(v1::RegionRemoval { losses: Some(losses), ..removal_to_wire(&row) })
 }
 

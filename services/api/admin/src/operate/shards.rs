@@ -7,6 +7,7 @@ use meridian_metadata::placement::{PlacementChange, ShardRow};
 use meridian_region::{PlacementChangeError, ShardRestoreError, ShardRestoreMode, restore_shards};
 use meridian_shard::{ReplicaProgress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
+use meridian_wire::v1::consequence::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
@@ -81,9 +82,19 @@ impl Admin {
         if !lost.is_empty() {
             self.reject_if_any_node_alive(lost.clone(), "leave it out of --lost", Duration::MAX).await?;
         }
-        let mode = if request.dry_run { ShardRestoreMode::DryRun } else { ShardRestoreMode::All };
+        let mode = if request.dry_run || self.is_dry_run() {
+            ShardRestoreMode::DryRun
+        } else {
+            ShardRestoreMode::All
+        };
         match Box::pin(restore_shards(self.region(), lost, mode)).await {
-            Ok(shards) => Ok(v1::RestoreShardsResponse { shards }),
+            Ok(shards) => {
+                for shard in &shards {
+                    let effect = "lose any events that no surviving replica or mirror has";
+                    self.report_consequence(Kind::DataErased, &format!("shard {}", shard.name), effect);
+                }
+                Ok(v1::RestoreShardsResponse { shards })
+            }
             Err(ShardRestoreError::Catalog(error)) => Err(error.into()),
             Err(ShardRestoreError::Placement(error)) => Err(self.placement_error(error)),
             Err(error) => Err(ApiError::new(
@@ -105,6 +116,15 @@ impl Admin {
             );
             ApiError::new(Reason::InvalidArgument, message)
         })?;
+        let current_count = self.placement_group().state().replication_factor();
+        if usize::from(replica_count) < current_count {
+            let effect = format!("reduce the replicas of each shard from {current_count} to {replica_count}");
+            self.report_consequence(
+                Kind::GuaranteeWeakened,
+                &format!("region {}", self.local_node().region),
+                &effect,
+            );
+        }
         self.propose_placement_change(PlacementChange::SetReplicationFactor { replicas: replica_count })
             .await?;
         Ok(v1::SetReplicationResponse {})
@@ -112,7 +132,10 @@ impl Admin {
 
     pub(crate) async fn propose_placement_change(&self, change: PlacementChange) -> Result<(), ApiError> {
         self.check_ready()?;
-        self.region().request_placement_change(change).await.map_err(|error| self.placement_error(error))
+        self.region()
+            .request_placement_change(self.placement_group(), change)
+            .await
+            .map_err(|error| self.placement_error(error))
     }
 
     /// Converts a placement error to an API error. It adds region names, which placement does not know.

@@ -1,6 +1,6 @@
 //! The RPCs of TopologyService.
 
-use meridian_wire::v1;
+use meridian_wire::v1::{self, consequence::Kind};
 use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
@@ -55,14 +55,25 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         &self,
         request: Request<v1::FailOverRegionRequest>,
     ) -> Result<Response<v1::FailOverRegionResponse>, Status> {
-        self.0.gateway().to_grpc_response(Box::pin(fail_over_region(&self.0, request.into_inner())).await)
+        let mut request = request.into_inner();
+        let (admin, region) =
+            (self.0.with_own_dry_run(&mut request.dry_run), format!("region {}", request.from));
+        let result = Box::pin(fail_over_region(&admin, request)).await;
+        if result.as_ref().is_ok_and(|response| response.forced) {
+            let effect =
+                "fail over by force, so events that only it has arrive out of order, or never if it is lost";
+            self.0.report_consequence(Kind::GuaranteeWeakened, &region, effect);
+        }
+        self.0.gateway().to_grpc_response(result)
     }
 
     async fn fail_back_region(
         &self,
         request: Request<v1::FailBackRegionRequest>,
     ) -> Result<Response<v1::FailBackRegionResponse>, Status> {
-        self.0.gateway().to_grpc_response(Box::pin(fail_back_region(&self.0, request.into_inner())).await)
+        let mut request = request.into_inner();
+        let admin = self.0.with_own_dry_run(&mut request.dry_run);
+        self.0.gateway().to_grpc_response(Box::pin(fail_back_region(&admin, request)).await)
     }
 
     async fn list_excluded_commits(

@@ -44,7 +44,9 @@ pub(super) async fn finalize_upgrade(
                 result?;
             }
         }
-        tracing::info!(feature_level = MAX_FEATURE_LEVEL, "finalised the upgrade");
+        if !admin.is_dry_run() {
+            tracing::info!(feature_level = MAX_FEATURE_LEVEL, "finalised the upgrade");
+        }
     }
     Ok(v1::FinalizeUpgradeResponse {
         previous_feature_level,

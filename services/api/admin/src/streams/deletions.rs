@@ -43,6 +43,9 @@ impl Admin {
     /// Returns the lane end offsets of a stream that is about to be deleted.
     pub(crate) async fn end_offsets_before_deletion(&self, row: &StreamRow) -> Cursor {
         let mut end_offsets = Cursor::start(row.id);
+        if self.is_dry_run() {
+            return end_offsets;
+        }
         let extents = self.reads().stored_lane_extents(row.id, self.reads().shards_of_stream(row), None);
         match tokio::time::timeout(END_OFFSET_LOOKUP_TIMEOUT, extents).await {
             Ok(Ok(extents)) => {

@@ -171,6 +171,9 @@ impl Gateway {
             ..self.audit_event(AuditStage::Requested)
         };
         let request = Request::from_parts(parts, Body::new(Full::new(body)));
+        if self.dry_run().is_some() {
+            return handler(request).await;
+        }
         // This future is not polled until the audit record is stored.
         let response = async move {
             let Ok(response) = handler(request).await;

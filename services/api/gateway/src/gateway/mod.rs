@@ -6,6 +6,7 @@ pub(crate) mod call_context;
 pub mod caller;
 mod delivery_scheduler;
 pub(crate) mod denials;
+pub mod dry_run;
 pub(crate) mod home_forwarder;
 pub(crate) mod late_filters;
 pub mod observed_clients;
@@ -40,6 +41,7 @@ use self::call_context::CallContext;
 use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
 use self::denials::DenialAggregator;
+use self::dry_run::DryRun;
 use self::home_forwarder::HomeForwarder;
 use self::late_filters::LateFilterCache;
 use self::observed_clients::{ClientObservation, ClientRole, ClientSoftware, ObservedClients};
@@ -127,6 +129,7 @@ pub struct Gateway {
     call_context: Option<Arc<CallContext>>,
     deadline: Option<Instant>,
     client_software: Option<Arc<ClientSoftware>>,
+    dry_run: Option<ErasedArc<DryRun>>,
 }
 
 impl Gateway {
@@ -174,9 +177,31 @@ impl Gateway {
             call_context: None,
             deadline: None,
             client_software: None,
+            dry_run: None,
         }
     }
 
+    /// Returns a gateway that reads and changes the forks of `dry_run`, as do all handles that are derived from it.
+    pub fn with_dry_run(&self, dry_run: DryRun) -> Self {
+        Self { dry_run: Some(ErasedArc::new(dry_run)), ..self.clone() }
+    }
+
+    pub fn dry_run(&self) -> Option<&DryRun> {
+        self.dry_run.as_deref()
+    }
+
+    /// Returns a gateway for the real cluster. A dry run must only read through it.
+    pub fn outside_dry_run(&self) -> Self {
+        Self { dry_run: None, ..self.clone() }
+    }
+
+    /// Whether a stream exists only in this gateway's dry run. Its data must not be read, because a real stream of any
+    /// tenant can get the same id.
+    pub fn is_proposed_stream(&self, stream: StreamId) -> bool {
+        self.dry_run().is_some_and(|dry_run| dry_run.initial_stream(stream).is_none())
+    }
+
+    /// The router always has the real catalog, so a dry run cannot affect its caches.
     pub fn reads(&self) -> &ReadRouter {
         &self.shared.reads
     }
@@ -214,6 +239,7 @@ impl Gateway {
             call_context: self.call_context.clone(),
             deadline: self.deadline,
             client_software: self.client_software.clone(),
+            dry_run: self.dry_run.clone(),
         }
     }
 
@@ -343,7 +369,7 @@ impl Gateway {
     }
 
     pub fn schema_cache(&self) -> &SchemaCache {
-        &self.shared.schema_cache
+        self.dry_run().map_or(&self.shared.schema_cache, |dry_run| &dry_run.schema_cache)
     }
 
     pub(crate) fn schema_thread_permits(&self) -> &Arc<Semaphore> {
@@ -364,6 +390,9 @@ impl Gateway {
 
     /// Counts a rejected request in the metrics, and queues it for the audit stream if it is a denial.
     pub fn record_rejection(&self, error: &ApiError) {
+        if self.dry_run.is_some() {
+            return;
+        }
         self.metrics().count_rejection(error);
         self.record_denial(error);
     }
@@ -373,6 +402,9 @@ impl Deref for Gateway {
     type Target = NodeContext;
 
     fn deref(&self) -> &NodeContext {
+        if let Some(dry_run) = self.dry_run() {
+            return &dry_run.context;
+        }
         self.reads()
     }
 }

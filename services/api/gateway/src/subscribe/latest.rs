@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::acknowledged_ends::acknowledged_extents;
 use meridian_reads::extents::StoredLaneExtent;
@@ -23,6 +24,11 @@ const CONVERSION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// NOT_LEADER if a shard has no leader confirmed by a majority, or an ordered stream is being converted.
 /// SHARD_UNREACHABLE if no replica is reachable.
 pub async fn latest_cursor(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
+    if let Some(dry_run) = gateway.dry_run() {
+        let Some(row) = dry_run.initial_stream(row.id) else { return Ok(Cursor::start(row.id)) };
+        let gateway = gateway.outside_dry_run();
+        return Ok(latest_cursor_and_blocking_offsets(&gateway, row).boxed().await?.0);
+    }
     Ok(latest_cursor_and_blocking_offsets(gateway, row).await?.0)
 }
 

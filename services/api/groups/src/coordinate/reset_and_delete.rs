@@ -52,6 +52,16 @@ impl GroupRequestContext<'_> {
         Err(ApiError::new(Reason::GroupInUse, message))
     }
 
+    /// Fails if members or workers would prevent a reset or a deletion.
+    pub(super) async fn check_unused_for(&self, action: &str) -> Result<(), ApiError> {
+        if action == "delete" {
+            self.check_no_waiting_workers().await?;
+        }
+        let mut state = self.state()?;
+        self.require_unused_group(&mut state, action)?;
+        Ok(())
+    }
+
     fn check_queue_unused(&self, queue: &Queue, action: &str) -> Result<(), ApiError> {
         let workers = queue.lease_holders();
         let message = if !workers.is_empty() {

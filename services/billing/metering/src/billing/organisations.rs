@@ -47,7 +47,9 @@ impl BillingManager {
         request: v1::DeleteOrganisationRequest,
     ) -> Result<v1::DeleteOrganisationResponse, ApiError> {
         let v1::DeleteOrganisationRequest { name, force } = request;
-        let id = self.catalog().state().billing().organisation(&name).map(|row| row.organisation.id);
+        // An organisation that exists only in a dry run has no usage.
+        let id =
+            self.lane_reader().catalog().state().billing().organisation(&name).map(|row| row.organisation.id);
         if let Some(id) = id.filter(|_| !force) {
             let current_month = self.current_month();
             self.metering_service()

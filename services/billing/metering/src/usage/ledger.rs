@@ -29,7 +29,8 @@ impl UsageMeteringService {
         f: impl FnOnce(&Ledger) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         self.check_serves_reads()?;
-        let state = self.catalog().state();
+        // The ledger never gets the facts of a dry run.
+        let state = self.lane_reader().catalog().state();
         state.billing().metering_settings().ok_or_else(metering_not_started_error)?;
         let (required_fact_number, deadline) =
             (state.billing().last_fact_number(), Instant::now() + LEDGER_SYNC_TIMEOUT);

@@ -9,9 +9,11 @@ use meridian_types::{ClusterUuid, NodeId};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{BasicNode, ServerState};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::RaftStartError;
+use super::fork::Fork;
 use super::misaddressed::MisaddressedMessage;
 use super::propose::{BootstrapError, ProposeError};
 use super::session::SharedGroupState;
@@ -24,11 +26,11 @@ pub type CatalogHandle = RaftGroupHandle<Catalog>;
 pub type PlacementHandle = RaftGroupHandle<Placement>;
 
 /// A handle to a Raft group, usable on any runtime.
-pub struct RaftGroupHandle<M: StateMachine>(pub(super) Arc<SharedGroupState<M>>);
+pub struct RaftGroupHandle<M: StateMachine>(pub(super) Arc<SharedGroupState<M>>, Option<Arc<Fork<M>>>);
 
 impl<M: StateMachine> Clone for RaftGroupHandle<M> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self(Arc::clone(&self.0), self.1.clone())
     }
 }
 
@@ -67,11 +69,24 @@ pub struct RaftStatus {
 
 impl<M: StateMachine> RaftGroupHandle<M> {
     pub(super) fn new(shared: Arc<SharedGroupState<M>>) -> Self {
-        Self(shared)
+        Self(shared, None)
+    }
+
+    /// Returns a handle to a private copy of the state, which only that handle's proposals change. `barrier` is the
+    /// outcome of a preceding [`RaftGroupHandle::read_barrier`]. Raft's status remains that of the real group.
+    pub fn fork(&self, barrier: Result<(), ProposeError>) -> Self {
+        Self(Arc::clone(&self.0), Some(Arc::new(Fork { state: Mutex::new(self.state()), barrier })))
+    }
+
+    pub(super) fn is_fork(&self) -> bool {
+        self.1.is_some()
     }
 
     /// Returns the last state that this node has applied. Never blocks, but may be stale.
     pub fn state(&self) -> Arc<M> {
+        if let Some(fork) = &self.1 {
+            return Arc::clone(&*fork.state.lock());
+        }
         Arc::clone(&self.0.store.published_state.latest_state().state_machine)
     }
 
@@ -101,6 +116,9 @@ impl<M: StateMachine> RaftGroupHandle<M> {
     /// # Errors
     /// [`ProposeError`] if no leader responded in time.
     pub async fn propose_bytes(&self, command: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
+        if let Some(fork) = &self.1 {
+            return fork.apply(&command);
+        }
         let (_, reply) = self
             .run_on_runtime(move |shared| async move { shared.propose(command, timeout).await })
             .await??;
@@ -112,6 +130,9 @@ impl<M: StateMachine> RaftGroupHandle<M> {
     /// # Errors
     /// [`ProposeError`] if no leader with a majority responded in time.
     pub async fn read_barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
+        if let Some(fork) = &self.1 {
+            return fork.barrier.clone();
+        }
         self.run_on_runtime(move |shared| async move { shared.read_barrier(timeout).await }).await?
     }
 
@@ -209,6 +230,9 @@ impl RaftGroupHandle<Catalog> {
         timeout: Duration,
     ) -> Result<(Reply, u64), ProposeError> {
         let command = command.to_bytes();
+        if let Some(fork) = &self.1 {
+            return Ok((catalog::reply_from_bytes(&fork.apply(&command)?)?, 0));
+        }
         let (index, reply) = self
             .run_on_runtime(move |shared| async move { shared.propose(command, timeout).await })
             .await??;

@@ -6,6 +6,7 @@
 
 mod config;
 mod disk_progress;
+mod fork;
 mod handle;
 mod home_lease;
 mod lease;

@@ -100,6 +100,9 @@ impl<M: StateMachine> RaftGroupHandle<M> {
         nodes: BTreeSet<NodeId>,
         std_deadline: std::time::Instant,
     ) -> BTreeSet<NodeId> {
+        if self.is_fork() {
+            return BTreeSet::new();
+        }
         let target_nodes = nodes.clone();
         let unconfirmed_nodes = self.run_on_runtime(move |shared| async move {
             let deadline = Instant::from_std(std_deadline);

@@ -110,6 +110,16 @@ enum LeaderRequest {
 /// reply if the request was a command.
 type LogIndexAndReply = (u64, Bytes);
 
+/// Checks that a command may enter the log.
+pub(super) fn check_command<M: StateMachine>(command: &[u8]) -> Result<(), ProposeError> {
+    M::check_supported(command)?;
+    let max_bytes = M::max_command_bytes(command);
+    if command.len() > max_bytes {
+        return Err(ProposeError::TooLarge { command_bytes: command.len(), max_bytes });
+    }
+    Ok(())
+}
+
 impl<M: StateMachine> SharedGroupState<M> {
     /// Proposes a command and waits until the local state includes it. Returns the command's log index and the reply.
     pub(super) async fn propose(
@@ -117,11 +127,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         command: Bytes,
         timeout: Duration,
     ) -> Result<LogIndexAndReply, ProposeError> {
-        M::check_supported(&command)?;
-        let max_bytes = M::max_command_bytes(&command);
-        if command.len() > max_bytes {
-            return Err(ProposeError::TooLarge { command_bytes: command.len(), max_bytes });
-        }
+        check_command::<M>(&command)?;
         let deadline = Instant::now() + timeout;
         let (index, reply) = self.send_to_leader(LeaderRequest::Command(command), timeout, deadline).await?;
         // The command is committed, so a timeout while waiting for the local replica is not an error.

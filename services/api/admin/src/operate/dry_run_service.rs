@@ -1,0 +1,194 @@
+//! Implements `ValidateChanges`, which calls the real services with a gateway whose state is forked
+//! (docs/internals/dry-runs.md).
+
+use std::time::Duration;
+
+use http::uri::PathAndQuery;
+use meridian_access::{Permission, Resource};
+use meridian_gateway::Gateway;
+use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
+use meridian_gateway::gateway::caller::Caller;
+use meridian_gateway::gateway::dry_run::DryRun;
+use meridian_metadata::catalog::Catalog;
+use meridian_transport::call_limits::CallKind;
+use meridian_wire::dry_run::{DRY_RUN_CHANGES, DRY_RUN_READS};
+use meridian_wire::{ApiError, EncodedCodec, Message as _, REQUEST_ID_KEY, Reason, v1};
+use tokio::time::Instant;
+use tonic::client::Grpc;
+use tonic::codegen::Bytes;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use crate::admin::Admin;
+use crate::consequences::{of_change_at, of_replacement};
+
+/// The changes that remain after this time, or after results of this size, are not checked.
+const MAX_DURATION: Duration = Duration::from_secs(60);
+const MAX_RESULT_BYTES: usize = 16 << 20;
+/// A node runs longer lists one at a time, which bounds their memory and CPU use.
+const MAX_CHANGES_IN_SHORT_LIST: usize = 32;
+
+pub struct DryRunApi {
+    pub admin: Admin,
+    /// Builds the services that have dry runs, including their admission.
+    pub build_routes: fn(&Admin) -> Routes,
+}
+
+#[tonic::async_trait]
+impl v1::dry_run_service_server::DryRunService for DryRunApi {
+    async fn validate_changes(
+        &self,
+        request: Request<v1::ValidateChangesRequest>,
+    ) -> Result<Response<v1::ValidateChangesResponse>, Status> {
+        self.admin.gateway().to_grpc_response(self.validate(request.into_inner().changes).await)
+    }
+}
+
+impl DryRunApi {
+    async fn validate(
+        &self,
+        changes: Vec<v1::ProposedChange>,
+    ) -> Result<v1::ValidateChangesResponse, ApiError> {
+        self.admin.check_serves_reads()?;
+        let is_long = changes.len() > MAX_CHANGES_IN_SHORT_LIST;
+        let _turn = if is_long { Some(self.admin.long_dry_run_lock().lock().await) } else { None };
+        let uses_placement = changes.iter().any(v1::ProposedChange::is_cluster_call);
+        let gateway = Box::pin(self.fork(uses_placement)).await;
+        let routes = (self.build_routes)(&self.admin.with_gateway(gateway.clone())).prepare();
+
+        let deadline = Instant::now() + MAX_DURATION;
+        let (mut results, mut result_bytes, mut lacks_earlier_change) = (Vec::new(), 0, false);
+        for change in changes {
+            let before = gateway.catalog().state();
+            let path =
+                DRY_RUN_CHANGES.iter().chain(DRY_RUN_READS).copied().find(|path| *path == change.method);
+            let outcome = match path {
+                _ if result_bytes > MAX_RESULT_BYTES || Instant::now() > deadline => {
+                    let message = "the dry run reached its limit of time or size; send fewer changes at once";
+                    Err(ApiError::new(Reason::Overloaded, message))
+                }
+                Some(path) => Box::pin(call(routes.clone(), &gateway, path, change.request)).await,
+                None => {
+                    let message = format!("method {:.100} has no dry run; leave it out", change.method);
+                    Err(ApiError::new(Reason::InvalidArgument, message))
+                }
+            };
+            let consequences = consequences_since(&gateway, &before, outcome.is_ok());
+            let mut result = v1::ChangeResult { consequences, ..v1::ChangeResult::default() };
+            match outcome {
+                // A copy, because the response shares a much larger buffer.
+                Ok(response) => result.response = Bytes::copy_from_slice(&response),
+                Err(error) => {
+                    result.inconclusive = lacks_earlier_change || path.is_none() || is_inconclusive(&error);
+                    result.refusal = Some(error.into());
+                    lacks_earlier_change |=
+                        result.inconclusive && path.is_none_or(|path| DRY_RUN_CHANGES.contains(&path));
+                }
+            }
+            result_bytes += result.encoded_len();
+            results.push(result);
+            tokio::task::yield_now().await;
+        }
+        Ok(v1::ValidateChangesResponse { results })
+    }
+
+    /// A failed barrier affects only the changes that need its Raft group.
+    async fn fork(&self, uses_placement: bool) -> Gateway {
+        let admin = &self.admin;
+        let catalog_barrier = admin.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await;
+        let placement_barrier = if uses_placement {
+            admin.placement_group().read_barrier(CATALOG_PROPOSE_TIMEOUT).await
+        } else {
+            Ok(())
+        };
+        admin.gateway().with_dry_run(DryRun::new(admin, catalog_barrier, placement_barrier))
+    }
+}
+
+/// Makes one call with the credentials of the gateway's caller.
+async fn call(
+    routes: Routes,
+    gateway: &Gateway,
+    path: &'static str,
+    request: Bytes,
+) -> Result<Bytes, ApiError> {
+    CallKind::from_path(path).required_permit_bytes(request.len() as u64)?;
+    let mut request = Request::new(request);
+    if let Caller::Authenticated(caller) = gateway.caller() {
+        request.extensions_mut().insert(caller.authentication.clone());
+    }
+    let mut services = Grpc::new(routes).max_decoding_message_size(MAX_RESULT_BYTES);
+    let Ok(()) = services.ready().await;
+    let response = services.unary(request, PathAndQuery::from_static(path), EncodedCodec).await;
+    response.map(Response::into_inner).map_err(|mut status| {
+        // No audit record has this id.
+        status.metadata_mut().remove(REQUEST_ID_KEY);
+        ApiError::from_status(&status).unwrap_or_else(|| {
+            ApiError::new(
+                Reason::InvalidArgument,
+                format!("invalid request for {path}: {}", status.message()),
+            )
+        })
+    })
+}
+
+/// Whether the same change may succeed for another principal, in another region or at another time.
+fn is_inconclusive(error: &ApiError) -> bool {
+    error.reason == Reason::PermissionDenied || error.reason.is_passing() || error.allowed_regions().is_some()
+}
+
+/// Returns the consequences of the last call. A refused call has those of the commands that it had already applied.
+fn consequences_since(gateway: &Gateway, before: &Catalog, is_accepted: bool) -> Vec<v1::Consequence> {
+    let Some(dry_run) = gateway.dry_run() else { return Vec::new() };
+    let mut consequences = dry_run.take_consequences();
+    if !is_accepted {
+        consequences.clear();
+    }
+    let after = gateway.catalog().state();
+    if after.revision() != before.revision() {
+        consequences.extend(of_change_at(before, &after, gateway.clock().now()));
+        consequences.extend(of_replacement(&dry_run.initial_catalog, before, &after));
+    }
+    consequences.sort_by_key(|consequence| consequence.kind);
+    let Some(identity) = gateway.identity() else { return consequences };
+    // Every role includes `view`, so only a call on one stream or subject can affect objects that its caller may not
+    // see: other streams of the tenant.
+    let is_hidden = |resource: &Resource| {
+        resource.tenant().is_some_and(|tenant| before.tenant_by_name(tenant).is_some())
+            && before.access().authorize(identity, Permission::View, resource).is_err()
+    };
+    for consequence in &mut consequences {
+        if consequence.object.starts_with("stream ") || consequence.object.ends_with(" streams") {
+            consequence.object = redact_names(&consequence.object, &is_hidden);
+            consequence.message = redact_names(&consequence.message, &is_hidden);
+        }
+    }
+    consequences
+}
+
+/// Replaces the hidden `TENANT/STREAM` names in a text.
+fn redact_names(text: &str, is_hidden: &dyn Fn(&Resource) -> bool) -> String {
+    const SEPARATORS: [char; 4] = [' ', ',', '(', ')'];
+    let mut redacted = String::new();
+    for part in text.split_inclusive(SEPARATORS) {
+        let word = part.trim_end_matches(SEPARATORS);
+        let is_redacted = word.parse::<Resource>().is_ok_and(|resource| is_hidden(&resource));
+        redacted.push_str(if is_redacted { "<hidden>" } else { word });
+        redacted.push_str(&part[word.len()..]);
+    }
+    redacted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redacts_only_hidden_names() {
+        let is_hidden = |resource: &Resource| resource.to_string() != "shop/a.b";
+        assert_eq!(
+            redact_names("12 streams (shop/a, shop/a.b and 10 more) will follow shop/c", &is_hidden),
+            "12 streams (<hidden>, shop/a.b and 10 more) will follow <hidden>"
+        );
+    }
+}

@@ -28,7 +28,6 @@ use uuid::Uuid;
 use super::configs::config_source;
 use super::names::{self, Topic};
 use super::offsets::{index_offsets_by_lane, offsets_for_lane};
-use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
 use super::settings::{self, ConfigValues, DEFAULT_PARTITION_COUNT};
 use super::stream_catalog::{self, stream_ref};
@@ -108,27 +107,29 @@ async fn create_topic<C: Caller>(
         None => {}
     }
     let settings = stream_settings(requested_topic, &cluster)?;
+    let v1::KafkaDefaults { home_topics, ordered_topics, automatic_failover, .. } = caller.tenant_defaults();
+    // Do not make compacted or repartition topics ordered. Kafka Streams and Kafka Connect need the offsets of the
+    // events that they produce to such topics, and a publish to an ordered stream returns no offset.
+    let needs_offsets =
+        settings::topic_rules(&settings.labels).is_compacted || name.ends_with("-repartition");
+    let global_order = ordered_topics && !needs_offsets;
+    let home =
+        home_topics.then(|| v1::HomeSettings { region: String::new(), automatic_failover, global_order });
+    let stream = Some(stream_ref(name));
+    let request = v1::CreateStreamRequest {
+        stream,
+        settings: Some(v1::StreamSettings { home, ..settings.clone() }),
+        timeout_ms: timeout_ms.unwrap_or_default(),
+    };
+    let response = stream_catalog::call_or_validate(caller, request, timeout_ms.is_none())
+        .await
+        .map_err(TopicError::from_settings_error)?;
+    if !response.created {
+        return Err(already_exists_error(name));
+    }
     let mut id = Uuid::nil();
-    if let Some(timeout_ms) = timeout_ms {
-        let v1::KafkaDefaults { home_topics, ordered_topics, automatic_failover, .. } =
-            caller.tenant_defaults();
-        // Do not make compacted or repartition topics ordered. Kafka Streams and Kafka Connect need the offsets of the
-        // events that they produce to such topics, and a publish to an ordered stream returns no offset.
-        let needs_offsets =
-            settings::topic_rules(&settings.labels).is_compacted || name.ends_with("-repartition");
-        let global_order = ordered_topics && !needs_offsets;
-        let home =
-            home_topics.then(|| v1::HomeSettings { region: String::new(), automatic_failover, global_order });
-        let (stream, settings) =
-            (Some(stream_ref(name)), Some(v1::StreamSettings { home, ..settings.clone() }));
-        let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
-        let response = caller.call_rpc(request).await.map_err(TopicError::from_settings_error)?;
-        if !response.created {
-            return Err(already_exists_error(name));
-        }
+    if timeout_ms.is_some() {
         id = caller.stream(name).await.ok().and_then(Topic::for_local_region).map_or(id, |topic| topic.id());
-    } else {
-        check_can_manage(caller, name).await?;
     }
     let configs =
         settings::describe_topic_config(&settings, replica_count(&cluster)).into_iter().map(|entry| {
@@ -293,11 +294,8 @@ async fn add_partitions<C: Caller>(
         let cluster = caller.cluster_info();
         assignments.iter().try_for_each(|entry| check_assigned_brokers(&entry.broker_ids, &cluster))?;
     }
-    if validate_only {
-        return check_can_manage(caller, topic.stream().name.as_str()).await;
-    }
     settings.partitions = new_count;
-    stream_catalog::update_settings(caller, stream, settings).await.map_err(TopicError::from)
+    stream_catalog::update_settings(caller, stream, settings, validate_only).await.map_err(TopicError::from)
 }
 
 /// Handles DeleteTopics.

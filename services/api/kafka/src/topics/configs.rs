@@ -15,7 +15,6 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::v1;
 
-use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
 use super::settings::{self, ConfigEntry, ConfigValues};
 use super::{TopicError, find, group_configs, join_with_concurrency_limit, stream_catalog};
@@ -281,13 +280,12 @@ async fn alter_resource_configs<C: Caller>(
     change_result
         .and_then(|()| settings::write_topic_configs(&configs, &mut settings))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
-    if validate_only {
-        return check_can_manage(caller, topic.stream().name.as_str()).await;
-    }
-    if settings == previous_settings {
+    if settings == previous_settings && !validate_only {
         return Ok(());
     }
-    stream_catalog::update_settings(caller, stream, settings).await.map_err(TopicError::from_settings_error)
+    stream_catalog::update_settings(caller, stream, settings, validate_only)
+        .await
+        .map_err(TopicError::from_settings_error)
 }
 
 #[cfg(test)]

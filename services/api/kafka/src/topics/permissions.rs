@@ -119,18 +119,10 @@ impl<'a, C: Caller> AuthorizedOperations<'a, C> {
     }
 }
 
-/// Checks that the client may create, alter and delete a stream. Used for validate-only requests.
-///
-/// # Errors
-/// TOPIC_AUTHORIZATION_FAILED, with a message that names the remedy.
-pub(super) async fn check_can_manage<C: Caller>(caller: &C, stream: &str) -> Result<(), TopicError> {
-    check_permission(caller, "manage-streams", stream).await
-}
-
 /// Checks a permission on `STREAM` or `STREAM@GROUP` of the client's tenant, for a validate-only request.
 ///
 /// # Errors
-/// See [`check_can_manage`].
+/// TOPIC_AUTHORIZATION_FAILED, with a message that names the remedy.
 pub(super) async fn check_permission<C: Caller>(
     caller: &C,
     permission: &str,

@@ -1,6 +1,6 @@
 //! Reads and updates the stream that backs a Kafka topic, as recorded in the catalog.
 
-use meridian_wire::{ApiError, Reason, v1};
+use meridian_wire::{ApiError, Reason, Rpc, v1};
 
 use super::names::Topic;
 use crate::Caller;
@@ -34,6 +34,7 @@ pub(super) async fn update_settings<C: Caller>(
     caller: &C,
     stream: v1::Stream,
     settings: v1::StreamSettings,
+    validate_only: bool,
 ) -> Result<(), ApiError> {
     let request = v1::UpdateStreamRequest {
         stream: stream.name,
@@ -42,5 +43,19 @@ pub(super) async fn update_settings<C: Caller>(
         has_region_retention: true,
         has_min_regions: true,
     };
-    caller.call_rpc(request).await.map(drop)
+    call_or_validate(caller, request, validate_only).await.map(drop)
+}
+
+/// Makes a call, or its dry run.
+pub(super) async fn call_or_validate<C: Caller, R: Rpc>(
+    caller: &C,
+    request: R,
+    validate_only: bool,
+) -> Result<R::Response, ApiError> {
+    if !validate_only {
+        return caller.call_rpc(request).await;
+    }
+    let changes = vec![v1::ProposedChange::new(&request)];
+    let result = caller.call_rpc(v1::ValidateChangesRequest { changes }).await?.results.pop();
+    result.ok_or_else(|| ApiError::new(Reason::Internal, "the dry run has no result"))?.response_to::<R>()
 }

@@ -15,6 +15,7 @@ mod console;
 mod contracts;
 mod deletion_protection;
 mod drain;
+mod dry_run;
 mod durable;
 mod extra_listeners;
 mod failback;

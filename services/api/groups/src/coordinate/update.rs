@@ -102,7 +102,7 @@ pub(super) fn check_scope_change(
     if is_global && scope == v1::GroupScope::Region && !is_covered {
         return Err(invalid_argument(format!(
             "group {} is global and cannot become regional. Instead, save the group's cursor, delete \
-                 the group, and create a group from that cursor in each region",
+             the group, and create a group from that cursor in each region",
             id.name
         )));
     }

@@ -114,6 +114,17 @@ fn unary_response(message: &[u8]) -> http::Response<Body> {
 mod tests {
     use super::*;
 
+    /// Like release 0.3.0, the fake has no `DryRunService`.
+    #[cfg(feature = "fake")]
+    #[tokio::test]
+    async fn older_node_never_receives_the_change() {
+        let admin = crate::fake::FakeBus::new().with_stream("orders", 1).client().admin();
+        let preview = admin.dry_run(async |admin: crate::Admin| admin.delete_stream("orders").await).await;
+        assert!(preview.unwrap().is_none());
+        assert_eq!(admin.validate_changes(Vec::new()).await, Ok(None));
+        admin.get_stream("orders").await.unwrap();
+    }
+
     #[test]
     fn intercepts_every_change_and_write() {
         let writes = ["Publish", "Commit", "Heartbeat", "Receive", "Settle", "PlaceBatches", "RestoreCuts"];

@@ -132,14 +132,26 @@ pub async fn create_backup(
         (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
     let mut kafka_defaults = std::mem::take(&mut previous_backup.kafka_defaults);
     let mut survival = std::mem::take(&mut previous_backup.survival);
+    let mut locked_tenants = std::mem::take(&mut previous_backup.locked_tenants);
     let user_tenants = list_user_tenants(client).await?;
     // The streams are listed afterwards, so that the list has every stream of the cuts.
     let mut cuts = Box::pin(take_cuts(client, &user_tenants, &topology, idle_timeout)).await?;
     for tenant in user_tenants {
-        survival.insert(tenant.name.clone(), Base64Protobuf(tenant.survival.unwrap_or_default()));
-        kafka_defaults.insert(tenant.name.clone(), Base64Protobuf(tenant.kafka_defaults.unwrap_or_default()));
-        tenant_regions.insert(tenant.name.clone(), active_regions(&tenant.regions));
-        tenants.insert(tenant.name);
+        // The manifest stores a tenant in parts. This pattern names every field, so that a new one cannot be forgotten.
+        let v1::Tenant {
+            name,
+            regions,
+            regions_locked,
+            kafka_defaults: defaults,
+            survival: goal,
+            survival_status: _,
+        } = tenant;
+        survival.insert(name.clone(), Base64Protobuf(goal.unwrap_or_default()));
+        kafka_defaults.insert(name.clone(), Base64Protobuf(defaults.unwrap_or_default()));
+        tenant_regions.insert(name.clone(), active_regions(&regions));
+        locked_tenants.remove(&name);
+        locked_tenants.extend(regions_locked.then(|| name.clone()));
+        tenants.insert(name);
     }
     let mut listed_streams = Vec::new();
     // Start from the previous backup's share group settings, so that a tenant that these credentials cannot see keeps
@@ -208,6 +220,7 @@ pub async fn create_backup(
         .retain(|tenant, defaults| tenants.contains(tenant) && *defaults != Base64Protobuf::default());
     survival.retain(|tenant, setting| tenants.contains(tenant) && *setting != Base64Protobuf::default());
     tenant_regions.retain(|tenant, regions| tenants.contains(tenant) && !regions.is_empty());
+    locked_tenants.retain(|tenant| tenant_regions.contains_key(tenant));
 
     let mut summary = BackupSummary {
         backup_number,
@@ -485,6 +498,7 @@ pub async fn create_backup(
         regions,
         tenants: tenants.into_iter().collect(),
         tenant_regions,
+        locked_tenants,
         access_control: access,
         access_control_source_backup,
         billing_config: billing_terms,
@@ -633,7 +647,7 @@ async fn read_access_control(client: &Client) -> Result<Option<AccessControl>, B
         home_tenants: home_tenants.into_iter().map(to_home_entry).collect(),
         service_account_descriptions: accounts
             .into_iter()
-            .map(|account| (account.name, account.description))
+            .map(|v1::ServiceAccount { name, description, created_at_ms: _ }| (name, description))
             .collect(),
         grants: grants
             .map(|v1::Grant { principal, role, resource }| GrantEntry { principal, role, resource })

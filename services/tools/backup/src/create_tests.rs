@@ -62,6 +62,7 @@ fn test_manifest(backup_number: u64, begun_at_ms: u64, streams: &[&StreamEntry])
         access_control: None,
         access_control_source_backup: None,
         tenant_regions: BTreeMap::new(),
+        locked_tenants: [].into(),
         billing_config: None,
         share_groups: BTreeMap::new(),
         kafka_defaults: BTreeMap::new(),

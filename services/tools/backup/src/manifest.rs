@@ -50,6 +50,9 @@ pub(crate) struct Manifest {
     pub tenants: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tenant_regions: TenantRegions,
+    /// The tenants whose regions are locked. Releases before 0.4.0 ignore it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub locked_tenants: BTreeSet<String>,
     /// The service accounts and grants, or `None` if neither this backup nor an earlier one had permission to read
     /// them.
     #[serde(rename = "access")]
@@ -638,6 +641,7 @@ mod tests {
             access_control: Some(AccessControl::default()),
             access_control_source_backup: None,
             tenant_regions: BTreeMap::new(),
+            locked_tenants: BTreeSet::new(),
             billing_config: None,
             share_groups: BTreeMap::new(),
             kafka_defaults: BTreeMap::new(),
@@ -734,6 +738,14 @@ mod tests {
         assert_eq!(manifest.tenant_regions["shop"], ["us"]);
         assert_eq!(manifest.streams[0].settings().unwrap().regions.unwrap().names, ["us"]);
         assert_eq!(&manifest.to_bytes()[..], bytes);
+    }
+
+    #[test]
+    fn region_lock_encoding_is_stable() {
+        let locked = Manifest { locked_tenants: ["default".to_owned()].into(), ..manifest() };
+        let bytes = locked.to_bytes();
+        assert!(String::from_utf8_lossy(&bytes).contains(r#""locked_tenants":["default"]"#));
+        assert_eq!(Manifest::from_bytes(&bytes), Ok(locked));
     }
 
     #[test]

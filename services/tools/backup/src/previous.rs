@@ -23,6 +23,7 @@ pub(crate) struct PreviousBackup {
     pub number: u64,
     pub tenants: Vec<String>,
     pub tenant_regions: TenantRegions,
+    pub locked_tenants: BTreeSet<String>,
     /// The access control entries, and the number of the backup that read them.
     pub access_control_and_source_backup: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
@@ -50,6 +51,7 @@ impl PreviousBackup {
             number: latest_manifest.backup_number,
             tenants: latest_manifest.tenants,
             tenant_regions: latest_manifest.tenant_regions,
+            locked_tenants: latest_manifest.locked_tenants,
             access_control_and_source_backup: latest_manifest
                 .access_control
                 .map(|access| (access, access_backup_number)),

@@ -12,7 +12,7 @@ use meridian_types::{Cursor, Offset, StreamId};
 use super::forecast::reachable_region_clients;
 use super::{RestorePlan, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream_settings};
 use crate::audit_restore::{RESTORED_AUDIT_STREAM, restore_audit_log};
-use crate::billing::BillingConfig;
+use crate::billing::{BillingConfig, to_rejection_message};
 use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
 use crate::cut_reader::CutReader;
@@ -115,6 +115,7 @@ pub async fn execute_restore(
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     let billing_tenants: BTreeSet<&String> =
         plan.manifest.billing_config.iter().flat_map(BillingConfig::tenants).collect();
+    let mut rejection_messages = Vec::new();
     for tenant in &plan.manifest.tenants {
         let is_tenant_needed = plan.manifest.access_control.is_some()
             || billing_tenants.contains(tenant)
@@ -127,6 +128,14 @@ pub async fn execute_restore(
             Box::pin(admin.create_restricted_tenant(tenant, regions)).await?;
         } else if is_tenant_needed && !existing_tenants.contains(tenant) {
             admin.create_tenant(tenant).await?;
+        }
+        // A restore without permissions is partial, and locks only a tenant that it restricts.
+        let may_lock =
+            plan.manifest.access_control.is_some() || plan.tenants_to_restrict.contains_key(tenant);
+        if is_tenant_needed && may_lock && plan.manifest.locked_tenants.contains(tenant) {
+            let result = Box::pin(admin.set_tenant_regions_lock(tenant, true)).await;
+            rejection_messages
+                .extend(to_rejection_message(&format!("the region lock of tenant {tenant}"), result)?);
         }
     }
     if let Some(access) = &plan.manifest.access_control {
@@ -149,7 +158,7 @@ pub async fn execute_restore(
             admin.create_grant(v1::Grant { principal, role, resource }).await?;
         }
     }
-    let mut rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
+    rejection_messages.extend(Box::pin(plan.schemas.run(client, idle_timeout)).await?);
     rejection_messages
         .extend(Box::pin(kafka_defaults::restore_kafka_defaults(&admin, &plan.manifest)).await?);
     rejection_messages.extend(shard_rejection);

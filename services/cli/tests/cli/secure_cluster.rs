@@ -12,6 +12,7 @@ mod object_store;
 mod queues;
 mod residency;
 mod restore;
+mod round_trip;
 mod schema_transfer;
 mod schemas;
 mod search;

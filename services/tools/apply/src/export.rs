@@ -1,18 +1,18 @@
-//! Implements `meridian export --yaml`.
+//! Implements `meridian export`, and writes its YAML.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
 use meridian_connect::target::ClusterConnectionFlags;
-use meridian_resources::{API_VERSION, ClusterReconciler, Error, Kind, ObjectId, Resource, Spec};
+use meridian_resources::{API_VERSION, ClusterReconciler, Export, ExportFormat, ObjectId, Resource, Spec};
 use meridian_sdk::ClientOptions;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
-use meridian_terminal::output;
-use meridian_types::{TenantName, counted, listed};
+use meridian_terminal::{human, output};
+use meridian_types::{TenantName, listed};
 use serde::Serialize;
 
 use crate::failure::to_failure;
-use crate::json_layout;
+use crate::{hcl, json_layout};
 
 /// Leaves room for a numeric suffix within Kubernetes' limit of 253 characters.
 const MAX_KUBERNETES_NAME_LENGTH: usize = 240;
@@ -31,74 +31,54 @@ struct ExportedMetadata {
     name: String,
 }
 
-/// Prints the objects of one tenant, or of all tenants, with the regional groups of `region`.
+/// Prints the objects of one tenant, or of all tenants, with the regional groups of `region`. Names what it leaves out
+/// on standard error.
 ///
 /// # Errors
 /// The tenant does not exist, or a call fails.
 pub async fn export(
     target: &ClusterConnectionFlags,
+    format: ExportFormat,
     tenant: Option<TenantName>,
     region: Option<String>,
     timeout: Duration,
 ) -> CommandOutcome {
-    let client = match &region {
-        Some(_) => target.region_client(region.clone(), timeout)?,
-        None => target.tenant_client(TenantName::default(), timeout)?,
+    let regional_client = target.region_client(region.clone(), timeout);
+    let client = match &regional_client {
+        Ok(client) => client.clone(),
+        Err(_) => target.tenant_client(TenantName::default(), timeout)?,
     };
-    let admin = client.admin();
-    let has_region = region.is_some() || target.region_client(None, timeout).is_ok();
+    let topology = client.admin().topology().await?;
+    let has_region = match (&region, regional_client) {
+        // An endpoint serves only the groups of its own region.
+        (Some(region), Err(failure)) if *region != topology.region => return Err(failure),
+        (Some(_), _) => true,
+        (None, client) => topology.regions.len() == 1 || (format == ExportFormat::Yaml && client.is_ok()),
+    };
     let cluster =
         ClusterReconciler::new(client, ClientOptions { retry_for: timeout, ..ClientOptions::default() });
-    let mut tenants = cluster.tenants().await.map_err(to_failure)?;
-    if let Some(tenant) = &tenant {
-        tenants.retain(|name| name == tenant);
-        if tenants.is_empty() {
-            return Err(CommandFailure::bad_input(format!(
-                "tenant {tenant} does not exist, or you have no permissions in it"
-            )));
-        }
+    let export =
+        Box::pin(Export::read(&cluster, format, tenant.as_ref(), has_region)).await.map_err(to_failure)?;
+    for (what, objects) in &export.omissions {
+        eprintln!("meridian: skipped {what}: {}", human::escape_control_chars(&listed(objects)));
     }
-    let mut resources = Vec::new();
-    for tenant in &tenants {
-        for kind in Kind::ALL {
-            match Box::pin(cluster.export(tenant, kind)).await {
-                Ok(rows) => resources.extend(rows),
-                Err(error) if is_denied_or_not_stored_here(&error) => {
-                    eprintln!("meridian: skipped kind {} in tenant {tenant}: {error}", kind.as_str());
-                }
-                Err(error) => return Err(to_failure(error)),
-            }
-        }
-    }
-    let is_regional =
-        |resource: &Resource| matches!(resource.spec(), Spec::Group(group) if group.scope.is_none());
     if !has_region {
-        resources.retain(|resource| !is_regional(resource));
-        eprintln!("meridian: regional consumer groups and work queues are exported only with --region");
+        eprintln!("meridian: skipped regional consumer groups and work queues; to export them, set --region");
+    } else if topology.regions.len() > 1 {
+        eprintln!(
+            "meridian: skipped any consumer groups and work queues that region {} does not have",
+            topology.region
+        );
     }
-    if tenant.is_none()
-        && let Ok(accounts) = admin.list_service_accounts().await
-    {
-        let exported = resources.iter().map(Resource::id).filter(|id| id.kind == Kind::ServiceAccount);
-        let exported: HashSet<String> = exported.map(|id| format!("service:{}", id.name)).collect();
-        let skipped: Vec<String> =
-            accounts.into_iter().map(|row| row.name).filter(|name| !exported.contains(name)).collect();
-        if !skipped.is_empty() {
-            eprintln!(
-                "meridian: skipped {} without a home tenant (see `meridian tenant home`) or with a cluster-wide grant: {}",
-                counted(skipped.len(), "service account"),
-                listed(&skipped)
-            );
-        }
+    if tenant.is_none() {
+        eprintln!("meridian: regions, nodes, shard counts and API keys are never exported");
     }
-    output::write_bytes_to_stdout(to_yaml(&resources)?.as_bytes())?;
+    let text = match format {
+        ExportFormat::Yaml => to_yaml(&export.yaml)?,
+        ExportFormat::Terraform => hcl::to_hcl(&export.terraform, &export.schema_versions),
+    };
+    output::write_bytes_to_stdout(text.as_bytes())?;
     Ok(CommandExitCode::Ok)
-}
-
-/// Whether the principal may not read the objects, or the connected region does not store them.
-fn is_denied_or_not_stored_here(error: &Error) -> bool {
-    error.reason() == "PermissionDenied"
-        || matches!(error, Error::Client(error) if error.allowed_regions().is_some())
 }
 
 /// Returns a valid Kubernetes name that resembles the object's name.

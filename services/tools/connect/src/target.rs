@@ -73,17 +73,6 @@ impl ClusterConnectionFlags {
         target.any_region_client(retry_for)
     }
 
-    /// Returns a client for each region, for the streams of `tenant`.
-    pub async fn tenant_region_clients(
-        &self,
-        tenant: TenantName,
-        retry_for: Duration,
-    ) -> Result<Vec<RegionClient>, CommandFailure> {
-        let mut target = self.to_connection_flags();
-        target.options.tenant = Some(tenant);
-        target.all_region_clients(retry_for).await
-    }
-
     /// Returns a client for `region` that uses the default tenant instead of the selected one. Used by commands that
     /// iterate over all tenants.
     pub fn region_client(

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, empty_if_unsupported};
 use crate::object::DeletionPolicy;
-use crate::units::{DurationText, none_if_default, parse_millis_field};
+use crate::units::{DurationText, none_if_default};
 
 pub(crate) const SERVICE_PRINCIPAL_PREFIX: &str = "service:";
 const MAX_DESCRIPTION_BYTES: usize = 256;
@@ -63,7 +63,8 @@ impl ServiceAccountSpec {
     /// # Errors
     /// `rotationPeriod` is invalid.
     pub fn rotation_interval(&self) -> Result<Option<Duration>, Error> {
-        match parse_millis_field("rotationPeriod", &self.rotation_period)? {
+        let period = self.rotation_period.as_ref().map(|period| DurationText::parse_millis(&period.0));
+        match period.transpose().map_err(|fault| Error::invalid_field("rotationPeriod", fault))? {
             Some(0..MIN_KEY_ROTATION_INTERVAL_MS) => {
                 Err(Error::invalid_field("rotationPeriod", "expected at least 1m"))
             }
@@ -104,9 +105,12 @@ impl ServiceAccountSpec {
     }
 }
 
-/// All service accounts of the cluster. Each collection is keyed by principal.
+/// All service accounts of the cluster. Each map is keyed by principal.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceAccounts {
+    pub rows: Vec<v1::ServiceAccount>,
+    /// The explicit home tenants of all principals.
+    pub home_rows: Vec<v1::HomeTenant>,
     descriptions: HashMap<String, String>,
     home_tenants: HashMap<String, String>,
     /// Principals with a grant on the cluster, or on the system tenant, whose streams describe all tenants.
@@ -115,15 +119,15 @@ pub(crate) struct ServiceAccounts {
 
 impl ServiceAccounts {
     pub(crate) async fn read(admin: &Admin) -> Result<Self, SdkError> {
-        let accounts = admin.list_service_accounts().await?.into_iter();
-        let homes = empty_if_unsupported(admin.list_home_tenants().await)?.into_iter();
+        let rows = admin.list_service_accounts().await?;
+        let mut home_rows = empty_if_unsupported(admin.list_home_tenants().await)?;
+        home_rows.retain(|home| !home.automatic);
         let grants = admin.list_grants().await?.into_iter();
         Ok(Self {
-            descriptions: accounts.map(|account| (account.name, account.description)).collect(),
-            home_tenants: homes
-                .filter(|home| !home.automatic)
-                .map(|home| (home.principal, home.tenant))
-                .collect(),
+            descriptions: rows.iter().map(|row| (row.name.clone(), row.description.clone())).collect(),
+            home_tenants: home_rows.iter().map(|row| (row.principal.clone(), row.tenant.clone())).collect(),
+            rows,
+            home_rows,
             cluster_wide_principals: grants
                 .filter(|grant| grant.resource == "cluster" || grant.resource.starts_with("system/"))
                 .map(|grant| grant.principal)

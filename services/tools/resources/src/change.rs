@@ -79,7 +79,7 @@ impl Change {
                 new.check_update(old)?;
             }
             (Spec::Tenant(new), Some((Spec::Tenant(old), _))) => {
-                new.keep_current_survival(old);
+                new.keep_omitted_settings(old);
                 // A tenant's first region restriction loses no data, because it is allowed only if the tenant has no
                 // streams.
                 let loses_region = !old.regions.is_empty() && removes_region(&old.regions, &new.regions);

@@ -81,6 +81,29 @@ fn survival_is_switched_off_only_explicitly() {
 }
 
 #[test]
+fn lock_and_kafka_defaults_are_removed_only_explicitly() {
+    let on = json!({"regions": ["eu"], "regionsLocked": true, "kafkaDefaults": {"globalGroups": true}});
+    let off = json!({"regions": ["eu"], "regionsLocked": false, "kafkaDefaults": {}});
+    assert_eq!(plan(Kind::Tenant, on.clone(), json!({"regions": ["eu"]})), Ok(None));
+    assert_eq!(plan(Kind::Tenant, json!({"regions": ["eu"]}), off.clone()), Ok(None));
+    assert_eq!(
+        summary(Kind::Tenant, on, off),
+        "update tenant orders: kafkaDefaults.globalGroups true -> (default), regionsLocked true -> false"
+    );
+}
+
+#[test]
+fn ambiguous_empty_fields_are_rejected() {
+    for (kind, spec) in [
+        (Kind::Stream, json!({"home": null})),
+        (Kind::Group, json!({"stream": "a", "queue": null})),
+        (Kind::Tenant, json!({"kafkaDefaults": null})),
+    ] {
+        assert!(Spec::deserialize(kind, spec).unwrap_err().to_string().contains("write {}"));
+    }
+}
+
+#[test]
 fn settings_inherited_from_the_tenant_are_not_changes() {
     let inherited = json!({"home": {"region": "eu", "automaticFailover": true}});
     for (kind, old, new) in [

@@ -1,38 +1,23 @@
 //! Plans, applies, deletes and exports resources of any kind in one cluster.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::{FutureExt as _, StreamExt as _, stream};
 use meridian_sdk::{Admin, Client, ClientOptions, v1};
 use meridian_types::TenantName;
 use parking_lot::Mutex;
 
 use crate::account::{ServiceAccounts, service_account_principal};
 use crate::change::{Change, ExistingObject};
+use crate::concurrency::run_concurrently;
 use crate::error::{Error, empty_if_unsupported, none_if_not_found};
 use crate::grant::parse_grant_name;
+use crate::listing::Listing;
 use crate::object::{Kind, ObjectId};
 use crate::object_reader::ObjectReader;
 use crate::resource::{Resource, Spec};
-use crate::stream::StreamMetadata;
-
-/// Number of concurrent calls. The catalog commits concurrent changes together.
-const MAX_CONCURRENT_CALLS: usize = 64;
-
-/// Runs a bounded number of futures at a time, and returns their results in order.
-pub fn run_concurrently<'a, I, F>(futures: I) -> BoxFuture<'a, Vec<F::Output>>
-where
-    I: Iterator<Item = F> + Send + 'a,
-    F: Future + Send + 'a,
-    F::Output: Send + 'a,
-{
-    // Avoid `buffered`, with which one call that is being retried would keep all later calls from starting.
-    let numbered = futures.enumerate().map(|(index, future)| future.map(move |output| (index, output)));
-    let results = stream::iter(numbered).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<BTreeMap<_, _>>();
-    results.map(|results| results.into_values().collect::<Vec<_>>()).boxed()
-}
+use crate::stream::{StreamMetadata, forget_regions};
 
 /// The reconcilers for one cluster. Regional groups belong to the region that the client connects to.
 #[derive(Clone)]
@@ -55,7 +40,7 @@ impl ClusterReconciler {
     }
 
     /// Returns a client for a tenant's objects of one kind.
-    fn admin(&self, kind: Kind, tenant: &TenantName) -> Result<Admin, Error> {
+    pub(crate) fn admin(&self, kind: Kind, tenant: &TenantName) -> Result<Admin, Error> {
         if matches!(kind, Kind::Tenant | Kind::ServiceAccount | Kind::Grant) {
             return Ok(self.0.client.admin());
         }
@@ -105,6 +90,16 @@ impl ClusterReconciler {
                 };
                 current =
                     Box::pin(desired.compare_with_registry(&admin, latest)).await?.map(ExistingObject::new);
+            }
+            if let (Spec::Stream(new), Some(ExistingObject { spec: Spec::Stream(old), .. })) =
+                (&resource.spec, &mut current)
+                && (new.regions != old.regions || new.region_retention != old.region_retention)
+            {
+                // A spec may still name a removed region, or leave it out as an export does.
+                let mut removed = observer.removed_regions(&admin).await?.clone();
+                removed
+                    .retain(|name| !new.regions.contains(name) && !new.region_retention.contains_key(name));
+                forget_regions(&removed, Some(&mut old.regions), &mut old.region_retention);
             }
             if let (Spec::Group(desired), Some(existing)) = (&resource.spec, &mut current)
                 && matches!(&existing.spec, Spec::Group(group) if group.scope.is_some() && desired.scope.is_none())
@@ -233,27 +228,9 @@ impl ClusterReconciler {
     /// # Errors
     /// A call fails.
     pub async fn export(&self, tenant: &TenantName, kind: Kind) -> Result<Vec<Resource>, Error> {
-        let (admin, mut observer) = (self.admin(kind, tenant)?, ObjectReader::default());
-        let mut names = Box::pin(observer.object_names(&admin, tenant, kind)).await?;
-        names.sort();
-        let ids: Vec<ObjectId> = names.iter().map(|name| ObjectId::new(kind, tenant, name)).collect();
-        let lookups = run_concurrently(ids.iter().map(|id| self.read(&observer, id)));
-        let objects = lookups.await;
-        let mut resources =
-            objects.into_iter().filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
-        if kind == Kind::Grant
-            && let Some(accounts) = observer.visible_accounts(&admin).await?
-        {
-            for resource in &mut resources {
-                if let Spec::Grant(grant) = &mut resource.spec
-                    && let Some(name) = grant.service_account_name().map(str::to_owned)
-                    && matches!(accounts.get(tenant, &name), Ok(Some(_)))
-                {
-                    (grant.service_account, grant.principal) = (Some(name), None);
-                }
-            }
-        }
-        Ok(resources)
+        let (admin, mut listing) = (self.admin(kind, tenant)?, Listing::default());
+        Box::pin(listing.read(&admin, kind)).await?;
+        listing.resources(tenant, kind)
     }
 
     /// Returns the dead-letter streams of a tenant's queues in all regions, including unreachable ones.

@@ -1,22 +1,13 @@
 //! The spec of a consumer group or work queue.
 
-use std::ops::RangeInclusive;
-
 use meridian_sdk::{Admin, GroupScope, StartFrom, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::model::{to_message, to_spec};
 use crate::object::DeletionPolicy;
-use crate::units::{
-    DurationText, check_stream_or_group_name, is_default, none_if_default, parse_millis_field,
-};
-
-const DEFAULT_LEASE_MS: u64 = 30_000;
-const DEFAULT_MAX_TRIES: u32 = 5;
-const DEFAULT_QUEUE_RETRY_DELAY_MS: u64 = 1000;
-const MAX_LEASE_MS: u64 = 12 * 3_600_000;
-const MAX_QUEUE_DELAY_MS: u64 = 15 * 60_000;
+use crate::units::{DurationText, check_stream_or_group_name, is_default};
 
 /// A consumer group or a work queue.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -45,7 +36,11 @@ pub struct GroupSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub majority_lease: bool,
     /// Makes the group a work queue. `{}` selects the default settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "crate::units::reject_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub queue: Option<QueueSpec>,
     /// Whether deleting this resource deletes the group and its committed positions. Defaults to `Retain`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,93 +86,31 @@ pub struct QueueSpec {
     pub ordered_by_key: bool,
 }
 
-/// Parses a duration of a queue. Returns 0, which selects the default, if it is omitted.
-fn parse_millis_in_range(
-    field: &str,
-    period: &Option<DurationText>,
-    range: RangeInclusive<u64>,
-) -> Result<u64, Error> {
-    match parse_millis_field(field, period)? {
-        Some(value) if !range.contains(&value) => {
-            let (min, max) =
-                (DurationText::from_millis(*range.start()), DurationText::from_millis(*range.end()));
-            Err(Error::invalid_field(field, format!("expected {} to {}", min.0, max.0)))
-        }
-        value => Ok(value.unwrap_or_default()),
-    }
-}
-
-impl QueueSpec {
-    fn from_wire(stream: &str, group: &str, settings: v1::QueueSettings) -> Self {
-        let period = |value: u64, default: u64| {
-            (value != 0 && value != default).then(|| DurationText::from_millis(value))
-        };
-        let default_dead_letters = format!("{stream}.{}.dead", group.replace('.', "_"));
-        Self {
-            lease: period(settings.lease_ms, DEFAULT_LEASE_MS),
-            max_tries: none_if_default(settings.max_tries).filter(|tries| *tries != DEFAULT_MAX_TRIES),
-            retry_after: period(settings.retry_after_ms, DEFAULT_QUEUE_RETRY_DELAY_MS),
-            delay: period(settings.delay_ms, 0),
-            dead_letters: none_if_default(settings.dead_letters).filter(|name| *name != default_dead_letters),
-            ordered_by_key: settings.ordered_by_key,
-        }
-    }
-
-    fn settings(&self) -> Result<v1::QueueSettings, Error> {
-        if self.max_tries.is_some_and(|tries| !(1..=1000).contains(&tries)) {
-            return Err(Error::invalid_field("queue.maxTries", "expected 1 to 1000"));
-        }
-        if let Some(stream) = &self.dead_letters {
-            check_stream_or_group_name("queue.deadLetters", stream)?;
-        }
-        Ok(v1::QueueSettings {
-            lease_ms: parse_millis_in_range("queue.lease", &self.lease, 1000..=MAX_LEASE_MS)?,
-            max_tries: self.max_tries.unwrap_or_default(),
-            dead_letters: self.dead_letters.clone().unwrap_or_default(),
-            ordered_by_key: self.ordered_by_key,
-            retry_after_ms: parse_millis_in_range(
-                "queue.retryAfter",
-                &self.retry_after,
-                1..=MAX_QUEUE_DELAY_MS,
-            )?,
-            delay_ms: parse_millis_in_range("queue.delay", &self.delay, 0..=MAX_QUEUE_DELAY_MS)?,
-        })
-    }
-}
-
 impl GroupSpec {
     pub(crate) fn into_canonical(self, name: &str) -> Result<Self, Error> {
         check_stream_or_group_name("name", name)?;
         check_stream_or_group_name("stream", &self.stream)?;
-        let settings = self.queue.as_ref().map(QueueSpec::settings).transpose()?;
-        if settings.as_ref().is_some_and(|settings| settings.dead_letters == self.stream) {
-            return Err(Error::invalid_field("queue.deadLetters", "must not be the queue's own stream"));
+        if let Some(stream) = self.queue.as_ref().and_then(|queue| queue.dead_letters.as_ref()) {
+            check_stream_or_group_name("queue.deadLetters", stream)?;
+            if *stream == self.stream {
+                return Err(Error::invalid_field("queue.deadLetters", "must not be the queue's own stream"));
+            }
         }
         if self.majority_lease && self.scope != Some(GroupScopeSpec::Global) {
             return Err(Error::invalid_field("majorityLease", "requires `scope: global`"));
         }
-        Ok(Self {
-            name: Some(name.to_owned()),
-            tenant: None,
-            scope: self.scope.filter(|scope| *scope == GroupScopeSpec::Global),
-            queue: settings.map(|settings| QueueSpec::from_wire(&self.stream, name, settings)),
-            deletion_policy: None,
-            ..self
-        })
+        let group = v1::Group { group: name.to_owned(), ..to_message::<v1::Group>("", &self)? };
+        Ok(Self { start: self.start, ..Self::from_wire(&self.stream, &group)? })
     }
 
-    pub(crate) fn from_wire(group: v1::Group) -> Self {
-        let scope = (group.scope() == v1::GroupScope::Global).then_some(GroupScopeSpec::Global);
-        let stream = group.stream.unwrap_or_default().stream;
-        Self {
-            queue: group.queue.map(|settings| QueueSpec::from_wire(&stream, &group.group, settings)),
-            name: Some(group.group),
-            stream,
-            scope,
-            deletion_protection: group.deletion_protection,
-            majority_lease: group.majority_lease,
-            ..Self::default()
+    pub(crate) fn from_wire(stream: &str, group: &v1::Group) -> Result<Self, Error> {
+        let mut spec = to_spec(Self { stream: stream.to_owned(), ..Self::default() }, group)?;
+        if let Some(queue) = &mut spec.queue {
+            queue
+                .dead_letters
+                .take_if(|name| *name == format!("{stream}.{}.dead", group.group.replace('.', "_")));
         }
+        Ok(spec)
     }
 
     /// Fails if the existing group cannot be changed to this spec.
@@ -200,7 +133,9 @@ impl GroupSpec {
             self.scope.is_some() && current.is_none_or(|group| group.scope.is_none());
         match &self.queue {
             Some(queue) if current.is_none_or(|group| group.queue != self.queue) => {
-                admin.put_queue(stream, name, queue.settings()?, start).await?;
+                admin
+                    .put_queue(stream, name, to_message::<v1::QueueSettings>("queue.", queue)?, start)
+                    .await?;
             }
             None if current.is_none() => {
                 let scope = if must_become_global { GroupScope::Global } else { GroupScope::Region };

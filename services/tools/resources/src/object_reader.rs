@@ -14,7 +14,7 @@ use crate::grant::{GrantSpec, grant_name};
 use crate::group::GroupSpec;
 use crate::object::{Kind, ObjectId};
 use crate::schema::SchemaSpec;
-use crate::stream::{Contract, StreamMetadata, StreamSpec};
+use crate::stream::{StreamMetadata, StreamSpec};
 use crate::tenant::TenantSpec;
 
 /// Maximum number of a tenant's streams that are read individually, instead of with a listing.
@@ -32,6 +32,7 @@ pub(crate) struct ObjectReader {
     quotas: CachedListing<Vec<v1::Quota>>,
     accounts: CachedListing<ServiceAccounts>,
     grants: CachedListing<HashSet<String>>,
+    removed_regions: CachedListing<Vec<String>>,
 }
 
 async fn get_or_fetch_listing<T, F>(
@@ -49,13 +50,31 @@ async fn list_streams(admin: &Admin) -> Result<StreamsByName, SdkError> {
     Ok(streams.map(|stream| (stream.name.clone().unwrap_or_default().stream, stream)).collect())
 }
 
-async fn list_quotas(admin: &Admin) -> Result<Vec<v1::Quota>, SdkError> {
+pub(crate) async fn list_quotas(admin: &Admin) -> Result<Vec<v1::Quota>, SdkError> {
     let response = admin.list_quotas(v1::ListQuotasRequest::default()).await;
     empty_if_unsupported(response.map(|page| page.quotas.into_iter().filter_map(|row| row.quota).collect()))
 }
 
+pub(crate) async fn list_removed_regions(admin: &Admin) -> Result<Vec<String>, SdkError> {
+    Ok(admin.topology().await?.removed_regions.into_iter().map(|region| region.name).collect())
+}
+
 async fn list_grants(admin: &Admin) -> Result<HashSet<String>, SdkError> {
     Ok(admin.list_grants().await?.iter().map(grant_name).collect())
+}
+
+/// Returns a stream with its contract, which is empty if it has none.
+pub(crate) async fn with_contract(
+    admin: &Admin,
+    stream: v1::Stream,
+) -> Result<(v1::Stream, v1::StreamContract), SdkError> {
+    let contract = match &stream.name {
+        Some(name) if stream.has_contract => {
+            none_if_not_found(Box::pin(admin.stream_contract(&name.stream)).await)?
+        }
+        _ => None,
+    };
+    Ok((stream, contract.unwrap_or_default()))
 }
 
 impl ObjectReader {
@@ -76,54 +95,16 @@ impl ObjectReader {
         get_or_fetch_listing(&self.tenants, || admin.list_tenants()).await
     }
 
+    pub(crate) async fn removed_regions(&self, admin: &Admin) -> Result<&Vec<String>, SdkError> {
+        get_or_fetch_listing(&self.removed_regions, || list_removed_regions(admin)).await
+    }
+
     /// Returns `None` if the principal may not list accounts, as is the case for the owner of one tenant.
     pub(crate) async fn visible_accounts(&self, admin: &Admin) -> Result<Option<&ServiceAccounts>, SdkError> {
         match get_or_fetch_listing(&self.accounts, || ServiceAccounts::read(admin)).await {
             Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => Ok(None),
             result => result.map(Some),
         }
-    }
-
-    /// Returns the names of a tenant's objects of one kind. `admin` must be a client for that tenant.
-    pub(crate) async fn object_names(
-        &mut self,
-        admin: &Admin,
-        tenant: &TenantName,
-        kind: Kind,
-    ) -> Result<Vec<String>, Error> {
-        Ok(match kind {
-            Kind::Tenant => vec![tenant.to_string()],
-            Kind::Schema => {
-                let request = v1::ListSchemaVersionsRequest {
-                    subject_prefix: ":*:".to_owned(),
-                    latest_only: true,
-                    omit_text: true,
-                    ..Default::default()
-                };
-                let versions =
-                    none_if_not_found(empty_if_unsupported(admin.list_schema_versions(request).await))?;
-                versions.into_iter().flatten().map(|version| version.subject).collect()
-            }
-            Kind::Stream => {
-                let streams = list_streams(admin).await?;
-                let names = streams.keys().cloned().collect();
-                self.streams.insert(tenant.clone(), CachedListing::new_with(Some(Ok(streams))));
-                names
-            }
-            Kind::Group => {
-                let groups = none_if_not_found(empty_if_unsupported(admin.list_groups(None).await))?
-                    .into_iter()
-                    .flatten();
-                groups.map(|row| format!("{}@{}", row.stream.unwrap_or_default().stream, row.group)).collect()
-            }
-            Kind::ServiceAccount => {
-                get_or_fetch_listing(&self.accounts, || ServiceAccounts::read(admin)).await?.names(tenant)
-            }
-            Kind::Grant => {
-                let grants = get_or_fetch_listing(&self.grants, || list_grants(admin)).await?;
-                grants.iter().filter(|name| GrantSpec::from_name(tenant, name).is_some()).cloned().collect()
-            }
-        })
     }
 
     /// Reads one object. `admin` must be a client for its tenant.
@@ -135,15 +116,15 @@ impl ObjectReader {
                     return Ok(None);
                 };
                 let quotas = get_or_fetch_listing(&self.quotas, || list_quotas(admin)).await?;
-                let quota = quotas.iter().find(|quota| quota.tenant == id.name);
-                Some(ExistingObject::new(TenantSpec::from_wire(tenant, quota)))
+                Some(ExistingObject::new(TenantSpec::from_wire(tenant, quotas)?))
             }
             Kind::Schema => Box::pin(SchemaSpec::read(admin, &id.name)).await?.map(ExistingObject::new),
             Kind::Stream => Box::pin(self.read_stream(admin, id)).await?,
             Kind::Group => {
                 let (stream, group) = id.stream_and_group();
                 none_if_not_found(Box::pin(admin.get_group(stream, group)).await)?
-                    .map(GroupSpec::from_wire)
+                    .map(|group| GroupSpec::from_wire(stream, &group))
+                    .transpose()?
                     .map(ExistingObject::new)
             }
             Kind::ServiceAccount => {
@@ -158,7 +139,7 @@ impl ObjectReader {
         })
     }
 
-    async fn read_stream(&self, admin: &Admin, id: &ObjectId) -> Result<Option<ExistingObject>, SdkError> {
+    async fn read_stream(&self, admin: &Admin, id: &ObjectId) -> Result<Option<ExistingObject>, Error> {
         let stream = match self.streams.get(&id.tenant) {
             Some(listing) => {
                 get_or_fetch_listing(listing, || list_streams(admin)).await?.get(&id.name).cloned()
@@ -166,19 +147,14 @@ impl ObjectReader {
             None => none_if_not_found(admin.get_stream(&id.name).await)?,
         };
         let Some(stream) = stream else { return Ok(None) };
-        let contract = if stream.has_contract {
-            none_if_not_found(admin.stream_contract(&id.name).await)?
-        } else {
-            None
-        };
-        let contract = Contract::from_wire(contract.unwrap_or_default());
+        let (stream, contract) = with_contract(admin, stream).await?;
         Ok(Some(ExistingObject {
             stream_metadata: StreamMetadata {
                 version: stream.version,
                 has_own_shards: stream.shards.is_some(),
                 fails_over_with_tenant: stream.home.is_some_and(|home| home.fails_over_with_tenant),
             },
-            spec: StreamSpec::from_wire(&id.name, stream.settings.unwrap_or_default(), contract).into(),
+            spec: StreamSpec::from_wire(&id.name, stream.settings.unwrap_or_default(), &contract)?.into(),
         }))
     }
 }

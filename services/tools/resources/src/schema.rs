@@ -1,12 +1,13 @@
 //! The spec of a subject in the schema registry.
 
-use meridian_sdk::v1::{self, SchemaCompatibility, SchemaCompatibilityPolicy};
-use meridian_sdk::{Admin, SdkError};
+use meridian_sdk::Admin;
+use meridian_sdk::v1::{self, SchemaCompatibility};
 use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, none_if_not_found};
+use crate::model::{to_message, to_spec};
 use crate::object::DeletionPolicy;
 use crate::units::is_default;
 
@@ -86,34 +87,6 @@ pub struct SchemaReference {
     pub version: u32,
 }
 
-const FORMAT_WIRE_VALUES: [(SchemaFormat, v1::SchemaFormat); 3] = [
-    (SchemaFormat::Avro, v1::SchemaFormat::Avro),
-    (SchemaFormat::Protobuf, v1::SchemaFormat::Protobuf),
-    (SchemaFormat::Json, v1::SchemaFormat::Json),
-];
-const COMPATIBILITY_WIRE_VALUES: [(Compatibility, SchemaCompatibility); 7] = [
-    (Compatibility::None, SchemaCompatibility::None),
-    (Compatibility::Backward, SchemaCompatibility::Backward),
-    (Compatibility::BackwardTransitive, SchemaCompatibility::BackwardTransitive),
-    (Compatibility::Forward, SchemaCompatibility::Forward),
-    (Compatibility::ForwardTransitive, SchemaCompatibility::ForwardTransitive),
-    (Compatibility::Full, SchemaCompatibility::Full),
-    (Compatibility::FullTransitive, SchemaCompatibility::FullTransitive),
-];
-const POLICY_WIRE_VALUES: [(CompatibilityPolicy, SchemaCompatibilityPolicy); 2] = [
-    (CompatibilityPolicy::Strict, SchemaCompatibilityPolicy::Strict),
-    (CompatibilityPolicy::Lenient, SchemaCompatibilityPolicy::Lenient),
-];
-
-/// Returns the number of an enum value in the API, or 0 (unspecified) for `None`.
-fn to_wire_enum<T: Copy + PartialEq, W: Copy + Into<i32>>(table: &[(T, W)], value: Option<T>) -> i32 {
-    table.iter().find(|row| Some(row.0) == value).map_or(0, |row| row.1.into())
-}
-
-fn from_wire_enum<T: Copy, W: Copy + Into<i32>>(table: &[(T, W)], number: i32) -> Option<T> {
-    table.iter().find(|row| Into::<i32>::into(row.1) == number).map(|row| row.0)
-}
-
 impl SchemaSpec {
     pub(crate) fn into_canonical(self, subject: &str) -> Result<Self, Error> {
         if subject.is_empty() || subject.ends_with(':') || subject.contains(char::is_control) {
@@ -122,64 +95,39 @@ impl SchemaSpec {
         if self.text.trim().is_empty() {
             return Err(Error::invalid_field("text", "expected the source of the schema"));
         }
-        if self.references.iter().any(|reference| reference.version == 0) {
-            return Err(Error::invalid_field("references", "versions start at 1"));
-        }
+        self.definition()?;
         Ok(Self { subject: Some(subject.to_owned()), tenant: None, deletion_policy: None, ..self })
     }
 
     /// Reads a subject's latest version and its settings.
-    pub(crate) async fn read(admin: &Admin, subject: &str) -> Result<Option<Self>, SdkError> {
+    pub(crate) async fn read(admin: &Admin, subject: &str) -> Result<Option<Self>, Error> {
         let request = v1::GetSchemaVersionRequest { subject: subject.to_owned(), ..Default::default() };
         let Some(latest) = none_if_not_found(admin.get_schema_version(request).await)? else {
             return Ok(None);
         };
-        let schema = latest.version.and_then(|version| version.schema).unwrap_or_default();
+        let latest = v1::SchemaVersion { subject: subject.to_owned(), ..latest.version.unwrap_or_default() };
         let request = v1::GetSchemaSettingsRequest { subject: subject.to_owned(), ..Default::default() };
         let settings = none_if_not_found(admin.get_schema_settings(request).await)?;
-        let settings = settings.and_then(|settings| settings.own).unwrap_or_default();
-        let references = schema.references.into_iter().map(|reference| SchemaReference {
-            name: reference.name,
-            subject: reference.subject,
-            version: reference.version,
-        });
-        Ok(Some(Self {
-            subject: Some(subject.to_owned()),
-            format: from_wire_enum(&FORMAT_WIRE_VALUES, schema.format).unwrap_or_default(),
-            compatibility: from_wire_enum(&COMPATIBILITY_WIRE_VALUES, settings.compatibility),
-            compatibility_policy: from_wire_enum(&POLICY_WIRE_VALUES, settings.compatibility_policy),
-            normalize: settings.normalize,
-            references: references.collect(),
-            text: schema.text,
-            ..Self::default()
-        }))
+        Self::from_wire(&latest, settings.and_then(|settings| settings.own)).map(Some)
+    }
+
+    pub(crate) fn from_wire(
+        latest: &v1::SchemaVersion,
+        settings: Option<v1::SchemaSettings>,
+    ) -> Result<Self, Error> {
+        to_spec(to_spec(Self::default(), latest)?, &settings.unwrap_or_default())
     }
 
     fn subject(&self) -> String {
         self.subject.clone().unwrap_or_default()
     }
 
-    fn definition(&self) -> v1::SchemaDefinition {
-        let references = self.references.iter().map(|reference| v1::SchemaReference {
-            name: reference.name.clone(),
-            subject: reference.subject.clone(),
-            version: reference.version,
-        });
-        v1::SchemaDefinition {
-            format: to_wire_enum(&FORMAT_WIRE_VALUES, Some(self.format)),
-            text: self.text.clone(),
-            references: references.collect(),
-            metadata_json: String::new(),
-        }
+    fn definition(&self) -> Result<v1::SchemaDefinition, Error> {
+        to_message("", self)
     }
 
-    fn settings(&self) -> v1::SchemaSettings {
-        v1::SchemaSettings {
-            compatibility: to_wire_enum(&COMPATIBILITY_WIRE_VALUES, self.compatibility),
-            compatibility_policy: to_wire_enum(&POLICY_WIRE_VALUES, self.compatibility_policy),
-            normalize: self.normalize,
-            ..Default::default()
-        }
+    fn settings(&self) -> Result<v1::SchemaSettings, Error> {
+        to_message("", self)
     }
 
     /// Checks this spec's schema against the registry. If any version of the subject is equivalent to it, returns
@@ -191,13 +139,13 @@ impl SchemaSpec {
         current: Option<Self>,
     ) -> Result<Option<Self>, Error> {
         let Some(current) = current else {
-            self.check_compatibility(admin, Some(Compatibility::None)).await?;
+            self.check_compatibility(admin, SchemaCompatibility::None).await?;
             return Ok(None);
         };
         if current.definition() == self.definition() {
             return Ok(Some(current));
         }
-        let (subject, schema) = (self.subject(), Some(self.definition()));
+        let (subject, schema) = (self.subject(), Some(self.definition()?));
         match admin.lookup_schema(v1::LookupSchemaRequest { subject, schema, ..Default::default() }).await {
             Ok(_) => {
                 let Self { format, references, text, .. } = self.clone();
@@ -210,16 +158,16 @@ impl SchemaSpec {
         // policy or unsets the mode, leave the compatibility check to the registration.
         let can_check = self.compatibility_policy == current.compatibility_policy
             && (self.compatibility.is_some() || current.compatibility.is_none());
-        let mode = if can_check { self.compatibility } else { Some(Compatibility::None) };
+        let mode = if can_check { self.settings()?.compatibility() } else { SchemaCompatibility::None };
         self.check_compatibility(admin, mode).await?;
         Ok(Some(current))
     }
 
-    async fn check_compatibility(&self, admin: &Admin, mode: Option<Compatibility>) -> Result<(), Error> {
+    async fn check_compatibility(&self, admin: &Admin, mode: SchemaCompatibility) -> Result<(), Error> {
         let request = v1::CheckSchemaRequest {
             subject: self.subject(),
-            schema: Some(self.definition()),
-            compatibility: to_wire_enum(&COMPATIBILITY_WIRE_VALUES, mode),
+            schema: Some(self.definition()?),
+            compatibility: mode.into(),
             ..Default::default()
         };
         let mut result = none_if_not_found(admin.check_schema(request.clone()).await);
@@ -250,17 +198,17 @@ impl SchemaSpec {
 
     pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
         // Apply the settings first, because they determine whether the schema is accepted.
-        if self.settings() != current.map(Self::settings).unwrap_or_default() {
+        if self.settings()? != current.map(Self::settings).transpose()?.unwrap_or_default() {
             let request = v1::UpdateSchemaSettingsRequest {
                 subject: self.subject(),
-                settings: Some(self.settings()),
+                settings: Some(self.settings()?),
                 clear_config: true,
                 ..Default::default()
             };
             admin.update_schema_settings(request).await?;
         }
         if current.is_none_or(|current| current.definition() != self.definition()) {
-            let (subject, schema) = (self.subject(), Some(self.definition()));
+            let (subject, schema) = (self.subject(), Some(self.definition()?));
             admin
                 .register_schema(v1::RegisterSchemaRequest { subject, schema, ..Default::default() })
                 .await?;

@@ -3,22 +3,21 @@
 use std::collections::BTreeMap;
 
 use meridian_sdk::Admin;
-use meridian_sdk::v1::{self, SchemaEnforcement, StreamPriority};
-use meridian_types::limits::{BATCH_BYTES, PARTITIONS};
+use meridian_sdk::v1::{self, StreamPriority};
+use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{CleanupPolicy, Labels, MaxMessageBytes, Setting};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::model::{ExportFormat, to_message, to_spec};
 use crate::object::DeletionPolicy;
 use crate::units::{
-    ByteSizeText, DurationText, check_stream_or_group_name, is_default, none_if_default, parse_bytes_field,
-    parse_millis_field, sorted_unique, validate_and_sort_regions,
+    ByteSizeText, DurationText, check_region_names, check_stream_or_group_name, is_default, none_if_default,
 };
 
 /// The default partition count, which matches `meridian stream create`.
 const DEFAULT_PARTITIONS: u32 = 4;
-const MIN_RETENTION_MS: u64 = 60_000;
 /// Suffix that `meridian backup restore` adds to a contract's description while it has made the contract report-only.
 const CONTRACT_SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
@@ -62,7 +61,11 @@ pub struct StreamSpec {
     pub dead_letters_of: Option<String>,
     /// Makes a new stream a home stream, which one region writes, or an ordered stream. If omitted, an existing stream
     /// keeps its home.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "crate::units::reject_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub home: Option<HomeSpec>,
     /// Maximum size of an event, up to `8MiB`. Defaults to `1MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -166,67 +169,42 @@ pub(crate) struct StreamMetadata {
     pub fails_over_with_tenant: bool,
 }
 
-impl Contract {
-    pub(crate) fn from_wire(contract: v1::StreamContract) -> Self {
-        let enforcement = |enforcement| match enforcement {
-            SchemaEnforcement::Unspecified => None,
-            SchemaEnforcement::Id => Some(Enforcement::Id),
-            SchemaEnforcement::Payload => Some(Enforcement::Payload),
-        };
-        Self {
-            key_enforcement: enforcement(contract.key_enforcement()),
-            value_enforcement: enforcement(contract.value_enforcement()),
-            owner: contract.owner,
-            description: contract.description,
-            key_subject: contract.key_subject,
-            value_subject: contract.value_subject,
-            report_only: contract.report_only,
-        }
-    }
-
-    fn into_wire(self) -> v1::StreamContract {
-        let enforcement = |enforcement| match enforcement {
-            None => SchemaEnforcement::Unspecified,
-            Some(Enforcement::Id) => SchemaEnforcement::Id,
-            Some(Enforcement::Payload) => SchemaEnforcement::Payload,
-        };
-        v1::StreamContract {
-            owner: self.owner,
-            description: self.description,
-            key_enforcement: enforcement(self.key_enforcement).into(),
-            value_enforcement: enforcement(self.value_enforcement).into(),
-            key_subject: self.key_subject,
-            value_subject: self.value_subject,
-            report_only: self.report_only,
-        }
-    }
-}
-
-/// Parses and validates a pair of retention limits. `prefix` is their path in the spec.
-fn parse_retention_limits(
-    prefix: &str,
-    time: &Option<DurationText>,
-    size: &Option<ByteSizeText>,
-) -> Result<v1::RegionRetention, Error> {
-    let (time_field, size_field) = (format!("{prefix}retention"), format!("{prefix}retentionBytes"));
-    match (parse_millis_field(&time_field, time)?, parse_bytes_field(&size_field, size)?) {
-        (Some(0..MIN_RETENTION_MS), _) => Err(Error::invalid_field(&time_field, "expected at least 1m")),
-        (_, Some(0)) => {
-            Err(Error::invalid_field(&size_field, "0 would retain nothing; omit it for no limit"))
-        }
-        (retention_ms, retention_bytes) => Ok(v1::RegionRetention { retention_ms, retention_bytes }),
-    }
-}
-
-/// Removes the label that stores a setting, and returns the setting. An invalid value remains a label.
-fn take_setting_from_labels<S: Setting>(labels: &mut Labels, is_valid: impl Fn(&S) -> bool) -> Option<S> {
-    let setting = S::get(labels).filter(is_valid)?;
+/// Removes the label that stores a setting, and returns the setting. An invalid value remains a label. For Terraform, so
+/// does another spelling than the attribute's, which would be a change after an import.
+fn take_label<S: Setting>(labels: &mut Labels, format: ExportFormat, is_valid: fn(&S) -> bool) -> Option<S> {
+    let setting = S::get(labels)
+        .filter(is_valid)
+        .filter(|setting| format == ExportFormat::Yaml || labels[S::LABEL] == setting.to_string())?;
     labels.remove(S::LABEL);
     Some(setting)
 }
 
-fn is_valid_max_message_bytes(size: &MaxMessageBytes) -> bool {
-    (1..=BATCH_BYTES as u64).contains(&size.0)
+/// Moves the settings that the cluster stores as labels to their input-only fields.
+pub(crate) fn move_labels_to_fields(settings: &mut v1::StreamSettings, format: ExportFormat) {
+    let size = take_label::<MaxMessageBytes>(&mut settings.labels, format, |size| {
+        (1..=BATCH_BYTES as u64).contains(&size.0)
+    });
+    settings.max_message_bytes = size.map(|size| size.0);
+    let policy = take_label::<CleanupPolicy>(&mut settings.labels, format, |_| true);
+    settings.set_cleanup_policy(match policy {
+        None => v1::CleanupPolicy::Unspecified,
+        Some(CleanupPolicy { compact: false, .. }) => v1::CleanupPolicy::Delete,
+        Some(CleanupPolicy { delete: false, .. }) => v1::CleanupPolicy::Compact,
+        Some(_) => v1::CleanupPolicy::CompactDelete,
+    });
+}
+
+/// Drops removed regions from a stream's settings, in which they remain without effect. Never empties `regions`, which
+/// would mean all regions.
+pub(crate) fn forget_regions<T>(
+    removed: &[String],
+    regions: Option<&mut Vec<String>>,
+    retention: &mut BTreeMap<String, T>,
+) {
+    retention.retain(|name, _| !removed.contains(name));
+    if let Some(regions) = regions.filter(|regions| regions.iter().any(|name| !removed.contains(name))) {
+        regions.retain(|name| !removed.contains(name));
+    }
 }
 
 impl StreamSpec {
@@ -235,122 +213,54 @@ impl StreamSpec {
         if let Some(source) = &self.dead_letters_of {
             check_stream_or_group_name("deadLettersOf", source)?;
         }
-        Ok(Self::from_wire(name, self.settings()?, self.contract.unwrap_or_default()))
+        Self::from_wire(name, self.settings()?, &self.wire_contract()?)
     }
 
-    pub(crate) fn from_wire(name: &str, settings: v1::StreamSettings, contract: Contract) -> Self {
-        let priority = match settings.priority() {
-            StreamPriority::Low => Some(Priority::Low),
-            StreamPriority::High => Some(Priority::High),
-            StreamPriority::Normal | StreamPriority::Unspecified => None,
-        };
-        let region_retention = settings.region_retention.into_iter().map(|(region, limits)| {
-            let retention = limits.retention_ms.map(DurationText::from_millis);
-            (
-                region,
-                RegionRetention {
-                    retention,
-                    retention_bytes: limits.retention_bytes.map(ByteSizeText::from_bytes),
-                },
-            )
-        });
-        let dead_letters_of = none_if_default(settings.dead_letters_of);
-        let has_own_placement = dead_letters_of.is_none();
-        let mut labels = settings.labels;
-        Self {
-            name: Some(name.to_owned()),
-            tenant: None,
-            partitions: Some(settings.partitions),
-            retention: settings.retention_ms.filter(|ms| *ms != u64::MAX).map(DurationText::from_millis),
-            retention_bytes: settings
-                .retention_bytes
-                .filter(|size| *size != u64::MAX)
-                .map(ByteSizeText::from_bytes),
-            region_retention: region_retention.collect(),
-            min_regions: none_if_default(settings.min_regions),
-            regions: sorted_unique(settings.regions.filter(|_| has_own_placement).unwrap_or_default().names),
-            priority: priority.filter(|_| has_own_placement),
-            dead_letters_of,
-            home: settings.home.filter(|_| has_own_placement).map(|home| HomeSpec {
-                region: home.region,
-                automatic_failover: home.automatic_failover && !home.global_order,
-                global_order: home.global_order,
-            }),
-            max_message_bytes: take_setting_from_labels(&mut labels, is_valid_max_message_bytes)
-                .map(|size| ByteSizeText::from_bytes(size.0)),
-            cleanup_policy: take_setting_from_labels(&mut labels, |_: &CleanupPolicy| true)
-                .map(|policy| policy.to_string()),
-            deletion_protection: settings.deletion_protection.unwrap_or_default(),
-            labels,
-            contract: none_if_default(contract),
-            deletion_policy: None,
+    pub(crate) fn from_wire(
+        name: &str,
+        mut settings: v1::StreamSettings,
+        contract: &v1::StreamContract,
+    ) -> Result<Self, Error> {
+        move_labels_to_fields(&mut settings, ExportFormat::Yaml);
+        if !settings.dead_letters_of.is_empty() {
+            (settings.regions, settings.home) = (None, None);
+            settings.set_priority(StreamPriority::Unspecified);
         }
+        if let Some(home) = &mut settings.home {
+            home.automatic_failover &= !home.global_order;
+        }
+        let contract = none_if_default(to_spec(Contract::default(), contract)?);
+        to_spec(Self { name: Some(name.to_owned()), contract, ..Self::default() }, &settings)
+    }
+
+    fn wire_contract(&self) -> Result<v1::StreamContract, Error> {
+        to_message("contract.", &self.contract)
     }
 
     /// Validates the spec, and returns the settings of a new stream.
     fn settings(&self) -> Result<v1::StreamSettings, Error> {
-        let partitions = self.partitions.unwrap_or(DEFAULT_PARTITIONS);
-        if !(1..=PARTITIONS).contains(&partitions) {
-            return Err(Error::invalid_field(
-                "partitions",
-                format!("expected 1 to {PARTITIONS}, not {partitions}"),
-            ));
-        }
+        check_region_names(&self.regions)?;
         if self.dead_letters_of.is_some() && (!self.regions.is_empty() || self.priority.is_some()) {
             return Err(Error::invalid_field("deadLettersOf", "cannot be combined with regions or priority"));
         }
         if self.dead_letters_of.is_some() && self.home.is_some() {
             return Err(Error::invalid_field("home", "cannot be combined with deadLettersOf"));
         }
-        let mut region_retention = BTreeMap::new();
-        for (region, limits) in self.region_retention.iter().filter(|(_, limits)| !is_default(*limits)) {
-            let prefix = format!("regionRetention.{region}.");
-            region_retention.insert(
-                region.clone(),
-                parse_retention_limits(&prefix, &limits.retention, &limits.retention_bytes)?,
-            );
+        let mut settings: v1::StreamSettings = to_message("", self)?;
+        settings.partitions = self.partitions.unwrap_or(DEFAULT_PARTITIONS);
+        settings.region_retention.retain(|_, limits| !is_default(&*limits));
+        // Send these two settings as labels, which nodes of every release store.
+        if let Some(bytes) = settings.max_message_bytes.take() {
+            MaxMessageBytes(bytes).set(&mut settings.labels);
         }
-        let limits = parse_retention_limits("", &self.retention, &self.retention_bytes)?;
-        let priority = match self.priority {
-            Some(Priority::Low) => StreamPriority::Low,
-            Some(Priority::High) => StreamPriority::High,
-            Some(Priority::Normal) | None => StreamPriority::Unspecified,
-        };
-        Ok(v1::StreamSettings {
-            partitions,
-            retention_ms: limits.retention_ms,
-            retention_bytes: limits.retention_bytes,
-            labels: self.labels_with_topic_settings()?,
-            region_retention,
-            min_regions: self.min_regions.unwrap_or_default(),
-            deletion_protection: self.deletion_protection.then_some(true),
-            regions: none_if_default(v1::StreamRegions { names: validate_and_sort_regions(&self.regions)? }),
-            priority: priority.into(),
-            dead_letters_of: self.dead_letters_of.clone().unwrap_or_default(),
-            home: self.home.clone().map(|HomeSpec { region, automatic_failover, global_order }| {
-                v1::HomeSettings { region, automatic_failover, global_order }
-            }),
-            ..v1::StreamSettings::default()
-        })
-    }
-
-    fn labels_with_topic_settings(&self) -> Result<Labels, Error> {
-        let mut labels = self.labels.clone();
-        if let Some(size) =
-            parse_bytes_field("maxMessageBytes", &self.max_message_bytes)?.map(MaxMessageBytes)
-        {
-            if !is_valid_max_message_bytes(&size) {
-                return Err(Error::invalid_field("maxMessageBytes", "expected 1 byte to 8MiB"));
-            }
-            size.set(&mut labels);
-        }
+        settings.set_cleanup_policy(v1::CleanupPolicy::Unspecified);
         if let Some(policy) = &self.cleanup_policy {
             let invalid =
                 |fault: &str| Error::invalid_field("cleanupPolicy", format!("{fault}, not {policy:?}"));
-            policy.parse::<CleanupPolicy>().map_err(invalid)?.set(&mut labels);
+            policy.parse::<CleanupPolicy>().map_err(invalid)?.set(&mut settings.labels);
         }
-        MaxMessageBytes::validate(&labels).map_err(|fault| Error::invalid_field("labels", fault))?;
-        Ok(labels)
+        MaxMessageBytes::validate(&settings.labels).map_err(|fault| Error::invalid_field("labels", fault))?;
+        Ok(settings)
     }
 
     /// Adopts the current home region of an existing stream, because only a move or a failover may change it.
@@ -463,7 +373,7 @@ impl StreamSpec {
             admin.set_automatic_failover(name, home.automatic_failover).await?;
         }
         if self.contract.as_ref() != current.and_then(|current| current.contract.as_ref()) {
-            admin.put_stream_contract(name, self.contract.clone().unwrap_or_default().into_wire()).await?;
+            admin.put_stream_contract(name, self.wire_contract()?).await?;
         }
         Ok(())
     }

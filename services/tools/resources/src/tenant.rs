@@ -1,16 +1,14 @@
 //! The spec of a tenant, with its quota.
 
-use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Admin, v1};
 use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::model::{to_message, to_spec};
 use crate::object::DeletionPolicy;
-use crate::units::{
-    ByteSizeText, is_default, none_if_default, parse_bytes_field, sorted_unique, validate_and_sort_regions,
-};
+use crate::units::{ByteSizeText, check_region_names, is_default, none_if_default, sorted_unique};
 
 /// A tenant, with its quota and the Kubernetes namespaces that may use it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -30,6 +28,9 @@ pub struct TenantSpec {
     /// its copy, and cannot be added again.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
+    /// Whether the cluster refuses to add regions to the tenant. Requires `regions`. Unchanged if omitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub regions_locked: Option<bool>,
     /// The failure that acknowledged writes survive. Unchanged if omitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub survive: Option<SurvivalGoal>,
@@ -39,6 +40,13 @@ pub struct TenantSpec {
     /// Existing streams to leave out when `survive` becomes `region`.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub excluded_streams: Vec<String>,
+    /// Defaults for the topics and groups that Kafka clients create. Unchanged if omitted; `{}` removes them.
+    #[serde(
+        default,
+        deserialize_with = "crate::units::reject_null",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub kafka_defaults: Option<KafkaDefaults>,
     /// Limits of the tenant. An omitted limit is unlimited, and 0 allows nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
@@ -94,47 +102,35 @@ pub struct Quota {
     pub mirrored_bytes: Option<ByteSizeText>,
 }
 
-impl Quota {
-    fn to_wire(&self, tenant: &str) -> Result<v1::Quota, Error> {
-        Ok(v1::Quota {
-            tenant: tenant.to_owned(),
-            principal: String::new(),
-            ingress_bytes_per_second: parse_bytes_field(
-                "quota.ingressBytesPerSecond",
-                &self.ingress_bytes_per_second,
-            )?,
-            egress_bytes_per_second: parse_bytes_field(
-                "quota.egressBytesPerSecond",
-                &self.egress_bytes_per_second,
-            )?,
-            requests_per_second: self.requests_per_second,
-            connections: self.connections,
-            streams: self.streams,
-            partitions: self.partitions,
-            stored_bytes: parse_bytes_field("quota.storedBytes", &self.stored_bytes)?,
-            mirrored_bytes: parse_bytes_field("quota.mirroredBytes", &self.mirrored_bytes)?,
-        })
-    }
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct KafkaDefaults {
+    /// Whether a new topic is a home stream.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub home_topics: bool,
+    /// Whether a new topic is an ordered stream. Requires `homeTopics`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ordered_topics: bool,
+    /// Whether a new home stream fails over automatically. Requires `homeTopics`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub automatic_failover: bool,
+    /// Whether a new consumer group is global.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub global_groups: bool,
+}
 
-    fn from_wire(quota: &v1::Quota) -> Self {
-        let size =
-            |limit: Option<u64>| limit.filter(|bytes| *bytes != u64::MAX).map(ByteSizeText::from_bytes);
-        Self {
-            ingress_bytes_per_second: size(quota.ingress_bytes_per_second),
-            egress_bytes_per_second: size(quota.egress_bytes_per_second),
-            requests_per_second: quota.requests_per_second,
-            connections: quota.connections,
-            streams: quota.streams,
-            partitions: quota.partitions,
-            stored_bytes: size(quota.stored_bytes),
-            mirrored_bytes: size(quota.mirrored_bytes),
-        }
-    }
+/// Returns the `desired` value of a setting that omission leaves unchanged, if it differs from the `current` one.
+fn changed_value<T: Copy + Default + PartialEq>(desired: Option<T>, current: Option<T>) -> Option<T> {
+    desired.filter(|desired| *desired != current.unwrap_or_default())
 }
 
 impl TenantSpec {
     pub(crate) fn into_canonical(self, name: &TenantName) -> Result<Self, Error> {
-        let quota = self.quota.unwrap_or_default().to_wire(name.as_str())?;
+        check_region_names(&self.regions)?;
+        if self.regions_locked == Some(true) && self.regions.is_empty() {
+            return Err(Error::invalid_field("regions", "required with regionsLocked"));
+        }
         if self.survive.is_none() && !(self.preferred_regions.is_empty() && self.excluded_streams.is_empty())
         {
             return Err(Error::invalid_field("survive", "required with preferredRegions or excludedStreams"));
@@ -142,38 +138,34 @@ impl TenantSpec {
         if sorted_unique(self.preferred_regions.clone()).len() < self.preferred_regions.len() {
             return Err(Error::invalid_field("preferredRegions", "expected each region at most once"));
         }
-        let survives = self.survive == Some(SurvivalGoal::Region);
-        Ok(Self {
-            name: Some(name.to_string()),
-            regions: validate_and_sort_regions(&self.regions)?,
-            survive: self.survive,
-            preferred_regions: if survives { self.preferred_regions } else { Vec::new() },
-            excluded_streams: if survives { sorted_unique(self.excluded_streams) } else { Vec::new() },
-            quota: none_if_default(Quota::from_wire(&quota)),
-            ..Self::default()
-        })
+        let mut tenant = v1::Tenant { name: name.to_string(), ..to_message::<v1::Tenant>("", &self)? };
+        tenant.survival.take_if(|_| !self.survives());
+        let canonical = Self::from_wire(&tenant, &[self.wire_quota(name.as_str())?])?;
+        // The message does not distinguish an omitted field from one that switches the setting off.
+        Ok(Self { survive: self.survive, regions_locked: self.regions_locked, ..canonical })
     }
 
-    pub(crate) fn from_wire(tenant: &v1::Tenant, quota: Option<&v1::Quota>) -> Self {
-        let survival = tenant.survival.clone().unwrap_or_default();
-        Self {
-            name: Some(tenant.name.clone()),
-            regions: sorted_unique(active_regions(&tenant.regions)),
-            survive: (survival.goal() == v1::survival::Goal::Region).then_some(SurvivalGoal::Region),
-            preferred_regions: survival.preferred_regions,
-            excluded_streams: sorted_unique(survival.excluded_streams),
-            quota: quota.map(Quota::from_wire).and_then(none_if_default),
-            ..Self::default()
-        }
+    pub(crate) fn from_wire(tenant: &v1::Tenant, quotas: &[v1::Quota]) -> Result<Self, Error> {
+        let quota = quotas.iter().find(|quota| quota.tenant == tenant.name).cloned().unwrap_or_default();
+        let quota = none_if_default(to_spec(Quota::default(), &quota)?);
+        to_spec(Self { quota, ..Self::default() }, tenant)
+    }
+
+    fn wire_quota(&self, tenant: &str) -> Result<v1::Quota, Error> {
+        Ok(v1::Quota { tenant: tenant.to_owned(), ..to_message::<v1::Quota>("quota.", &self.quota)? })
     }
 
     fn survives(&self) -> bool {
         self.survive == Some(SurvivalGoal::Region)
     }
 
-    /// Adopts the survival settings that this spec does not change. Omitting `survive` never switches it off, and the
-    /// cluster maintains the excluded streams while it is on.
-    pub(crate) fn keep_current_survival(&mut self, current: &Self) {
+    /// Adopts the settings that this spec does not change. Omitting the lock, the Kafka defaults or `survive` never
+    /// switches them off, and the cluster maintains the excluded streams while `survive` is on.
+    pub(crate) fn keep_omitted_settings(&mut self, current: &Self) {
+        self.regions_locked =
+            changed_value(self.regions_locked, current.regions_locked).or(current.regions_locked);
+        self.kafka_defaults =
+            changed_value(self.kafka_defaults, current.kafka_defaults).or(current.kafka_defaults);
         if self.survive.is_none() || !(self.survives() || current.survives()) {
             self.survive = current.survive;
             self.preferred_regions.clone_from(&current.preferred_regions);
@@ -190,13 +182,9 @@ impl TenantSpec {
         if is_unchanged {
             return Ok(());
         }
-        let goal = if self.survives() { v1::survival::Goal::Region } else { v1::survival::Goal::Unspecified };
-        let survival = v1::Survival {
-            goal: goal.into(),
-            preferred_regions: self.preferred_regions.clone(),
-            // A new tenant has no streams to exclude.
-            excluded_streams: if current.is_some() { self.excluded_streams.clone() } else { Vec::new() },
-        };
+        let mut survival: v1::Survival = to_message("", self)?;
+        // A new tenant has no streams to exclude.
+        survival.excluded_streams.retain(|_| current.is_some());
         let tenant = self.name.clone().unwrap_or_default();
         admin
             .set_survival(v1::SetSurvivalRequest { tenant, survival: Some(survival), ..Default::default() })
@@ -210,6 +198,10 @@ impl TenantSpec {
         if !self.survives() {
             self.apply_survival(admin, current).await?;
         }
+        let lock = changed_value(self.regions_locked, current.and_then(|current| current.regions_locked));
+        if lock == Some(false) {
+            admin.set_tenant_regions_lock(name, false).await?;
+        }
         match current {
             None if self.regions.is_empty() => admin.create_tenant(name).await.map(drop)?,
             None => admin.create_restricted_tenant(name, &self.regions).await.map(drop)?,
@@ -218,10 +210,20 @@ impl TenantSpec {
             }
             Some(_) => {}
         }
+        if lock == Some(true) {
+            admin.set_tenant_regions_lock(name, true).await?;
+        }
+        if let Some(defaults) =
+            changed_value(self.kafka_defaults, current.and_then(|current| current.kafka_defaults))
+        {
+            admin
+                .set_kafka_defaults(name, to_message::<v1::KafkaDefaults>("kafkaDefaults.", &defaults)?)
+                .await?;
+        }
         if self.quota.as_ref() != current.and_then(|current| current.quota.as_ref()) {
             let removal = v1::DeleteQuotaRequest { tenant: name.to_owned(), principal: String::new() };
             match &self.quota {
-                Some(quota) => admin.put_quota(quota.to_wire(name)?).await?,
+                Some(_) => admin.put_quota(self.wire_quota(name)?).await?,
                 None => admin.delete_quota(removal).await?,
             };
         }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use meridian_types::{RegionName, StreamName};
+use meridian_types::{RegionName, StreamName, parse_byte_quantity, parse_duration};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
@@ -50,21 +50,11 @@ impl DurationText {
         Self(format_in_largest_exact_unit(millis, &TIME_UNITS))
     }
 
-    fn to_millis(&self) -> Option<u64> {
-        let (mut rest, mut total) = (self.0.trim(), 0_u64);
-        if rest == UNLIMITED {
-            return Some(u64::MAX);
-        }
-        loop {
-            let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-            let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
-            let mut units = TIME_UNITS.into_iter().chain([("w", 604_800_000), ("min", 60_000)]);
-            let (_, factor) = units.find(|(name, _)| *name == unit.trim())?;
-            total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(factor)?)?;
-            if tail.is_empty() {
-                return Some(total);
-            }
-            rest = tail;
+    pub(crate) fn parse_millis(text: &str) -> Result<u64, String> {
+        match text.trim() {
+            UNLIMITED | "forever" => Ok(u64::MAX),
+            text => u64::try_from(parse_duration(text)?.as_millis())
+                .map_err(|_| format!("{text:?} is out of range")),
         }
     }
 }
@@ -73,26 +63,13 @@ impl ByteSizeText {
     pub(crate) fn from_bytes(bytes: u64) -> Self {
         Self(format_in_largest_exact_unit(bytes, &SIZE_UNITS))
     }
-}
 
-/// Parses an optional duration in the named field of a spec.
-pub(crate) fn parse_millis_field(field: &str, period: &Option<DurationText>) -> Result<Option<u64>, Error> {
-    let Some(period) = period else { return Ok(None) };
-    period.to_millis().map(Some).ok_or_else(|| {
-        let fault = format!("invalid duration {:?}: expected a value such as 30s, 1h30m or 7d", period.0);
-        Error::invalid_field(field, fault)
-    })
-}
-
-/// Parses an optional size in the named field of a spec.
-pub(crate) fn parse_bytes_field(field: &str, size: &Option<ByteSizeText>) -> Result<Option<u64>, Error> {
-    let parsed = match size.as_ref().map(|size| size.0.trim()) {
-        None => return Ok(None),
-        Some(UNLIMITED) => Ok(u64::MAX),
-        Some(text) if text.ends_with('i') => meridian_types::parse_bytes(&format!("{text}B")),
-        Some(text) => meridian_types::parse_bytes(text),
-    };
-    parsed.map(Some).map_err(|fault| Error::invalid_field(field, fault))
+    pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
+        match text.trim() {
+            UNLIMITED | "all" | "none" => Ok(u64::MAX),
+            text => parse_byte_quantity(text.strip_suffix("/s").unwrap_or(text)),
+        }
+    }
 }
 
 impl<'de> Deserialize<'de> for ByteSizeText {
@@ -111,6 +88,10 @@ impl<'de> Deserialize<'de> for ByteSizeText {
             }
 
             fn visit_u64<E: de::Error>(self, number: u64) -> Result<ByteSizeText, E> {
+                Ok(ByteSizeText(number.to_string()))
+            }
+
+            fn visit_f64<E: de::Error>(self, number: f64) -> Result<ByteSizeText, E> {
                 Ok(ByteSizeText(number.to_string()))
             }
 
@@ -144,6 +125,15 @@ pub(crate) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Def
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
 
+/// Rejects a field without a value, if `{}` and an omitted field have different meanings.
+pub(crate) fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    const FAULT: &str =
+        "home, queue and kafkaDefaults need a value: write {} for the default settings, or remove the field";
+    Option::<T>::deserialize(from)?.map(Some).ok_or_else(|| de::Error::custom(FAULT))
+}
+
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -158,12 +148,9 @@ pub(crate) fn check_stream_or_group_name(field: &str, name: &str) -> Result<(), 
     StreamName::new(name).map(drop).map_err(|error| Error::invalid_field(field, error))
 }
 
-/// Validates and sorts the `regions` of a spec.
-pub(crate) fn validate_and_sort_regions(regions: &[String]) -> Result<Vec<String>, Error> {
-    for region in regions {
-        RegionName::new(region.as_str()).map_err(|error| Error::invalid_field("regions", error))?;
-    }
-    Ok(sorted_unique(regions.to_vec()))
+pub(crate) fn check_region_names(regions: &[String]) -> Result<(), Error> {
+    let checked = regions.iter().try_for_each(|region| RegionName::new(region.as_str()).map(drop));
+    checked.map_err(|error| Error::invalid_field("regions", error))
 }
 
 pub(crate) fn sorted_unique(mut names: Vec<String>) -> Vec<String> {
@@ -179,13 +166,20 @@ mod tests {
     #[test]
     fn durations_have_one_canonical_spelling() {
         let canonical =
-            |text: &str| DurationText(text.to_owned()).to_millis().map(|ms| DurationText::from_millis(ms).0);
-        for (text, expected) in
-            [("168h", "7d"), ("1h30m0s", "90m"), ("5 min", "5m"), ("0s", "0ms"), ("unlimited", "unlimited")]
-        {
+            |text: &str| DurationText::parse_millis(text).ok().map(|ms| DurationText::from_millis(ms).0);
+        for (text, expected) in [
+            ("168h", "7d"),
+            ("1h30m0s", "90m"),
+            ("5 min", "5m"),
+            ("0s", "0ms"),
+            ("unlimited", "unlimited"),
+            ("forever", "unlimited"),
+            ("1.5h", "90m"),
+            ("31536000001ms", "31536000001ms"),
+        ] {
             assert_eq!(canonical(text).as_deref(), Some(expected), "{text}");
         }
-        for text in ["", "7", "d", "1.5h", "-1s", "1h30", "7 days", "99999999999999999d"] {
+        for text in ["", "7", "d", "1.5.1h", "-1s", "1h30", "7 days", "99999999999999999d"] {
             assert_eq!(canonical(text), None, "{text}");
         }
     }
@@ -193,14 +187,23 @@ mod tests {
     #[test]
     fn sizes_accept_numbers_and_kubernetes_suffixes() {
         let canonical = |json: &str| {
-            parse_bytes_field("size", &serde_json::from_str(json).unwrap())
-                .map(|bytes| ByteSizeText::from_bytes(bytes.unwrap()).0)
+            let size: ByteSizeText = serde_json::from_str(json).unwrap();
+            ByteSizeText::parse_bytes(&size.0).map(|bytes| ByteSizeText::from_bytes(bytes).0)
         };
-        for (json, expected) in
-            [("1048576", "1MiB"), (r#""10Gi""#, "10GiB"), (r#""10MB""#, "10MB"), ("0", "0B")]
-        {
+        for (json, expected) in [
+            ("1048576", "1MiB"),
+            (r#""10Gi""#, "10GiB"),
+            (r#""10MB""#, "10MB"),
+            ("0", "0B"),
+            (r#""1.5Gi""#, "1536MiB"),
+            (r#""1Pi""#, "1024TiB"),
+            (r#""2e6""#, "2MB"),
+            ("2e6", "2MB"),
+            (r#""all""#, "unlimited"),
+            (r#""1MiB/s""#, "1MiB"),
+        ] {
             assert_eq!(canonical(json).as_deref(), Ok(expected));
         }
-        assert!(canonical("-1").unwrap_err().to_string().starts_with("spec.size: invalid size"));
+        assert!(canonical("-1").unwrap_err().starts_with("invalid size"));
     }
 }

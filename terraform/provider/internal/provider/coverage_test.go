@@ -3,7 +3,6 @@
 package provider
 
 import (
-	"cmp"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -12,12 +11,13 @@ import (
 	"testing"
 
 	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// exclusions lists the API methods and fields that the provider deliberately does not cover, each with the reason.
+// exclusions lists the API methods that the provider deliberately does not cover, each with the reason.
 var exclusions = map[string]string{
 	"AccessService.WhoAmI":         "The client calls it when it connects.",
 	"StreamService.ListDeletions":  "An operator inspects the events of deleted streams: `meridian stream list --deleted`.",
@@ -80,20 +80,34 @@ var exclusions = map[string]string{
 	"BillingService.CheckInvoice":      "A verification: `meridian invoice replay`.",
 	"BillingService.ListLineFrames":    "A verification: `meridian invoice explain`.",
 	"BillingService.GetReconciliation": "A verification: `meridian billing reconcile`.",
-	"StreamSettings.dead_letters_of":   "Only a queue, or a restore from a backup, sets it.",
-	"Organisation.id":                  "The catalog assigns it, and nothing is configured by it.",
-	"Organisation.version":             "The catalog assigns it; the provider uses it for conditional updates.",
-	"Organisation.created_at_ms":       "The catalog assigns it.",
-	"Organisation.opening_balance":     "Only a restore from a backup sets it.",
-	"RateCard.changed_at_ms":           "The catalog assigns it.",
 }
 
-// attributeNames maps the fields whose attribute has another name.
-var attributeNames = map[string]string{"StreamSettings.home": "home_region", "HomeSettings.region": "home_region", "Survival.goal": "survive",
-	"KafkaDefaults.home_topics": "kafka_home_topics", "KafkaDefaults.automatic_failover": "kafka_automatic_failover",
-	"KafkaDefaults.global_groups": "kafka_global_groups", "KafkaDefaults.ordered_topics": "kafka_ordered_topics", "HomeSettings.global_order": "order"}
+// The tests of the crate meridian-resources check that the model has every field of the API.
+func TestProviderHasTheModelsAttributes(t *testing.T) {
+	// A tenant's name is its key in the map.
+	attributes := map[string]bool{"meridian_organisation.tenants.name": true}
+	for _, newResource := range New("")().Resources(t.Context()) {
+		var metadata resource.MetadataResponse
+		newResource().Metadata(t.Context(), resource.MetadataRequest{ProviderTypeName: "meridian"}, &metadata)
+		for name, attribute := range schemaOf(newResource()).Attributes {
+			attributes[metadata.TypeName+"."+name] = attribute.IsOptional() || attribute.IsRequired()
+			if nested, ok := attribute.(schema.NestedAttribute); ok {
+				for inner := range nested.GetNestedObject().GetAttributes() {
+					attributes[metadata.TypeName+"."+name+"."+inner] = true
+				}
+			}
+		}
+	}
+	for _, row := range modelRows {
+		for _, kind := range row.resources {
+			if name := strings.Trim(row.attribute, "()-*."); name != "" && !attributes["meridian_"+kind+"."+name] {
+				t.Errorf("add the attribute %s to meridian_%s, for %s.%s", name, kind, row.message, row.field)
+			}
+		}
+	}
+}
 
-// Every new API method or setting needs a resource, or an entry in exclusions.
+// Every new API method needs a resource, or an entry in exclusions.
 func TestProviderCoversTheAPI(t *testing.T) {
 	called, seen := calledMethods(t), map[string]bool{}
 	check := func(name string, covered bool) {
@@ -115,17 +129,6 @@ func TestProviderCoversTheAPI(t *testing.T) {
 				method := string(service.Methods().Get(j).Name())
 				check(string(service.Name())+"."+method, called[method])
 			}
-		}
-	}
-	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{},
-		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &rateCardResource{},
-		&v1.SchemaSettings{}: &schemaConfigResource{}, &v1.StreamContract{}: &contractResource{},
-		&v1.HomeSettings{}: &streamResource{}, &v1.KafkaDefaults{}: &tenantResource{}, &v1.Survival{}: &tenantResource{}} {
-		message, attributes := settings.ProtoReflect().Descriptor(), schemaOf(of).Attributes
-		for i := range message.Fields().Len() {
-			name := string(message.Fields().Get(i).Name())
-			field := string(message.Name()) + "." + name
-			check(field, attributes[cmp.Or(attributeNames[field], name)] != nil)
 		}
 	}
 	for name := range exclusions {

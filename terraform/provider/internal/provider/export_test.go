@@ -1,9 +1,14 @@
 package provider
 
 import (
+	"cmp"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -69,6 +74,120 @@ func TestExportImportsWithoutChanges(t *testing.T) {
 		"meridian_budget.taken-over_web will be imported", "meridian_quota.service_taken-over will be imported", " 0 to add, 0 to change, 0 to destroy"} {
 		if !strings.Contains(output, expected) {
 			t.Errorf("the plan does not say %q: %s", expected, output)
+		}
+	}
+}
+
+// command returns a `meridian` command for the cluster, which runs in dir.
+func (c *testCluster) command(dir, line string) *exec.Cmd {
+	command := exec.Command(os.Getenv("MERIDIAN_BIN"), strings.Fields(line)...)
+	command.Dir = dir
+	if strings.HasPrefix(line, "dev ") {
+		command.Args = append(command.Args, "--data", c.dir)
+	} else {
+		command.Env = append(os.Environ(), "MERIDIAN_CLUSTER="+c.cluster)
+	}
+	return command
+}
+
+// makeRandomChanges runs changes.txt, which explains its format.
+func (c *testCluster) makeRandomChanges(t *testing.T, random *rand.Rand) {
+	script, err := os.ReadFile("../../../../services/tools/resources/changes.txt")
+	mustSucceed(t)(script, err)
+	dir, choice := t.TempDir(), regexp.MustCompile(`\{.*?\}`)
+	change := func(line string) error {
+		line = choice.ReplaceAllStringFunc(line, func(text string) string {
+			choices := strings.Split(strings.Trim(text, "{}"), "|")
+			return choices[random.IntN(len(choices))]
+		})
+		output, err := c.command(dir, line).CombinedOutput()
+		t.Logf("%s: %s", line, output)
+		return err
+	}
+	for paragraph := range strings.SplitSeq(strings.TrimSpace(string(script)), "\n\n") {
+		lines := slices.DeleteFunc(strings.Split(paragraph, "\n"), func(line string) bool { return strings.HasPrefix(line, "#") })
+		for _, line := range lines {
+			words := strings.SplitN(line, " ", 3)
+			if words[0] == "random" {
+				count, _ := strconv.Atoi(words[1])
+				for range count {
+					_ = change(lines[1+random.IntN(len(lines)-1)])
+				}
+				break
+			}
+			if words[0] == "write" {
+				mustSucceed(t)(nil, os.WriteFile(filepath.Join(dir, words[1]), []byte(strings.ReplaceAll(words[2], `\n`, "\n")), 0o644))
+			} else {
+				mustSucceed(t)(nil, change(line))
+			}
+		}
+	}
+}
+
+// exportedLines returns each line of an export, after the header of its block.
+func exportedLines(config string) map[string]bool {
+	lines, header := map[string]bool{}, ""
+	for line := range strings.Lines(config) {
+		if strings.HasPrefix(line, "resource ") || strings.HasPrefix(line, "import ") {
+			header = line
+		}
+		if strings.TrimSpace(line) != "" {
+			lines[strings.Join(strings.Fields(header+line), " ")] = true
+		}
+	}
+	return lines
+}
+
+// An export must plan no changes in its own cluster, and give an empty cluster the same configuration.
+func TestExportReproducesARandomCluster(t *testing.T) {
+	sharedCluster(t)
+	t.Parallel()
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("MERIDIAN_SEED"), "1"), 10, 64)
+	mustSucceed(t)(seed, err)
+	t.Logf("MERIDIAN_SEED=%d", seed)
+	start := func() *testCluster {
+		c, err := startCluster()
+		mustSucceed(t)(c, err)
+		t.Cleanup(c.stop)
+		return c
+	}
+	export := func(c *testCluster) string {
+		output, err := c.command("", "export --hcl --region us").Output()
+		mustSucceed(t)(output, err)
+		return string(output)
+	}
+	terraform := func(c *testCluster, config string, args ...string) string {
+		dir, header := t.TempDir(), strings.Replace(configHeader, "  timeout", "  region  = \"us\"\n  timeout", 1)
+		mustSucceed(t)(nil, os.WriteFile(filepath.Join(dir, "main.tf"), []byte(header+config), 0o644))
+		run(t, terraformCommand(t, c, dir, "fmt", "-check", "-diff"))
+		return run(t, terraformCommand(t, c, dir, append(args, "-no-color")...))
+	}
+	source := start()
+	source.makeRandomChanges(t, rand.New(rand.NewPCG(seed, 0)))
+	config := export(source)
+	if plan := terraform(source, config, "plan"); !strings.Contains(plan, " 0 to add, 0 to change, 0 to destroy") {
+		t.Errorf("the export differs from its cluster: %s", plan)
+	}
+
+	// Import only what a new cluster already has, such as its owner's grant.
+	target := start()
+	builtIn := export(target)
+	terraform(target, regexp.MustCompile(`(?s)import \{.*?\n\}\n\n`).ReplaceAllStringFunc(config, func(block string) string {
+		if strings.Contains(builtIn, block) {
+			return block
+		}
+		return ""
+	}), "apply", "-auto-approve")
+	expected, actual := exportedLines(config), exportedLines(export(target))
+	for line := range expected {
+		if !actual[line] {
+			t.Errorf("the new cluster lacks: %s", line)
+		}
+	}
+	for line := range actual {
+		// The provider protects new streams by default.
+		if !expected[line] && !strings.HasSuffix(line, " deletion_protection = true") {
+			t.Errorf("only the new cluster has: %s", line)
 		}
 	}
 }

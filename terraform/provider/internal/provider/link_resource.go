@@ -5,7 +5,6 @@ package provider
 import (
 	"context"
 	"fmt"
-	"math"
 	"strings"
 	"time"
 
@@ -82,10 +81,7 @@ func (m *linkModel) fetch(ctx context.Context, c *clusterClient) (*v1.LinkSettin
 }
 
 func (m *linkModel) setFrom(row *v1.LinkSettings) {
-	m.From, m.To, m.Compression = types.StringValue(row.GetOrigin()), types.StringValue(row.GetRegion()), types.BoolValue(row.GetCompression())
-	if m.Limit = types.Int64Null(); row.MaxBytesPerSecond != nil {
-		m.Limit = types.Int64Value(int64(min(row.GetMaxBytesPerSecond(), math.MaxInt64)))
-	}
+	readMessage(m, row)
 	if !m.Paused.IsNull() {
 		m.Paused = types.BoolValue(row.GetPaused())
 	}

@@ -95,6 +95,7 @@ func (l *tenantList) ListResourceConfigSchema(_ context.Context, _ list.ListReso
 func (l *tenantList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
 	streamResults(ctx, req, stream, l.tenants, func(row *v1.Tenant) (listItem, diag.Diagnostics) {
 		model := tenantModel{Name: types.StringValue(row.GetName()), Regions: tenantRegions(row)}
+		refreshFlag(&model.RegionsLocked, row.GetRegionsLocked(), true)
 		model.setKafkaDefaultsFrom(row.GetKafkaDefaults(), true)
 		model.setSurvivalFrom(row.GetSurvival(), true)
 		return listItem{identity: tenantIdentity{model.Name}, model: &model}, nil

@@ -93,23 +93,15 @@ func (r *queueResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanR
 
 // settings returns the configured or previously read settings; the cluster fills in the rest. current is nil for a new queue.
 func (m *queueModel) settings(current *v1.QueueSettings) *v1.QueueSettings {
-	deadLetters := m.DeadLetters.ValueString()
-	if deadLetters == m.legacyDeadLetters() && (deadLetters == m.defaultDeadLetters() || deadLetters == current.GetDeadLetters()) {
+	settings := writeMessage(m, &v1.QueueSettings{})
+	if name := settings.GetDeadLetters(); name == m.legacyDeadLetters() && (name == m.defaultDeadLetters() || name == current.GetDeadLetters()) {
 		// Naming a dead-letter stream requires permission to publish to it, so leave the default one unnamed.
-		deadLetters = ""
+		settings.DeadLetters = ""
 	}
-	return &v1.QueueSettings{
-		LeaseMs: uint64(m.LeaseMs.ValueInt64()), MaxTries: uint32(m.MaxTries.ValueInt64()), DeadLetters: deadLetters,
-		OrderedByKey: m.OrderedByKey.ValueBool(), RetryAfterMs: uint64(m.RetryAfterMs.ValueInt64()), DelayMs: uint64(m.DelayMs.ValueInt64()),
-	}
+	return settings
 }
 
-// setFrom copies the queue's settings from the cluster's response.
-func (m *queueModel) setFrom(settings *v1.QueueSettings) {
-	m.LeaseMs, m.MaxTries = types.Int64Value(int64(settings.GetLeaseMs())), types.Int64Value(int64(settings.GetMaxTries()))
-	m.DeadLetters, m.OrderedByKey = types.StringValue(settings.GetDeadLetters()), types.BoolValue(settings.GetOrderedByKey())
-	m.RetryAfterMs, m.DelayMs = types.Int64Value(int64(settings.GetRetryAfterMs())), types.Int64Value(int64(settings.GetDelayMs()))
-}
+func (m *queueModel) setFrom(settings *v1.QueueSettings) { readMessage(m, settings) }
 
 // setStart sets a new queue's start position. PutQueue accepts no time, so a time is resolved to a cursor.
 func (r *queueResource) setStart(ctx context.Context, put *v1.PutQueueRequest, start *v1.GroupStart) (err error) {

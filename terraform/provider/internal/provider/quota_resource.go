@@ -4,7 +4,6 @@ package provider
 
 import (
 	"context"
-	"math"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
@@ -36,14 +35,6 @@ type quotaModel struct {
 	Partitions  types.Int64  `tfsdk:"partitions"`
 	Stored      types.Int64  `tfsdk:"stored_bytes"`
 	Mirrored    types.Int64  `tfsdk:"mirrored_bytes"`
-}
-
-// limits maps each limit of the model to the corresponding field of a row.
-func (m *quotaModel) limits(row *v1.Quota) map[*types.Int64]**uint64 {
-	return map[*types.Int64]**uint64{
-		&m.Ingress: &row.IngressBytesPerSecond, &m.Egress: &row.EgressBytesPerSecond, &m.Requests: &row.RequestsPerSecond, &m.Connections: &row.Connections,
-		&m.Streams: &row.Streams, &m.Partitions: &row.Partitions, &m.Stored: &row.StoredBytes, &m.Mirrored: &row.MirroredBytes,
-	}
 }
 
 func (*quotaModel) kind() rowKind {
@@ -111,28 +102,16 @@ func (m *quotaModel) fetch(ctx context.Context, c *clusterClient) (*v1.Quota, er
 	return firstOrNil(page.GetQuotas()).GetQuota(), err
 }
 
-func (m *quotaModel) setFrom(row *v1.Quota) {
-	m.Tenant, m.Principal = refreshedText(m.Tenant, row.GetTenant()), refreshedText(m.Principal, row.GetPrincipal())
-	for value, limit := range m.limits(row) {
-		if *value = types.Int64Null(); *limit != nil {
-			*value = types.Int64Value(int64(min(**limit, math.MaxInt64)))
-		}
-	}
-}
+func (m *quotaModel) setFrom(row *v1.Quota) { readMessage(m, row) }
 
 func (m *quotaModel) put(ctx context.Context, c *clusterClient, before *quotaModel, current *v1.Quota) error {
 	if before != nil && !matchesAny(current, before, m) {
 		return errStalePlan
 	}
 	// Merging preserves limits that only a newer cluster knows.
-	row := &v1.Quota{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()}
+	row := &v1.Quota{}
 	proto.Merge(row, current)
-	for value, limit := range m.limits(row) {
-		if *limit = nil; !value.IsNull() {
-			*limit = proto.Uint64(uint64(value.ValueInt64()))
-		}
-	}
-	_, err := c.billing.PutQuota(ctx, &v1.PutQuotaRequest{Quota: row})
+	_, err := c.billing.PutQuota(ctx, &v1.PutQuotaRequest{Quota: writeMessage(m, row)})
 	return err
 }
 

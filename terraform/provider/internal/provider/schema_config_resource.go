@@ -99,10 +99,7 @@ func (m *schemaConfigModel) fetch(ctx context.Context, c *clusterClient) (*v1.Sc
 	return settings, err
 }
 
-func (m *schemaConfigModel) setFrom(row *v1.SchemaSettings) {
-	m.Compatibility, m.Policy = compatibilities.name(row.GetCompatibility()), compatibilityPolicies.name(row.GetCompatibilityPolicy())
-	m.Normalize, m.Mode = types.BoolPointerValue(row.Normalize), schemaModes.name(row.GetMode())
-}
+func (m *schemaConfigModel) setFrom(row *v1.SchemaSettings) { readMessage(m, row) }
 
 func (m *schemaConfigModel) put(ctx context.Context, c *clusterClient, before *schemaConfigModel, current *v1.SchemaSettings) error {
 	if before == nil && proto.Size(current) > 0 && !matchesAny(current, m) {
@@ -112,12 +109,10 @@ func (m *schemaConfigModel) put(ctx context.Context, c *clusterClient, before *s
 		return errStalePlan
 	}
 	request := m.clearRequest()
-	request.Settings = &v1.SchemaSettings{
-		Compatibility: compatibilities.value(m.Compatibility), CompatibilityPolicy: compatibilityPolicies.value(m.Policy), Normalize: m.Normalize.ValueBoolPointer(),
-	}
+	request.Settings = writeMessage(m, &v1.SchemaSettings{})
 	// An unchanged mode is not sent, because import mode cannot be set again once there are schemas.
-	if request.ClearMode = schemaModes.value(m.Mode) != current.GetMode(); request.ClearMode {
-		request.Settings.Mode = schemaModes.value(m.Mode)
+	if request.ClearMode = request.Settings.GetMode() != current.GetMode(); !request.ClearMode {
+		request.Settings.Mode = v1.SchemaMode_SCHEMA_MODE_UNSPECIFIED
 	}
 	_, err := c.schemas.UpdateSchemaSettings(ctx, request)
 	return err

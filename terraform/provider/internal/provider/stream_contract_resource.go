@@ -109,12 +109,7 @@ func (m *contractModel) fetch(ctx context.Context, c *clusterClient) (*v1.Stream
 	return contract, err
 }
 
-func (m *contractModel) setFrom(row *v1.StreamContract) {
-	m.Owner, m.Description = refreshedText(m.Owner, row.GetOwner()), refreshedText(m.Description, row.GetDescription())
-	m.KeyEnforcement, m.ValueEnforcement = enforcements.name(row.GetKeyEnforcement()), enforcements.name(row.GetValueEnforcement())
-	m.KeySubject, m.ValueSubject = refreshedText(m.KeySubject, row.GetKeySubject()), refreshedText(m.ValueSubject, row.GetValueSubject())
-	m.ReportOnly = types.BoolValue(row.GetReportOnly())
-}
+func (m *contractModel) setFrom(row *v1.StreamContract) { readMessage(m, row) }
 
 func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contractModel, current *v1.StreamContract) error {
 	if before == nil && proto.Size(current) > 0 && !matchesAny(current, m) {
@@ -123,11 +118,7 @@ func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contr
 	if before != nil && !matchesAny(current, before, m) {
 		return errStalePlan
 	}
-	_, err := c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: m.ref(), Contract: &v1.StreamContract{
-		Owner: m.Owner.ValueString(), Description: m.Description.ValueString(),
-		KeyEnforcement: enforcements.value(m.KeyEnforcement), ValueEnforcement: enforcements.value(m.ValueEnforcement),
-		KeySubject: m.KeySubject.ValueString(), ValueSubject: m.ValueSubject.ValueString(), ReportOnly: m.ReportOnly.ValueBool(),
-	}})
+	_, err := c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: m.ref(), Contract: writeMessage(m, &v1.StreamContract{})})
 	return err
 }
 

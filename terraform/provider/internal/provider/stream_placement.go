@@ -5,6 +5,7 @@ package provider
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"strings"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
+	"google.golang.org/protobuf/proto"
 
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
@@ -84,6 +86,25 @@ func (m *streamModel) setPlacementFrom(settings *v1.StreamSettings, imported boo
 	if priority := priorityName(settings); imported && priority != defaultPriority || !m.Priority.IsNull() {
 		m.Priority = types.StringValue(priority)
 	}
+}
+
+// withoutRemovedRegions drops the removed regions that the model does not name. They remain in a stream's settings without effect, and
+// `meridian export` leaves them out.
+func (m *streamModel) withoutRemovedRegions(ctx context.Context, c *clusterClient, stream *v1.Stream) (*v1.Stream, error) {
+	if stream.GetSettings().GetRegions() == nil && len(stream.GetSettings().GetRegionRetention()) == 0 {
+		return stream, nil
+	}
+	topology, err := c.topology(ctx)
+	removed := mapSlice(topology.GetRemovedRegions(), (*v1.Region).GetName)
+	isDropped := func(name string) bool {
+		return slices.Contains(removed, name) && !slices.Contains(regionNames(m.Regions), name) && m.RegionRetention.Elements()[name] == nil
+	}
+	stream = proto.CloneOf(stream)
+	maps.DeleteFunc(stream.Settings.RegionRetention, func(name string, _ *v1.RegionRetention) bool { return isDropped(name) })
+	if kept := slices.DeleteFunc(slices.Clone(stream.Settings.GetRegions().GetNames()), isDropped); len(kept) > 0 {
+		stream.Settings.Regions.Names = kept
+	}
+	return stream, err
 }
 
 // applyPlacementTo writes only the values that differ, so that settings that already match stay equal to the cluster's.

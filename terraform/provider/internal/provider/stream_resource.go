@@ -379,6 +379,9 @@ func (r *streamResource) Read(ctx context.Context, req resource.ReadRequest, res
 	}
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, state.identity())...)
 	stream, err := r.stream(ctx, state.Tenant.ValueString(), state.Name.ValueString())
+	if err == nil {
+		stream, err = state.withoutRemovedRegions(ctx, r.clusterClient, stream)
+	}
 	if err != nil {
 		report(&resp.Diagnostics, "The stream "+state.title()+" could not be read", err, streamErrorPaths)
 		return

@@ -32,6 +32,7 @@ type tenantResource struct{ baseResource }
 type tenantModel struct {
 	Name               types.String `tfsdk:"name"`
 	Regions            types.Set    `tfsdk:"regions"`
+	RegionsLocked      types.Bool   `tfsdk:"regions_locked"`
 	DestroyDeadLetters types.Bool   `tfsdk:"destroy_dead_letters"`
 	kafkaDefaultsModel
 	survivalModel
@@ -54,6 +55,9 @@ func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 				MarkdownDescription: "Name of the tenant. Changing it replaces the tenant."},
 			"regions": regionsAttribute("Regions that may store the tenant's streams, dead letters and group state. Defaults to all regions. " +
 				"You can first set it only while the tenant has no streams. If you never set it, Terraform leaves the tenant's regions unchanged."),
+			"regions_locked": schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "Whether the cluster refuses to add regions to the tenant, which must be restricted. " +
+					"Only `false` unlocks it. If you omit or remove the attribute, the lock stays unchanged."},
 			"kafka_home_topics": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether the topics that Kafka clients create are home streams, with their home in the region that creates them. " +
 					"Defaults to `false`. Existing topics do not change."},
@@ -85,8 +89,23 @@ func tenantRegions(tenant *v1.Tenant) types.Set {
 	return regionSet(mapSlice(slices.DeleteFunc(slices.Clone(tenant.GetRegions()), isLeaving), (*v1.StreamRegion).GetName))
 }
 
-func (r *tenantResource) setRegions(ctx context.Context, plan *tenantModel) error {
-	_, err := r.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: plan.Name.ValueString(), Regions: regionNames(plan.Regions)})
+// setRegions applies the changes of the regions and their lock. It unlocks first, and locks last.
+func (r *tenantResource) setRegions(ctx context.Context, plan, state *tenantModel) (err error) {
+	lock := &v1.SetTenantRegionsLockRequest{Name: plan.Name.ValueString(), RegionsLocked: plan.RegionsLocked.ValueBool()}
+	changesLock := !plan.RegionsLocked.IsNull() && !plan.RegionsLocked.Equal(state.RegionsLocked)
+	if changesLock && !lock.RegionsLocked {
+		// Ask first, because a cluster of an earlier release has no locks and rejects the call.
+		var tenants map[string]*v1.Tenant
+		if tenants, err = r.tenants.list(ctx); err == nil && tenants[lock.Name].GetRegionsLocked() {
+			_, err = r.access.SetTenantRegionsLock(ctx, lock)
+		}
+	}
+	if regions := regionNames(plan.Regions); err == nil && !slices.Equal(regions, regionNames(state.Regions)) {
+		_, err = r.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions})
+	}
+	if err == nil && changesLock && lock.RegionsLocked {
+		_, err = r.access.SetTenantRegionsLock(ctx, lock)
+	}
 	return err
 }
 
@@ -151,8 +170,8 @@ func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest,
 		if _, err = r.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: name}); err != nil {
 			return err
 		}
-		if err = r.setKafkaDefaults(ctx, &plan, kafkaDefaultsModel{}, nil); err == nil && !plan.Regions.IsNull() {
-			err = r.setRegions(ctx, &plan)
+		if err = r.setKafkaDefaults(ctx, &plan, kafkaDefaultsModel{}, nil); err == nil {
+			err = r.setRegions(ctx, &plan, &tenantModel{})
 		}
 		if err == nil {
 			err = r.setSurvival(ctx, &plan, survivalModel{}, nil)
@@ -201,6 +220,7 @@ func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, res
 		resp.State.RemoveResource(ctx)
 	} else {
 		imported := state.Regions.Equal(allRegions)
+		refreshFlag(&state.RegionsLocked, tenant.GetRegionsLocked(), imported)
 		state.setKafkaDefaultsFrom(tenant.GetKafkaDefaults(), imported)
 		state.setSurvivalFrom(tenant.GetSurvival(), imported)
 		if !state.Regions.IsNull() {
@@ -216,7 +236,8 @@ func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest,
 	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	changesDefaults, changesRegions := plan.kafkaDefaultsModel != state.kafkaDefaultsModel, !plan.Regions.Equal(state.Regions)
+	changesDefaults := plan.kafkaDefaultsModel != state.kafkaDefaultsModel
+	changesRegions := !plan.Regions.Equal(state.Regions) || !plan.RegionsLocked.Equal(state.RegionsLocked)
 	if (changesDefaults || changesRegions || plan.changesSurvival(state.survivalModel)) && !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
 	}
@@ -237,7 +258,7 @@ func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest,
 		return
 	}
 	if changesRegions {
-		if err := r.setRegions(ctx, &plan); err != nil {
+		if err := r.setRegions(ctx, &plan, &state); err != nil {
 			report(&resp.Diagnostics, "The regions of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
 			return
 		}

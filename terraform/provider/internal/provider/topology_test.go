@@ -23,9 +23,10 @@ func regionFields(name string) func(context.Context, *clusterClient) (map[string
 var topologyCases = []resourceCase{
 	{kind: "tenant", importID: "local", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
 		tenant, err := c.tenants.get(ctx, "local")
-		return map[string]any{"name": tenant.GetName(), "regions": strings.Join(regionNames(tenantRegions(tenant)), " ")}, err
+		return map[string]any{"name": tenant.GetName(), "regions": strings.Join(regionNames(tenantRegions(tenant)), " "), "regions_locked": tenant.GetRegionsLocked()}, err
 	}, attributes: []attributeCase{
 		{name: "name", config: always(`"local"`), cluster: always("local")},
+		{name: "regions_locked", config: stages{"true", "false"}, cluster: stages{"true", "false", "false"}, isNotImported: true},
 		{name: "regions", config: stages{`["us"]`, `["us", "eu"]`}, cluster: stages{"us", "eu us"}},
 	}},
 	{kind: "stream", importID: "local", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {

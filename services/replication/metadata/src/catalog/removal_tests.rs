@@ -336,7 +336,33 @@ fn random_change(catalog: &Catalog, (kind, bits, number): (u8, u8, u16)) -> Opti
         })),
         9 => domain(DomainChange::EndMove(Default::default())),
         10 => CatalogChange::RemoveRegion(region, if bits > 7 { BEGIN } else { force() }),
-        _ => CatalogChange::RemoveRegion(region, RegionRemovalStep::Cancel),
+        11 => CatalogChange::RemoveRegion(region, RegionRemovalStep::Cancel),
+        12 => CatalogChange::UpdateLink(UpdateLink {
+            from_region: region,
+            to_region: RegionId((region.0 + u16::from(bits % 3)) % 4 + 1),
+            update: v1::LinkUpdate { paused: Some(true), ..Default::default() },
+        }),
+        13 => {
+            let restore = RestoreRegion {
+                region,
+                expected_incarnation: catalog.region(region)?.incarnation,
+                voters_without_quorum: vec![NodeId(region.0.into())],
+                lost_nodes: vec![NodeId(region.0.into())],
+                past_incarnations: Vec::new(),
+                continues_offsets: false,
+            };
+            CatalogChange::BeginRegionRestore(PendingRestore { restore, unreachable_nodes: Vec::new() })
+        }
+        14 => CatalogChange::RestoreRegion(catalog.pending_restores().next()?.restore.clone()),
+        _ => {
+            let cluster_uuid = Uuid::from_u128(7).to_string();
+            CatalogChange::RestoreStream(Box::new(v1::CatalogRestoreStream {
+                stream_id: stream?.id.0,
+                phase: v1::RestorePhase::Fenced.into(),
+                source: Some(v1::StreamSource { cluster_uuid, stream_id: 99, era: 1, ..Default::default() }),
+                ..Default::default()
+            }))
+        }
     })
 }
 
@@ -362,16 +388,27 @@ fn assert_forced_removal_only_narrows(before: &Catalog, region: &RegionRow, is_r
         }
         assert_eq!(new.settings, expected);
     }
+    // The region's own restore ends with it, and those of other regions can still finish.
+    for PendingRestore { restore, .. } in before.pending_restores() {
+        let reply = after.apply(command_at(5, CatalogChange::RestoreRegion(restore.clone())));
+        assert_eq!(reply.is_ok(), restore.region != region.id, "{reply:?}");
+    }
+    assert_eq!(after.pending_restores().count(), 0);
 }
 
 proptest! {
     #[test]
     fn forced_removal_always_finishes_and_no_stream_gains_a_region(
         tenant_regions in prop_oneof![Just(0_u8), 1..16_u8],
-        changes in prop::collection::vec((0..12_u8, 0..16_u8, 0..4_u16), 0..30),
+        changes in prop::collection::vec((0..16_u8, 0..16_u8, 0..4_u16), 0..30),
         is_running in any::<bool>(),
     ) {
         let mut catalog = restricted_catalog(tenant_regions);
+        // A restore needs a surviving node.
+        for region in 1..=4_u16 {
+            let node = crate::tests_support::node_row(u32::from(region) + 4, region);
+            catalog.apply(command_at(5, CatalogChange::RegisterNode(node))).unwrap();
+        }
         for numbers in changes {
             if let Some(change) = random_change(&catalog, numbers) {
                 let _ = catalog.apply(command_at(5, change));

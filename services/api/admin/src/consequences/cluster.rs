@@ -42,6 +42,9 @@ fn compare_region(
     report: &mut Report,
 ) {
     let region = Object::new(if old.state == RegionState::Witness { "witness" } else { "region" }, &old.name);
+    if old.pending_restore.is_none() && (new.pending_restore.is_some() || new.incarnation > old.incarnation) {
+        report.add(Kind::DataErased, &region, "be restored without any events that only its lost nodes have");
+    }
     if let Some(removal) = new.removal {
         let previous = old.removal.unwrap_or_default();
         if old.removal.is_none() {
@@ -63,9 +66,6 @@ fn compare_region(
             );
         }
         return;
-    }
-    if old.pending_restore.is_none() && (new.pending_restore.is_some() || new.incarnation > old.incarnation) {
-        report.add(Kind::DataErased, &region, "be restored without any events that only its lost nodes have");
     }
     for node in
         before.nodes_and_witnesses().filter(|node| node.region == old.id && after.node(node.id).is_none())

@@ -13,7 +13,9 @@ use super::report::{Object, Report, region_names};
 pub(super) struct Residency {
     /// The regions that have a copy, including those that are giving it up.
     pub storing: BTreeSet<RegionId>,
-    /// The regions that have a copy, and are leaving neither the shard set nor the cluster.
+    /// The regions that the restriction allows.
+    allowed: BTreeSet<RegionId>,
+    /// The allowed regions that are not leaving the cluster.
     pub lasting: BTreeSet<RegionId>,
     is_restricted: bool,
 }
@@ -23,23 +25,24 @@ impl Residency {
     pub fn of(catalog: &Catalog, shards: Option<ShardRange>) -> Self {
         let shard = ShardNo(shards.map_or(0, |shards| shards.first));
         let storing = catalog.event_storing_regions().filter(|row| catalog.may_store_shard(row.id, shard));
-        let lasting = catalog.event_storing_regions().filter(|row| {
-            row.removal.is_none()
-                && catalog.shard_set_membership(row.id, shard) == Some(ShardSetMembership::Active)
-        });
+        let allowed: Vec<_> = catalog
+            .event_storing_regions()
+            .filter(|row| catalog.shard_set_membership(row.id, shard) == Some(ShardSetMembership::Active))
+            .collect();
         Self {
             storing: storing.map(|row| row.id).collect(),
-            lasting: lasting.map(|row| row.id).collect(),
+            allowed: allowed.iter().map(|row| row.id).collect(),
+            lasting: allowed.iter().filter(|row| row.removal.is_none()).map(|row| row.id).collect(),
             is_restricted: catalog.shard_set(shard).is_some_and(|set| set.regions.is_some()),
         }
     }
 
     /// Describes how `new` lets the data reach more regions, if it does.
     pub fn describe_widening(&self, new: &Self, catalog: &Catalog) -> Option<String> {
-        let gained = region_names(catalog, &new.storing - &self.storing);
+        let gained = region_names(catalog, &new.allowed - &self.allowed);
         if self.is_restricted && !new.is_restricted {
             let targets = if gained.is_empty() { "any region that is added later" } else { gained.as_str() };
-            let current = region_names(catalog, self.lasting.iter().copied());
+            let current = region_names(catalog, self.allowed.iter().copied());
             let current = if current.is_empty() { "removed regions" } else { current.as_str() };
             return Some(format!("be copied to {targets}, and no longer be restricted to {current}"));
         }

@@ -7,6 +7,7 @@ use meridian_metadata::catalog::{
     Catalog, CommandOutcome, ShardSetOwner, StreamRow, StreamSettings, possible_homes, survives_region_loss,
 };
 use meridian_types::home::StreamHome;
+use meridian_types::limits::{BATCH_BYTES, event_bytes, message_bytes};
 use meridian_types::settings::{CleanupPolicy, Setting as _, SkipStalledAfter};
 use meridian_types::{RegionId, StreamId, TenantId, counted, format_bytes, format_exact_duration};
 use meridian_wire::v1::consequence::Kind;
@@ -156,6 +157,17 @@ fn compare_settings(old: &StreamSettings, new: &StreamSettings, stream: &Object,
             format!("skip transactions that stall for {}, even committed ones", format_exact_duration(limit));
         report.add(Kind::GuaranteeWeakened, stream, effect);
     }
+    let [old_batch_bytes, batch_bytes] =
+        [old, new].map(|settings| message_bytes(&settings.labels).unwrap_or(BATCH_BYTES));
+    for (subject, old_limit, limit) in [
+        ("events", event_bytes(&old.labels), event_bytes(&new.labels)),
+        ("Kafka batches", old_batch_bytes, batch_bytes),
+    ] {
+        if limit < old_limit {
+            let effect = format!("reject {subject} larger than {}", format_bytes(limit as u64));
+            report.add(Kind::ClientsStopped, stream, effect);
+        }
+    }
     let needs_keys = |settings: &StreamSettings| CleanupPolicy::effective(&settings.labels, false).compact;
     if needs_keys(new) && !needs_keys(old) {
         report.add(Kind::ClientsStopped, stream, "reject events without a key from Kafka producers");
@@ -186,6 +198,15 @@ fn compare_home(Change { before, after }: Change<'_>, row: &StreamRow, stream: &
             );
         }
         return;
+    }
+    let is_home_removed =
+        |catalog: &Catalog| catalog.region(old.origin.region).is_some_and(|home| home.is_removed());
+    if is_home_removed(after) && !is_home_removed(before) && possible_homes(after, row).next().is_some() {
+        let effect = format!(
+            "move to another home by force, without the events that only {} has",
+            before.origin_name(old.origin)
+        );
+        report.add(Kind::GuaranteeWeakened, stream, effect);
     }
     let target = new.pending_move.map_or(new.origin.region, |pending| pending.to);
     if target == old.origin.region || (new.origin, new.pending_move) == (old.origin, old.pending_move) {

@@ -145,12 +145,19 @@ fn stream_updates() {
     let archived = StreamSettings { region_retention: [(region("eu"), forever)].into(), ..days(1) };
     let label =
         |key: &str| StreamSettings { labels: [(key.to_owned(), "compact".to_owned())].into(), ..plain() };
+    let max_bytes = |bytes: u32| StreamSettings {
+        labels: [("kafka.max.message.bytes".to_owned(), bytes.to_string())].into(),
+        ..plain()
+    };
     let copies = |min_regions| StreamSettings { min_regions, ..plain() };
     let everywhere = || stored_in(&["us", "eu", "uk"]);
     for (old, new, expected) in [
         (days(1), days(2), None),
         (plain(), label("team"), None),
         (copies(1), copies(0), None),
+        (max_bytes(1024), plain(), None),
+        (plain(), max_bytes(1024), Some((ClientsStopped, "Kafka batches larger than 1.0 KiB"))),
+        (max_bytes(4_000_000), plain(), Some((ClientsStopped, "events larger than 1.0 MiB"))),
         (days(2), archived.clone(), Some((DataErased, "older than 1d in us, uk"))),
         (archived, days(1), Some((DataErased, "older than 1d in eu"))),
         (plain(), StreamSettings { retention_bytes: Some(1024), ..plain() }, Some((DataErased, "1.0 KiB"))),
@@ -194,6 +201,8 @@ fn trims_deletions_and_replacements() {
 #[test]
 fn tenant_regions_and_quotas() {
     check(&three_regions(), &[restrict(&["eu"])], &[]);
+    let cancelled_drain = [restrict(&["eu", "us"]), restrict(&["eu"]), restrict(&["eu", "us"])];
+    check(&three_regions(), &cancelled_drain, &[(DataLeavesRegion, "copied to us")]);
     let mut changes = vec![restrict(&["eu"])];
     changes.extend((0..12).map(|index| create_named(&format!("s{index}"), plain())));
     let catalog = applied(&three_regions(), &changes);
@@ -225,10 +234,15 @@ fn topology_changes() {
     let expected = [no_majority, (GuaranteeWeakened, "stream default/a"), (Irreversible, "witness ap")];
     check(&two_regions_and_witness(), &[create_with_home(false), remove], &expected);
 
-    let force = CatalogChange::RemoveRegion(EU, RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() });
+    let force =
+        |id| CatalogChange::RemoveRegion(id, RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() });
     let mut expected = vec![no_majority, (DataErased, "stream default/a will lose all data")];
     expected.extend([DataErased, ClientsStopped, Irreversible].map(|kind| (kind, "region eu")));
-    check(&catalog, &[create(stored_in(&["eu"])), force], &expected);
+    check(&catalog, &[create(stored_in(&["eu"])), force(EU)], &expected);
+    let mut expected = vec![no_majority];
+    expected.extend(["home by force", "no longer have automatic"].map(|text| (GuaranteeWeakened, text)));
+    expected.extend([DataErased, ClientsStopped, Irreversible].map(|kind| (kind, "region us")));
+    check(&catalog, &[create_with_home(false), force(US)], &expected);
 
     let finalise = CatalogChange::RaiseFeatureLevel(MAX_FEATURE_LEVEL);
     check(&cluster_at(MAX_FEATURE_LEVEL - 1, &["us"]), &[finalise], &[(Irreversible, "downgraded")]);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::LaneExtent;
-use meridian_sdk::residency::is_stored_in;
+use meridian_sdk::residency::{active_regions, is_stored_in};
 use meridian_sdk::v1::StreamRegion;
 use meridian_sdk::verify::{
     Copies, CopyReport, CopyStatus, LaneReport, RegionStatus, RemoteCopy, Report, verify_telling,
@@ -81,6 +81,15 @@ pub async fn run(args: Args) -> CommandOutcome {
             Ok(((), report)) => (report, Vec::new()),
             Err(restriction) => {
                 copies = stream_copies_in_allowed_regions(&regions, &args.stream, &restriction);
+                if copies.is_empty() {
+                    let message = format!(
+                        "cannot verify stream {}: its regions ({}) were removed, or are missing from the cluster \
+                         file; see `meridian region list`",
+                        args.stream,
+                        active_regions(&restriction).join(", ")
+                    );
+                    return Err(CommandFailure { exit_code: CommandExitCode::Unreachable, message });
+                }
                 let nodes = args.connection.node_clients_by_region(args.timeout).await?;
                 let report =
                     verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await;

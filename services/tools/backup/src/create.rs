@@ -178,11 +178,21 @@ pub async fn create_backup(
         None => {}
     }
     let listed_stream_ids = listed_streams.iter().map(|(_, _, row)| StreamId(row.id)).collect();
+    let mut unread_entries: Vec<StreamEntry> = Vec::new();
     for (_, tenant, row) in
         listed_streams.extract_if(.., |(_, _, row)| !is_stored_in(&row.regions, &topology.region))
     {
+        let advice = if topology.nodes.iter().any(|node| is_stored_in(&row.regions, &node.region)) {
+            "Back it up to another location, with --region"
+        } else {
+            // The previous backup has the last copy, which pruning would delete.
+            let entry = previous_backup.streams.remove(&StreamId(row.id));
+            let entry = entry.filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none());
+            unread_entries.extend(entry.map(|entry| entry.mark_carried_over_from(backup_number - 1)));
+            "Its regions were removed, so only the events of earlier backups are kept"
+        };
         omission_messages.push(format!(
-            "{tenant}/{}: the stream is restricted to {}. Back it up to another location, with --region",
+            "{tenant}/{}: the stream is restricted to {}. {advice}",
             row.name.unwrap_or_default().stream,
             active_regions(&row.regions).join(", ")
         ));
@@ -229,7 +239,7 @@ pub async fn create_backup(
     };
     let total_streams = listed_streams.len();
     let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible_entries.len());
-    let (mut trimmed_streams, mut unread_entries) = (Vec::new(), Vec::new());
+    let mut trimmed_streams = Vec::new();
     let stream_ends = listed_streams.into_iter().map(|(client, tenant, row)| async move {
         let name = row.name.clone().unwrap_or_default().stream;
         let (task_client, task_name) = (client.clone(), name.clone());

@@ -28,6 +28,9 @@ pub(crate) struct RestoreRegions {
 
 /// Returns the message for a stream that cannot be restored through this region.
 pub(crate) fn wrong_region_message(allowed: &[impl AsRef<str>]) -> String {
+    if allowed.is_empty() {
+        return "the stream's regions were removed; first give it or its tenant other --regions".to_owned();
+    }
     let allowed = meridian_types::listed(allowed.iter().map(AsRef::as_ref));
     format!(
         "the stream is restricted to {allowed}; restore it with --region and one of these regions, or first create it \

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use meridian_types::{Lane, Origin};
 use meridian_wire::{parse_origin, v1};
 
+use crate::content_key::client_metadata;
+
 /// Selects lanes by their origin. An empty set matches all lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OriginFilter(pub BTreeSet<Origin>);
@@ -62,6 +64,12 @@ pub fn changed_subscription(
     (!new.0.is_empty() && current != Some(&new)).then_some(new)
 }
 
+/// Whether the Kafka listener wrote all of a group's notes, as a leader epoch or a negative offset shows. This identifies
+/// a Kafka group of release 0.3.0, which stored no subscription.
+pub fn are_kafka_notes<'a>(notes: impl IntoIterator<Item = &'a str>) -> bool {
+    notes.into_iter().all(|note| client_metadata(note).len() < note.len())
+}
+
 #[cfg(test)]
 mod tests {
     use meridian_types::{Incarnation, RegionId};
@@ -92,6 +100,13 @@ mod tests {
             let changed = changed_subscription(current.as_ref(), reader.clone(), || regions(&[3]));
             assert_eq!(changed, expected, "{current:?}, {reader:?}");
         }
+    }
+
+    #[test]
+    fn leader_epochs_identify_a_kafka_group() {
+        assert!(are_kafka_notes(["\u{1}0\u{1}", "\u{1}7\u{1}metadata"]));
+        assert!(!are_kafka_notes(["\u{1}0\u{1}", ""]));
+        assert!(!are_kafka_notes(["metadata"]));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_coordination::group::Group;
-use meridian_coordination::subscription::OriginFilter;
+use meridian_coordination::subscription::{OriginFilter, are_kafka_notes};
 use meridian_gateway::late_events::resolve_late_batches;
 use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::{Catalog, StreamRow};
@@ -254,10 +254,13 @@ fn is_undeliverable(batch: &LaneBatch) -> bool {
 
 /// Returns the origins that count as a group's lag. As in Kafka, a topic counts for as long as it has committed offsets.
 pub fn lag_origins(catalog: &Catalog, group: &Group) -> OriginFilter {
+    let notes = || group.committed_lane_positions().map(|position| position.offset_metadata);
     match &group.subscription {
-        Some(subscribed) if !subscribed.0.is_empty() && has_topic_per_origin(catalog, group) => {
+        _ if !has_topic_per_origin(catalog, group) => OriginFilter::default(),
+        Some(subscribed) if !subscribed.0.is_empty() => {
             OriginFilter(&subscribed.0 | &committed_origins(group).0)
         }
+        None if group.members.is_empty() && are_kafka_notes(notes()) => committed_origins(group),
         _ => OriginFilter::default(),
     }
 }

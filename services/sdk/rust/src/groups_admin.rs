@@ -178,6 +178,22 @@ impl Admin {
         cursor: &Cursor,
         notes: Vec<v1::LaneNote>,
     ) -> Result<bool, SdkError> {
+        self.commit_positions(stream, group, cursor, notes, false).await
+    }
+
+    /// Like [`Admin::set_positions`]. Set `by_topic` for a Kafka group, so that only the topics for which it has
+    /// positions count as its lag.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn commit_positions(
+        &self,
+        stream: &str,
+        group: &str,
+        cursor: &Cursor,
+        notes: Vec<v1::LaneNote>,
+        by_topic: bool,
+    ) -> Result<bool, SdkError> {
         let partitions: BTreeSet<u32> = cursor.lanes().map(|(lane, _)| lane.partition.0).collect();
         let request = v1::CommitRequest {
             stream: Some(self.client().stream_ref(stream).await?),
@@ -189,7 +205,7 @@ impl Admin {
                 .collect(),
             cursor: cursor.to_bytes().into(),
             may_go_back: true,
-            by_topic: false,
+            by_topic,
             notes,
         };
         Ok(call!(self.call_group_service, commit, request)?.value.lost.is_empty())

@@ -302,9 +302,10 @@ impl GroupRestore<'_> {
                 admin.set_group_scope(stream, name, scope).await?;
             }
         }
+        let by_topic = settings.subscription.as_ref().is_some_and(|topics| !topics.origins.is_empty());
         let redelivered_count = match settings.queue {
             Some(_) => self.restore_jobs(&admin, name, progress).await?,
-            None => self.restore_positions(&admin, name, progress).await?,
+            None => self.restore_positions(&admin, name, progress, by_topic).await?,
         };
         let mut orphaned_count = progress.orphaned_dead_letter_count;
         let exact = self.exact_streams.iter().find(|exact| exact.id == end.stream);
@@ -348,10 +349,17 @@ impl GroupRestore<'_> {
         admin: &Admin,
         group: &str,
         progress: &RestoredProgress,
+        by_topic: bool,
     ) -> Result<u64, BackupError> {
         if progress.committed.lanes().next().is_some()
             && !admin
-                .set_positions(self.stream_name, group, &progress.committed, progress.notes.clone())
+                .commit_positions(
+                    self.stream_name,
+                    group,
+                    &progress.committed,
+                    progress.notes.clone(),
+                    by_topic,
+                )
                 .await?
         {
             return Err(BackupError::InvalidInput("the group has active members; stop them".to_owned()));

@@ -294,7 +294,7 @@ impl GroupPositionSyncer {
         let commit_metadata = commit_metadata
             .map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         let were_positions_set =
-            admin.set_positions(stream, group, &cursor, commit_metadata.collect()).await?;
+            admin.commit_positions(stream, group, &cursor, commit_metadata.collect(), true).await?;
         if were_positions_set {
             journal.append(target, to_journal_record(offsets, false)).await?;
             self.last_set_positions.insert(group_key, (Instant::now(), desired_positions));

@@ -536,6 +536,14 @@ impl v1::read_service_server::ReadService for ReadServer {
         if state.node(node).is_some_and(|row| !stores_tenant(&state, row.region, TenantId(request.tenant))) {
             return Err(region_may_not_store_error(node).into());
         }
+        // An excluded region must not choose the key that hides a stream's content from it.
+        let stream = StreamId(request.stream_id);
+        if matches!(request.ask, Some(v1::ask_group_request::Ask::ContentKey(_)))
+            && !is_same_region
+            && !state.node(node).is_some_and(|row| may_send_stream_to_region(&state, row.region, stream))
+        {
+            return Err(region_may_not_store_error(node).into());
+        }
         Ok(Response::new(handle_peer_group_request(admin.groups(), request, is_same_region).await))
     }
 

@@ -7,6 +7,7 @@
 use std::fmt;
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use meridian_storage::StateRow;
@@ -15,6 +16,9 @@ use meridian_wire::{Message as _, v1};
 pub const CONTENT_KEY_ROW_PREFIX: [u8; 1] = [8];
 const KEY_ID_BYTES: usize = 8;
 const TAG_BYTES: usize = 16;
+/// A note's ciphertext ends with this much of its SHA-256 hash. That distinguishes it, without the key, from a client's
+/// unencrypted metadata that starts with the marker.
+const CHECKSUM_BYTES: usize = 6;
 /// Precedes the Base64 ciphertext in a note.
 const ENCRYPTED_NOTE_MARKER: &str = "\u{2}enc1\u{2}";
 /// Equal notes have equal ciphertexts, so that a repeated commit writes nothing.
@@ -110,8 +114,10 @@ impl ContentKey {
     /// Encrypts the [`client_metadata`] of a note.
     pub fn encrypt_note(&self, note: &mut String) {
         let metadata = note.split_off(note.len() - client_metadata(note).len());
+        let ciphertext = self.encrypt(NOTE_NONCE, metadata.into_bytes());
+        let hash = digest(&SHA256, &ciphertext);
         note.push_str(ENCRYPTED_NOTE_MARKER);
-        note.push_str(&URL_SAFE_NO_PAD.encode(self.encrypt(NOTE_NONCE, metadata.into_bytes())));
+        note.push_str(&URL_SAFE_NO_PAD.encode([&ciphertext[..], &hash.as_ref()[..CHECKSUM_BYTES]].concat()));
     }
 }
 
@@ -128,7 +134,9 @@ pub fn client_metadata(mut note: &str) -> &str {
 }
 
 fn note_ciphertext(note: &str) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(client_metadata(note).strip_prefix(ENCRYPTED_NOTE_MARKER)?).ok()
+    let bytes = URL_SAFE_NO_PAD.decode(client_metadata(note).strip_prefix(ENCRYPTED_NOTE_MARKER)?).ok()?;
+    let (ciphertext, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+    digest(&SHA256, ciphertext).as_ref().starts_with(checksum).then(|| ciphertext.to_vec())
 }
 
 /// Returns `None` if the note is not encrypted.
@@ -148,7 +156,8 @@ pub fn decrypt_note(note: &mut String, key: Option<&ContentKey>) {
 pub fn plaintext_note_bytes(note: &str) -> usize {
     let metadata = client_metadata(note);
     let Some(encoded) = metadata.strip_prefix(ENCRYPTED_NOTE_MARKER) else { return note.len() };
-    note.len() - metadata.len() + (encoded.len() * 3 / 4).saturating_sub(KEY_ID_BYTES + TAG_BYTES)
+    note.len() - metadata.len()
+        + (encoded.len() * 3 / 4).saturating_sub(KEY_ID_BYTES + TAG_BYTES + CHECKSUM_BYTES)
 }
 
 #[cfg(test)]
@@ -168,7 +177,7 @@ mod tests {
 
         let mut note = "secret".to_owned();
         key.encrypt_note(&mut note);
-        assert_eq!(note, "\u{2}enc1\u{2}AQEBAQEBAQEOCXRkKE_xRR3VEXd84HnR6RuVZsBb");
+        assert_eq!(note, "\u{2}enc1\u{2}AQEBAQEBAQEOCXRkKE_xRR3VEXd84HnR6RuVZsBbVUypxH-t");
 
         let job = v1::StoredJob { key: Some(7), reason: "secret".into(), ..Default::default() };
         let original = v1::StoredJobs { jobs: vec![job], written_ms: 5, ..Default::default() };
@@ -181,6 +190,14 @@ mod tests {
         );
         key.decrypt_jobs(&mut page);
         assert_eq!(page, original);
+    }
+
+    #[test]
+    fn unencrypted_note_may_start_with_the_marker() {
+        let original = format!("{ENCRYPTED_NOTE_MARKER}{}", "AQEB".repeat(12));
+        let mut note = original.clone();
+        decrypt_note(&mut note, Some(&key()));
+        assert_eq!((key_id_of_note(&original), note), (None, original));
     }
 
     #[test]

@@ -27,6 +27,7 @@ use self::adoption::{CompletionStage, version_key};
 use self::holds::CommitHold;
 use self::stamps::{accept_stamp, current_token};
 use crate::commit_journal::{CommitJournal, JOURNAL_KEY_PREFIX, PendingCommit, Verdict, written_parts};
+use crate::content_key::plaintext_note_bytes;
 use crate::group::CurrentTime;
 use crate::stored::encode_row;
 
@@ -424,7 +425,10 @@ impl TransactionTable {
             total_bytes += *bytes;
             tenant_bytes += if *tenant == key.0 { *bytes } else { 0 };
         }
-        if stored.encoded_len() > MAX_TRANSACTION_ROW_BYTES
+        let lanes = stored.positions.iter().flat_map(|positions| &positions.lanes);
+        let encryption_bytes: usize =
+            lanes.map(|lane| lane.note.len() - plaintext_note_bytes(&lane.note)).sum();
+        if stored.encoded_len() - encryption_bytes > MAX_TRANSACTION_ROW_BYTES
             || total_bytes > MAX_OPEN_TRANSACTION_BYTES
             || tenant_bytes > MAX_OPEN_TRANSACTION_BYTES_PER_TENANT
         {

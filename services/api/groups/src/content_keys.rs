@@ -1,15 +1,16 @@
 //! Creates and finds the content keys of restricted streams, which encrypt the users' content in their group state
 //! (docs/internals/groups-and-queues.md#restricted-streams).
 //!
-//! A key is committed to the stream's first shard before it is used, and never changes. Only a loaded queue keeps a key
-//! between requests, so a region that erases the stream's shards can no longer read the content.
+//! Before a key is used, it is committed to the stream's first shard in this region and in the stream's other reachable
+//! regions. It never changes. Only a loaded queue keeps a key between requests, so a region that erases the stream's
+//! shards can no longer read the content.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::content_key::{
@@ -17,22 +18,23 @@ use meridian_coordination::content_key::{
 };
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::unencrypted::{content_row_prefixes, has_unencrypted_content};
-use meridian_metadata::catalog::{FeatureLevel, StreamRow};
+use meridian_metadata::catalog::{FeatureLevel, ShardSetMembership, StreamRow};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, scan_rows_on};
 use meridian_reads::residency::{first_shard_in_range, stores_stream};
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 use meridian_storage::StateRow;
-use meridian_types::{ShardId, StreamId};
+use meridian_types::{RegionId, ShardId, ShardNo, StreamId};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, not_leader_error};
-use crate::lookup::wait_until_commits_applied;
+use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument, not_leader_error};
+use crate::lookup::{RowSource, wait_until_commits_applied};
 use crate::manager::GroupManager;
+use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
 
-/// Timeout for fetching a key that is not mirrored yet from the stream's other regions.
+/// Timeout for copying a key to the stream's other regions, or fetching one from them.
 const REMOTE_KEY_TIMEOUT: Duration = Duration::from_secs(2);
 const ROWS_PER_SCAN_PAGE: usize = 500;
 
@@ -51,22 +53,68 @@ fn first_key(rows: RowsByShard) -> Option<ContentKey> {
 }
 
 /// Returns the row value of a key in the coordinator's shard, after creating one if necessary. Concurrent calls can
-/// create several keys, which are all valid.
-pub(crate) async fn read_or_create_content_key(
+/// create several keys, which are all valid. Unless `copy` is empty, stores and returns that key instead.
+pub(crate) async fn handle_content_key_request(
     manager: &GroupManager,
     coordinator: &Coordinator,
+    id: &GroupId,
+    copy: &[u8],
 ) -> Result<Bytes, ApiError> {
-    wait_until_commits_applied(&coordinator.shard_leader).await?;
-    let query = key_query(CONTENT_KEY_ROW_PREFIX.to_vec());
-    if let Some(key) =
-        first_key(manager.reads().read_local_rows(vec![coordinator.shard_leader.id], query).await?)
-    {
-        return Ok(key.to_row().value);
+    let shard = coordinator.shard_leader.id;
+    let (row, is_copied) = if copy.is_empty() {
+        wait_until_commits_applied(&coordinator.shard_leader).await?;
+        let query = key_query(CONTENT_KEY_ROW_PREFIX.to_vec());
+        if let Some(key) = first_key(manager.reads().read_local_rows(vec![shard], query).await?) {
+            return Ok(key.to_row().value);
+        }
+        let row = ContentKey::new(rand::random(), rand::random()).to_row();
+        let is_copied = copy_to_other_regions(manager, id, shard, row.value.clone()).boxed().await;
+        (row, is_copied)
+    } else {
+        let key =
+            ContentKey::from_row_value(copy).ok_or_else(|| invalid_argument("malformed content key"))?;
+        (key.to_row(), false)
+    };
+    // A draining region may already have been found drained, and would then erase the only copy.
+    if !is_copied && !is_active_member(manager, shard.origin.region, shard.no) {
+        let message = format!(
+            "cannot store the state of group {}: this region is being removed from the group's stream, and the \
+             remaining regions are unreachable; try again",
+            id.name
+        );
+        return Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY));
     }
-    let row = ContentKey::new(rand::random(), rand::random()).to_row();
     let ticket = coordinator.row_writer.enqueue(vec![row.clone()]);
     coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)?;
     Ok(row.value)
+}
+
+fn is_active_member(manager: &GroupManager, region: RegionId, no: ShardNo) -> bool {
+    manager.catalog().state().shard_set_membership(region, no) == Some(ShardSetMembership::Active)
+}
+
+/// Has the stream's other regions commit a new key, and returns whether any did. Mirroring alone could deliver the
+/// group's rows long before the key, which waits behind the stream's events.
+async fn copy_to_other_regions(
+    manager: &GroupManager,
+    id: &GroupId,
+    shard: ShardId,
+    row_value: Bytes,
+) -> bool {
+    let regions: BTreeSet<RegionId> = manager.catalog().state().nodes().map(|node| node.region).collect();
+    let mut calls = Vec::new();
+    for region in regions {
+        if region != shard.origin.region && is_active_member(manager, region, shard.no) {
+            let nodes = manager.reads().nodes_in(|other| other == region);
+            let request = build_coordinator_request(id, Ask::ContentKey(row_value.clone()));
+            calls.push(tokio::time::timeout(
+                REMOTE_KEY_TIMEOUT,
+                manager.query_nodes_until_answered(nodes, request),
+            ));
+        }
+    }
+    let answers = join_all(calls).await;
+    answers.iter().any(|answer| matches!(answer, Ok(Some(Answer::ContentKey(_)))))
 }
 
 /// Returns the key for a group's new content, or `None` if that content is stored unencrypted.
@@ -89,7 +137,7 @@ pub(crate) fn encryption_key<'a>(
         {
             return Ok(Some(key));
         }
-        let key = match manager.call_coordinator(id, Vec::new(), Ask::ContentKey(true)).await? {
+        let key = match manager.call_coordinator(id, Vec::new(), Ask::ContentKey(Bytes::new())).await? {
             Answer::ContentKey(value) => ContentKey::from_row_value(&value),
             _ => None,
         };
@@ -117,16 +165,25 @@ pub(crate) async fn encrypt_notes(
     Ok(())
 }
 
-/// Returns `None` if this region certainly lacks the key, and no other region supplies it.
+enum KeyLookup {
+    Local(ContentKey),
+    /// The key has not reached this region yet.
+    Remote(ContentKey),
+    /// Only a node of another region that did not respond can have the key.
+    Unreachable,
+    Lost,
+}
+
+/// Fails if the key is not found, and an unavailable shard of this region may have it.
 async fn find_key(
     manager: &GroupManager,
     stream: &StreamRow,
     id: ContentKeyId,
-) -> Result<Option<ContentKey>, ApiError> {
+) -> Result<KeyLookup, ApiError> {
     manager.check_stores_stream(stream)?;
     let (reads, shards, query) = (manager.reads(), key_shards(manager, stream), key_query(id.row_key()));
     if let Some(key) = first_key(Box::pin(reads.read_rows(shards.clone(), &query)).await?) {
-        return Ok(Some(key));
+        return Ok(KeyLookup::Local(key));
     }
     // The replica that responded may be behind its leader.
     let (catalog, local) = (manager.catalog().state(), manager.shard_host().local_origin().region);
@@ -136,19 +193,21 @@ async fn find_key(
     for (shard, leader) in leaders {
         let Ok(rows) = Box::pin(scan_rows_on(reads, leader, shard, id.row_key())).await else { continue };
         if let Some(key) = first_key(vec![(shard, rows)]) {
-            return Ok(Some(key));
+            return Ok(KeyLookup::Local(key));
         }
         unread_shards.remove(&shard);
     }
     let nodes = reads.nodes_in(|region| region != local && stores_stream(&catalog, region, stream));
+    let mut silent_node_count = nodes.len();
     let mut responses = FuturesUnordered::new();
     for node in nodes {
         responses.push(reads.read_remote_rows(node, shards.clone(), &query).boxed());
     }
     let deadline = tokio::time::Instant::now() + REMOTE_KEY_TIMEOUT;
     while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
+        silent_node_count -= usize::from(response.is_ok());
         if let Some(key) = first_key(response.unwrap_or_default().0) {
-            return Ok(Some(key));
+            return Ok(KeyLookup::Remote(key));
         }
     }
     if let Some(shard) = unread_shards.first() {
@@ -158,9 +217,52 @@ async fn find_key(
         );
         return Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY));
     }
-    tracing::warn!(stream = %stream.name, "no reachable region has a content key of this restricted stream; \
-     the error texts and commit metadata that it encrypted are returned empty");
-    Ok(None)
+    Ok(if silent_node_count == 0 { KeyLookup::Lost } else { KeyLookup::Unreachable })
+}
+
+pub(crate) fn key_id_of_job_row(row: &StateRow) -> Option<ContentKeyId> {
+    ContentKeyId::of_ciphertext(&v1::StoredJobs::decode(&row.value[..]).ok()?.encrypted_content)
+}
+
+/// Whether this region has left a stream for good.
+pub(crate) fn has_erased_keys(manager: &GroupManager, stream: StreamId) -> bool {
+    let (catalog, region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
+    catalog
+        .stream(stream)
+        .is_some_and(|row| catalog.must_erase_shard(region, first_shard_in_range(row.shard_set_shards)))
+}
+
+/// Whether this region stores every surviving key of a group's rows, so that the group's old region may be switched off
+/// after a handover.
+pub(crate) fn has_keys_of_group<'a>(
+    manager: &'a GroupManager,
+    id: &'a GroupId,
+    source: RowSource,
+) -> BoxFuture<'a, Result<bool, ApiError>> {
+    async move {
+        let stream = manager.catalog().state().stream(id.stream).cloned().ok_or_else(not_leader_error)?;
+        if stream.shard_set_shards.is_none() {
+            return Ok(true);
+        }
+        let mut key_ids = BTreeSet::<ContentKeyId>::new();
+        for row in manager.scan_rows_of(source, id.jobs_key_prefix()).await? {
+            key_ids.extend(key_id_of_job_row(&row));
+        }
+        for row in manager.scan_rows_of(source, id.positions_key_prefix()).await? {
+            let positions = v1::StoredPositions::decode(&row.value[..]).unwrap_or_default();
+            key_ids.extend(positions.lanes.iter().filter_map(|position| key_id_of_note(&position.note)));
+        }
+        for key_id in key_ids {
+            if matches!(
+                find_key(manager, &stream, key_id).boxed().await?,
+                KeyLookup::Remote(_) | KeyLookup::Unreachable
+            ) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+    .boxed()
 }
 
 /// Decrypts the group state of one stream, and looks up each key once.
@@ -190,7 +292,14 @@ impl ContentReader {
                     .stream(self.stream)
                     .cloned()
                     .ok_or_else(not_leader_error)?;
-                let key = find_key(&self.manager, &stream, id).boxed().await?;
+                let key = match find_key(&self.manager, &stream, id).boxed().await? {
+                    KeyLookup::Local(key) | KeyLookup::Remote(key) => Some(key),
+                    KeyLookup::Unreachable | KeyLookup::Lost => {
+                        tracing::warn!(stream = %stream.name, "no reachable region has a content key of this restricted \
+                         stream; the error texts and commit metadata that it encrypted are returned empty");
+                        None
+                    }
+                };
                 Ok(entry.insert(key).clone())
             }
         }

@@ -45,7 +45,7 @@ use super::errors::{
 use super::lookup::{RowSource, wait_until_commits_applied};
 use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
-use crate::content_keys::{encryption_key, read_or_create_content_key};
+use crate::content_keys::{encryption_key, handle_content_key_request};
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
 use crate::lag::{committed_origins, has_topic_per_origin, lag_origins};
@@ -187,8 +187,10 @@ impl GroupManager {
                 .await
                 .map(Answer::Transaction);
         }
-        if matches!(request.ask, Some(Ask::ContentKey(_))) {
-            return Box::pin(read_or_create_content_key(self, &coordinator)).await.map(Answer::ContentKey);
+        if let Some(Ask::ContentKey(copy)) = &request.ask {
+            return Box::pin(handle_content_key_request(self, &coordinator, &id, copy))
+                .await
+                .map(Answer::ContentKey);
         }
         if let Some(Ask::KafkaMembership(request)) = &request.ask {
             return Box::pin(read_or_replace_kafka_membership(self, &coordinator, &id, request))

@@ -28,13 +28,14 @@ pub async fn handle_peer_group_request(
             Err(ApiError::new(Reason::BadName, "invalid group name"))
         }
         _ if is_same_region => manager.handle_as_coordinator(id, request).await,
-        Some(Ask::ContentKey(_)) => {
+        Some(Ask::ContentKey(copy)) if copy.is_empty() => {
             Err(ApiError::new(Reason::PeerRefused, "only a node of this region may ask for a content key"))
         }
         // The coordinator rejects this request unless it is in the home of the group's failover domain.
         _ if request.domain_term > 0 => manager.send_to_coordinator(&id, request).await,
         Some(
             Ask::Get(_)
+            | Ask::ContentKey(_)
             | Ask::HandOver(_)
             | Ask::Transaction(v1::TransactionRequest {
                 ask: Some(Operation::AbortForFailover(_) | Operation::Hold(_) | Operation::Release(_)),

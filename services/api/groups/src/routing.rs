@@ -342,7 +342,11 @@ async fn first_some<T>(mut pending: FuturesUnordered<impl Future<Output = Option
 /// Whether the response is a result or GROUP_NOT_FOUND. After any other response, another node may still succeed.
 fn is_definitive_group_answer(response: &Answer) -> bool {
     match response {
-        Answer::Group(_) | Answer::Handover(_) | Answer::GroupMove(_) | Answer::Transaction(_) => true,
+        Answer::Group(_)
+        | Answer::Handover(_)
+        | Answer::GroupMove(_)
+        | Answer::Transaction(_)
+        | Answer::ContentKey(_) => true,
         Answer::Error(error) => ApiError::from_message(error).reason == Reason::GroupNotFound,
         _ => false,
     }

@@ -5,10 +5,10 @@ use std::fmt;
 
 use futures::future::{join_all, select_ok};
 use meridian_connect::target::RegionClient;
-use meridian_sdk::Admin;
 use meridian_sdk::residency::is_stored_in;
-use meridian_sdk::v1::StreamRegion;
 use meridian_sdk::v1::stream_region::State;
+use meridian_sdk::v1::{ListLanesResponse, StreamRegion};
+use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::human;
 use serde::Serialize;
 
@@ -99,6 +99,10 @@ pub async fn check_excluded_regions(
 
 async fn check_excluded_region_nodes(nodes: &[Admin], stream: &str) -> ExcludedRegionStatus {
     let responses = join_all(nodes.iter().map(|node| node.stream_data_on_node(stream))).await;
+    status_from_node_responses(&responses)
+}
+
+fn status_from_node_responses(responses: &[Result<ListLanesResponse, SdkError>]) -> ExcludedRegionStatus {
     let reports = || responses.iter().flatten();
     let rows: u64 = reports().filter_map(|report| report.unencrypted_state_rows).sum();
     let lanes: Vec<_> =
@@ -113,5 +117,27 @@ async fn check_excluded_region_nodes(nodes: &[Admin], stream: &str) -> ExcludedR
             ExcludedRegionStatus::NoEvents
         }
         None => ExcludedRegionStatus::Empty,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_readable_group_state_and_nodes_that_cannot_tell() {
+        let rows =
+            |unencrypted_state_rows| Ok(ListLanesResponse { unencrypted_state_rows, ..Default::default() });
+        for (responses, json_status, text) in [
+            ([rows(Some(0)), rows(Some(0))], "empty", "and holds none of it"),
+            ([rows(Some(0)), rows(None)], "empty", "none of its events; upgrade"),
+            ([rows(Some(1)), rows(Some(2))], "holds_group_state", "commit metadata in 3 rows of"),
+            ([rows(Some(1)), Err(SdkError::NoEndpoints)], "holds_group_state", "in 1 row of"),
+        ] {
+            let region =
+                ExcludedRegion { region: "us".into(), status: status_from_node_responses(&responses) };
+            assert_eq!(serde_json::to_value(&region).unwrap()["status"], json_status);
+            assert!(region.to_string().contains(text), "{region}");
+        }
     }
 }

@@ -21,6 +21,7 @@ use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::kafka_groups::connect;
 use crate::peer_reads::{read_client, valid_read_call};
 use crate::support::*;
+use crate::survival_transactions::Producer;
 
 fn names(regions: &[&str]) -> Vec<String> {
     regions.iter().map(ToString::to_string).collect()
@@ -261,6 +262,20 @@ fn is_on_disk(node: &TestNode, text: &str) -> bool {
     !grep.unwrap().stdout.is_empty()
 }
 
+async fn check_transactional_metadata(node: &TestNode) {
+    let (admin, metadata) = (client(node).admin(), "orders-transactional-note");
+    admin.create_group("orders", "processor", StartFrom::Start, None).await.unwrap();
+    let producer = Producer::init(node, "writer").await;
+    producer.send_offset_with_metadata("orders", 1, metadata).await;
+    producer.end(true).await.unwrap();
+    wait_until("the transaction's metadata is committed", async || {
+        let group = admin.get_group("orders", "processor").await;
+        group.is_ok_and(|group| group.committed.iter().any(|position| position.note == metadata))
+    })
+    .await;
+    assert!(!is_on_disk(node, metadata), "the logs that other regions mirror have only ciphertext");
+}
+
 /// Waits until the node shows the texts that `fail_first_job_and_commit` stored for `orders`, also to a backup.
 async fn wait_for_texts(node: &TestNode, lane: Lane) {
     let admin = client(node).admin();
@@ -279,7 +294,7 @@ async fn wait_for_texts(node: &TestNode, lane: Lane) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn error_texts_and_commit_metadata_are_readable_only_in_the_regions_of_their_stream() {
-    let mut nodes = TestNode::start_regions(&["us", "eu", "uk"], |_| {}).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu", "uk"], add_kafka_listener).await;
     let clients: Vec<Client> = nodes.iter().map(client).collect();
     let (us, uk) = (clients[0].admin(), clients[2].admin());
     let priority = v1::StreamPriority::High.into();
@@ -287,6 +302,7 @@ async fn error_texts_and_commit_metadata_are_readable_only_in_the_regions_of_the
     us.create_stream("public", v1::StreamSettings { regions: None, ..restricted.clone() }).await.unwrap();
     create_orders(&clients, restricted.clone()).await;
     let lane = Box::pin(fail_first_job_and_commit(&nodes[1], "orders")).await;
+    Box::pin(check_transactional_metadata(&nodes[1])).await;
 
     // Groups of the same name share a log, so these texts arrive after those of `orders`.
     Box::pin(fail_first_job_and_commit(&nodes[1], "public")).await;
@@ -470,4 +486,30 @@ async fn kafka_topics_outlive_regions_that_leave_the_stream_or_the_cluster() {
     assert_eq!(listed_topics(&mut kafka).await, ["eu.orders", "orders", "uk.orders"]);
     let mut kafka = KafkaClient::connect(&nodes[1]).await;
     assert_eq!(kafka.fetch("eu.orders", 0).await, Err(ResponseError::TopicAuthorizationFailed));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_content_key_reaches_the_other_regions_without_mirroring() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let clients: Vec<Client> = nodes.iter().map(client).collect();
+    let stream = create_orders(&clients, stored_in(&["us", "eu"])).await;
+    publish(&clients[1], 1).await;
+    crate::link_controls::pause(&nodes[1]).await;
+    publish(&clients[0], 1).await;
+    receive_job(&nodes[0], "orders").await;
+
+    let no = ShardNo(stream.shards.unwrap().first.try_into().unwrap());
+    let request = v1::ReadKeptRequest {
+        call: Some(v1::ReadCall { to_node: 2, ..valid_read_call(&nodes[0]).await }),
+        shards: vec![ShardId { origin: Origin::first(RegionId(2)), no }.into()],
+        // The row kind of content keys.
+        prefix: vec![8_u8].into(),
+        limit: 1,
+        ..Default::default()
+    };
+    wait_until("eu has the key in its own log", async || {
+        let response = read_client(&nodes[1]).read_kept(request.clone()).await;
+        response.is_ok_and(|response| response.get_ref().shards.iter().any(|shard| !shard.rows.is_empty()))
+    })
+    .await;
 }

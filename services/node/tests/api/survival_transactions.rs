@@ -79,7 +79,7 @@ async fn retry(
     error.map_or(Ok(()), Err)
 }
 
-struct Producer<'a> {
+pub struct Producer<'a> {
     node: &'a TestNode,
     name: TransactionalId,
     id: ProducerId,
@@ -88,7 +88,7 @@ struct Producer<'a> {
 }
 
 impl<'a> Producer<'a> {
-    async fn init(node: &'a TestNode, name: &'static str) -> Self {
+    pub async fn init(node: &'a TestNode, name: &'static str) -> Self {
         let (name, mut id, mut epoch) = (TransactionalId(name.into()), ProducerId(-1), -1);
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(name.clone()))
@@ -140,9 +140,16 @@ impl<'a> Producer<'a> {
     }
 
     async fn send_offset(&self, offset: i64) {
+        self.send_offset_with_metadata(STREAM, offset, "").await;
+    }
+
+    pub async fn send_offset_with_metadata(&self, stream: &'static str, offset: i64, metadata: &'static str) {
+        let partition = TxnOffsetCommitRequestPartition::default()
+            .with_committed_offset(offset)
+            .with_committed_metadata(Some(metadata.into()));
         let topic = TxnOffsetCommitRequestTopic::default()
-            .with_name(to_topic_name(STREAM))
-            .with_partitions(vec![TxnOffsetCommitRequestPartition::default().with_committed_offset(offset)]);
+            .with_name(to_topic_name(stream))
+            .with_partitions(vec![partition]);
         let request = TxnOffsetCommitRequest::default()
             .with_transactional_id(self.name.clone())
             .with_producer_id(self.id)
@@ -164,7 +171,7 @@ impl<'a> Producer<'a> {
             .with_committed(commits)
     }
 
-    async fn end(&self, commits: bool) -> Result<(), ResponseError> {
+    pub async fn end(&self, commits: bool) -> Result<(), ResponseError> {
         let request = self.end_request(commits);
         retry(self.node, async |client: &mut KafkaClient| client.call(3, request.clone()).await.error_code)
             .await

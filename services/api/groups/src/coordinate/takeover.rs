@@ -19,6 +19,7 @@ use v1::hand_over_group_response::Status;
 
 use super::GroupRequestContext;
 use super::failover::TAKEOVER_TIMEOUT;
+use crate::content_keys::has_keys_of_group;
 use crate::coordinate::journalled_commits::align_with_cuts;
 use crate::errors::{group_not_found_error, not_leader_error};
 use crate::lookup::{GroupRecord, RowSource, check_outside_domain};
@@ -314,7 +315,10 @@ impl GroupRequestContext<'_> {
             };
             match (response.status(), response.handover) {
                 (Status::Offered, Some(offer)) if request.mirrored_offer.is_none() => {
-                    self.replica_with(offer).await?;
+                    let source = self.replica_with(offer).await?;
+                    if !has_keys_of_group(self.manager, &self.id, source).await.unwrap_or(false) {
+                        return Err(Obstacle::NotMirrored);
+                    }
                     request.mirrored_offer = Some(offer);
                 }
                 (Status::HandedOver, Some(handover)) if handover.region == region => {

@@ -13,7 +13,7 @@ use meridian_types::Cursor;
 use meridian_types::mutant::NodeMutant;
 use meridian_wire::ApiError;
 
-use crate::content_keys::{ContentReader, encryption_key};
+use crate::content_keys::{ContentReader, encryption_key, has_erased_keys, key_id_of_job_row};
 use crate::errors::not_leader_error;
 use crate::lookup::RowSource;
 use crate::manager::GroupManager;
@@ -81,6 +81,9 @@ pub(crate) async fn load_queue_from_log(
     memory: &Arc<GroupMemoryBudget>,
 ) -> Result<Queue, ApiError> {
     let (is_ordered_by_key, term) = (initial_state.0.ordered_by_key, initial_state.1);
+    // A region that has left the stream only hands the queue over. It leaves the pages that it cannot read in its log.
+    let omits_encrypted_jobs =
+        source.shard == manager.shard_of_group(id) && has_erased_keys(manager, id.stream);
     let mut content = ContentReader::new(manager, id.stream);
     let (mut loader, mut reservation) =
         (QueueLoader::new(initial_state, id, manager.now()), MemoryReservation::new(memory));
@@ -88,7 +91,9 @@ pub(crate) async fn load_queue_from_log(
         let has_jobs = prefix == id.jobs_key_prefix();
         let mut pager = RowPager::new(source, prefix);
         while let Some(mut page) = pager.next_page(manager).await? {
-            if has_jobs {
+            if has_jobs && omits_encrypted_jobs {
+                page.retain(|row| key_id_of_job_row(row).is_none());
+            } else if has_jobs {
                 content.decrypt_job_rows(&mut page, term, is_ordered_by_key).await?;
             }
             page.iter().for_each(|row| loader.load_row(row));

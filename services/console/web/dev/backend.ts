@@ -6,6 +6,7 @@ import type { Backend } from '../src/api/backend';
 import { LoginError, type Session } from '../src/api/sessions';
 import { AccessService } from '../src/gen/meridian/v1/access_pb';
 import { ClusterService, GetNodeResponseSchema } from '../src/gen/meridian/v1/cluster_pb';
+import { DryRunService } from '../src/gen/meridian/v1/dry_run_pb';
 import { EventService } from '../src/gen/meridian/v1/events_pb';
 import { GroupService } from '../src/gen/meridian/v1/groups_pb';
 import { QueueService } from '../src/gen/meridian/v1/queues_pb';
@@ -110,6 +111,7 @@ export function fakeBackend(): Backend {
         }),
       }),
     });
+    service(DryRunService, { validateChanges: ({ changes }) => ({ results: changes.map(() => ({})) }) });
     service(StreamService, streamCalls);
     service(StatsService, { ...streamStatsCalls, ...groupStatsCalls });
     service(EventService, eventCalls);

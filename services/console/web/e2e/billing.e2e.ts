@@ -84,7 +84,6 @@ test('enables metering, reports the line of a rate card error, and applies the c
   await button('Create rate card…').click();
   await field('Name').fill('list');
   await field('Definition').fill(CARD.replace('ingress', 'joy'));
-  await button('Validate').click();
   await dialog().getByText('BAD_RATE_CARD').waitFor();
   await dialog().getByText('Line 7: meter = "joy"').waitFor();
   await checkPage('card-refused');
@@ -116,6 +115,8 @@ test('creates an organisation and detects a concurrent update', async () => {
 
   await button('Edit…').click();
   await field('Owners').fill('user:ada@example.com');
+  // Wait until the dry run has accepted the edit.
+  await button('Save').click({ trial: true });
   cluster.run(['organisation', 'update', 'acme', '--label', 'cost-centre=4711']);
   await button('Save').click();
   await dialog().getByText('VERSION_CONFLICT').waitFor();

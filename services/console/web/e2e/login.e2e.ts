@@ -38,6 +38,8 @@ test('rejects an invalid key, and logs the owner in and out', async () => {
   const grantDialog = page.getByRole('dialog', { name: 'Create grant' });
   await grantDialog.getByLabel('Principal').fill('user:ada@example.com');
   await grantDialog.getByLabel('Resource').fill('cluster');
+  // Wait for the dry run, which enables the button.
+  await grantDialog.getByRole('button', { name: 'Create', exact: true }).click({ trial: true });
   await page.context().clearCookies();
   // The form is submitted by a script, because a background call may already have opened the login dialog.
   await grantDialog.locator('form').evaluate((form: HTMLFormElement) => form.requestSubmit());

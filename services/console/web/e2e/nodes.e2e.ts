@@ -26,6 +26,7 @@ async function confirm(page: Page, verb: string, typed?: string): Promise<void> 
   const dialog = page.getByRole('dialog');
   const button = dialog.getByRole('button', { name: verb });
   if (typed !== undefined) {
+    await dialog.getByText('Checking…').waitFor({ state: 'detached' });
     expect(await button.isDisabled()).toBe(true);
     await dialog.getByLabel(/This cannot be undone/).fill(typed);
   }
@@ -76,7 +77,7 @@ test('a dead node is replaced, a replica moves, a node is drained and removed', 
   await page.getByRole('button', { name: 'Drain us-2' }).click();
   await confirm(page, 'Drain');
   await page.getByRole('button', { name: 'Remove us-2' }).click();
-  await dialog.getByText('This request will be rejected').waitFor({ state: 'detached' });
+  await dialog.getByText('will leave the cluster, and cannot return').waitFor();
   await confirm(page, 'Remove permanently', 'us-2');
   await page.getByRole('link', { name: 'us-2' }).waitFor({ state: 'detached' });
   expect(errors).toEqual([]);

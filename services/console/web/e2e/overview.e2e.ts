@@ -61,7 +61,9 @@ test('drains and undrains a node, and opens the dialog by keyboard', async () =>
   await page.keyboard.press('Enter');
   const dialog = page.getByRole('dialog');
   await dialog.getByText(/^meridian node drain \d+ /).waitFor();
-  await dialog.getByText(/^This request will be rejected/).waitFor();
+  await dialog.getByText(/^This request would be rejected/).waitFor();
+  await dialog.getByText(/; add a node first$/).waitFor();
+  expect(await dialog.getByRole('button', { name: 'Drain', exact: true }).isDisabled()).toBe(true);
   await screenshot(page, 'drain');
   await page.keyboard.press('Escape');
   await dialog.waitFor({ state: 'detached' });
@@ -76,7 +78,6 @@ test('drains and undrains a node, and opens the dialog by keyboard', async () =>
     .getByRole('button', { name: /^Drain us-/ })
     .last()
     .click();
-  await dialog.getByText(/^This request will be rejected/).waitFor({ state: 'detached' });
   await dialog.getByRole('button', { name: 'Drain', exact: true }).click();
   await dialog.waitFor({ state: 'detached' });
   await page.getByText('draining').waitFor();
@@ -126,6 +127,7 @@ test('forces the removal of the failed region after showing what may be lost', a
   const dialog = page.getByRole('dialog');
   await dialog.getByLabel('Action').selectOption('force');
   await dialog.getByText(/^The loss cannot be counted/).waitFor();
+  await dialog.getByText('region ap will lose all events that no other region has mirrored').waitFor();
   await dialog.getByLabel(/This cannot be undone/).fill('ap');
   await dialog.getByRole('button', { name: 'Remove permanently' }).click();
   await page.getByText(/^This region was removed/).waitFor();

@@ -87,6 +87,7 @@ test('creates, publishes to, reads, verifies, trims and deletes a stream', async
     .waitFor();
   await screenshot(page, 'trim');
   expect(await a11yViolations(page)).toEqual([]);
+  await dialog.getByText('will permanently lose any events before the trim position').waitFor();
   expect(await dialog.getByRole('button', { name: 'Trim permanently' }).isDisabled()).toBe(true);
   await dialog.getByLabel(/This cannot be undone/).fill('orders');
   await dialog.getByRole('button', { name: 'Trim permanently' }).click();
@@ -140,7 +141,7 @@ test('creates, publishes to, reads, verifies, trims and deletes a stream', async
   expect(errors).toEqual([]);
 });
 
-test('restricts a tenant and a stream to regions', async () => {
+test('restricts a tenant and a stream to regions, locks the tenant, and confirms widening', async () => {
   const { page, errors } = await open(browser, `${cluster.console}/access/tenants`);
   const dialog = page.getByRole('dialog');
   await page.getByRole('button', { name: 'Create tenant…' }).click();
@@ -149,9 +150,26 @@ test('restricts a tenant and a stream to regions', async () => {
   await dialog.getByText('meridian tenant create shop --regions ap,eu').waitFor();
   await dialog.getByRole('button', { name: 'Create', exact: true }).click();
   await dialog.waitFor({ state: 'detached' });
-  await page.getByRole('link', { name: 'Change the regions of shop' }).click();
-  await dialog.getByLabel('Store in us').check();
-  await dialog.getByRole('button', { name: 'Save', exact: true }).click();
+
+  const save = dialog.getByRole('button', { name: 'Save', exact: true });
+  const setLockAndWiden = async (verb: string, state: string) => {
+    await page.getByTitle('Change the region lock of shop').click();
+    await dialog.getByRole('button', { name: verb, exact: true }).click();
+    await page.getByRole('link', { name: state, exact: true }).waitFor();
+    await page.getByRole('link', { name: 'Change the regions of shop' }).click();
+    await dialog.getByLabel('Store in us').check();
+  };
+  await setLockAndWiden('Lock', 'locked');
+  await dialog.getByText('cannot store tenant shop in us: its regions are locked').waitFor();
+  expect(await save.isDisabled()).toBe(true);
+  await dialog.getByRole('button', { name: 'Cancel' }).click();
+  await setLockAndWiden('Unlock', 'unlocked');
+  await dialog.getByText('tenant shop will be copied to us').waitFor();
+  expect(await save.isDisabled()).toBe(true);
+  expect(await a11yViolations(page)).toEqual([]);
+  await screenshot(page, 'widening');
+  await dialog.getByLabel(/This cannot be undone/).fill('shop');
+  await save.click();
   await page.getByText('us, eu, ap', { exact: true }).waitFor();
 
   // The console runs in us.
@@ -177,7 +195,8 @@ test('restricts a tenant and a stream to regions', async () => {
   await page.getByRole('button', { name: 'Edit…' }).click();
   await dialog.getByLabel('Store in us').check();
   await dialog.getByLabel('Store in eu').uncheck();
-  await dialog.getByText(/^The copy in eu will be erased/).waitFor();
+  await dialog.getByText('stream shop/carts will be erased in eu').waitFor();
+  await dialog.getByText('stream shop/carts will be copied to us').waitFor();
   await dialog.getByLabel(/This cannot be undone/).fill('carts');
   await dialog.getByRole('button', { name: 'Save', exact: true }).click();
   await page.getByText(/^us, eu \((leaving|removed)/).waitFor();

@@ -9,11 +9,9 @@ import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
 import { useAccounts } from './lists';
 import { ManagedList } from './managed-list';
-import { principalError } from './roles';
 import type { ListSearch } from './search';
 
 const route = getRouteApi('/access/accounts');
-const MAX_DESCRIPTION_BYTES = 256;
 const searchTexts = ({ name, description }: ServiceAccount) => [name, description];
 const key = ({ name }: ServiceAccount) => name;
 
@@ -75,8 +73,7 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
   const [short, setShort] = useState('');
   const [description, setDescription] = useState('');
   const name = short.startsWith('service:') ? short : `service:${short}`;
-  const isTooLong = new TextEncoder().encode(description).length > MAX_DESCRIPTION_BYTES;
-  const isReady = short !== '' && principalError(name) === undefined && !isTooLong;
+  const isReady = short !== '';
   const descriptionArgs = description === '' ? [] : [`--description=${description}`];
   return (
     <ActionDialog
@@ -91,18 +88,12 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
       <TextField
         label="Name"
         hint="For example, billing."
-        error={short === '' ? undefined : principalError(name)}
         hasInitialFocus
         isRequired
         value={short}
         onChange={setShort}
       />
-      <TextField
-        label="Description"
-        error={isTooLong ? `Must be at most ${MAX_DESCRIPTION_BYTES} bytes.` : undefined}
-        value={description}
-        onChange={setDescription}
-      />
+      <TextField label="Description" value={description} onChange={setDescription} />
       <p>A new service account has no permissions until you grant it a role.</p>
     </ActionDialog>
   );
@@ -119,10 +110,7 @@ function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) 
       request={{ name }}
       onClose={onClose}
     >
-      <p>
-        The account's API keys and grants are also deleted. Its open requests and subscriptions are closed
-        within seconds.
-      </p>
+      <p>The account's open requests and subscriptions are closed within seconds.</p>
     </ActionDialog>
   );
 }

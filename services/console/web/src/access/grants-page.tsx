@@ -14,14 +14,12 @@ import {
   formatGrant,
   GRANTEE_SYNTAX,
   type GrantFields,
-  granteeError,
   isRole,
   parseGrant,
   RESOURCE_SYNTAX,
   ROLE_NAMES,
   ROLES,
   type Role,
-  resourceError,
 } from './roles';
 import type { GrantsSearch } from './search';
 
@@ -112,10 +110,7 @@ function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
   const [principal, setPrincipal] = useState(initial.principal);
   const [role, setRole] = useState<Role>(isRole(initial.role) ? initial.role : 'viewer');
   const [resource, setResource] = useState(initial.resource);
-  const isReady =
-    [principal, resource].every((text) => text !== '') &&
-    !granteeError(principal) &&
-    !resourceError(resource, role);
+  const isReady = principal !== '' && resource !== '';
   return (
     <ActionDialog
       title="Create grant"
@@ -129,7 +124,6 @@ function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
       <TextField
         label="Principal"
         hint={`Enter ${GRANTEE_SYNTAX} A group comes from single sign-on, and its grants apply to all its members.`}
-        error={granteeError(principal)}
         suggestions={principals}
         hasInitialFocus
         isRequired
@@ -146,7 +140,6 @@ function CreateDialog({ initial, principals, onClose }: CreateDialogProps) {
       <TextField
         label="Resource"
         hint={`Enter ${RESOURCE_SYNTAX} The stream does not have to exist yet.`}
-        error={resourceError(resource, role)}
         isRequired
         placeholder="default/orders"
         value={resource}

@@ -1,6 +1,5 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useCallback, useMemo, useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { AccessService, type ApiKey, type CreateApiKeyResponse } from '../gen/meridian/v1/access_pb';
 import { downloadFile } from '../streams/events/download';
 import { useAccessManagement, useWhoAmI } from '../streams/tenants';
@@ -9,14 +8,12 @@ import { ChoiceField } from '../ui/choice-field';
 import { CopyButton } from '../ui/copy-button';
 import type { Column } from '../ui/data-table';
 import { Dialog } from '../ui/dialog';
-import { FormDialog } from '../ui/form-dialog';
 import { ResultFooter } from '../ui/result-footer';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { Time } from '../ui/time';
 import { useAccounts, useKeys } from './lists';
 import { ManagedList } from './managed-list';
-import { principalError } from './roles';
 import type { ListSearch } from './search';
 
 const route = getRouteApi('/access/keys');
@@ -113,15 +110,15 @@ const LIFETIMES = [
 ] as const;
 
 function CreateDialog({ initial, onClose }: { initial: string; onClose: () => void }) {
-  const create = useRpcMutation(AccessService.method.createApiKey);
   const accounts = useAccounts();
   const [principal, setPrincipal] = useState(initial);
   const [days, setDays] = useState<(typeof LIFETIMES)[number][0]>(90);
   const [created, setCreated] = useState<CreateApiKeyResponse>();
+  const [openedAtMs] = useState(() => Date.now());
   if (created !== undefined) return <SecretDialog created={created} onClose={onClose} />;
-  const isReady = principal !== '' && principalError(principal) === undefined;
+  const isReady = principal !== '';
   return (
-    <FormDialog
+    <ActionDialog
       title="Create API key"
       verb="Create"
       command={
@@ -137,21 +134,14 @@ function CreateDialog({ initial, onClose }: { initial: string; onClose: () => vo
           : undefined
       }
       isReady={isReady}
-      mutation={create}
-      onSubmit={() => {
-        const expiresAtMs = days === 0 ? 0n : BigInt(Date.now() + days * DAY_MS);
-        create.run({ principal, expiresAtMs }, (response) => {
-          setCreated(response);
-          // Remove the secret from the mutation's state.
-          create.reset();
-        });
-      }}
+      method={AccessService.method.createApiKey}
+      request={{ principal, expiresAtMs: days === 0 ? 0n : BigInt(openedAtMs + days * DAY_MS) }}
+      onSuccess={setCreated}
       onClose={onClose}
     >
       <TextField
         label="Principal"
         hint="user:NAME@example.com, or an existing service account."
-        error={principalError(principal)}
         suggestions={accounts.rows.map(({ name }) => name)}
         hasInitialFocus
         isRequired
@@ -159,7 +149,7 @@ function CreateDialog({ initial, onClose }: { initial: string; onClose: () => vo
         onChange={setPrincipal}
       />
       <ChoiceField label="Expires after" value={days} choices={LIFETIMES} onChange={setDays} />
-    </FormDialog>
+    </ActionDialog>
   );
 }
 

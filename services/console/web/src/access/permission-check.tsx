@@ -6,7 +6,7 @@ import { ErrorAlert } from '../ui/error-alert';
 import { Panel } from '../ui/page';
 import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
-import { granteeError, isRole, PERMISSIONS, RESOURCE_SYNTAX, type Role, resourceError } from './roles';
+import { isRole, PERMISSIONS, RESOURCE_SYNTAX, type Role } from './roles';
 import type { PermissionCheckSearch } from './search';
 
 interface PermissionCheckProps {
@@ -25,15 +25,11 @@ export function PermissionCheck({
   principals,
   onGrant,
 }: PermissionCheckProps) {
-  const isValidQuery =
-    on !== undefined &&
-    resourceError(on) === undefined &&
-    (who === undefined || granteeError(who) === undefined);
   const principal = principals === undefined ? '' : (who ?? '');
   const response = useRpcQuery(
     AccessService.method.checkAccess,
     { principal, permission: may, resource: on ?? '' },
-    { enabled: isValidQuery },
+    { enabled: on !== undefined },
   );
   const { data } = response;
   return (
@@ -43,7 +39,6 @@ export function PermissionCheck({
           <TextField
             label="Principal"
             hint="A user, service or group:NAME, or empty for yourself. Another user's groups are not included."
-            error={granteeError(who ?? '')}
             suggestions={principals}
             value={who ?? ''}
             onChange={(to) => onQueryChange({ who: to || undefined })}
@@ -58,13 +53,12 @@ export function PermissionCheck({
         <TextField
           label="Resource"
           hint={RESOURCE_SYNTAX}
-          error={resourceError(on ?? '')}
           placeholder="default/orders"
           value={on ?? ''}
           onChange={(to) => onQueryChange({ on: to || undefined })}
         />
       </div>
-      {isValidQuery && (
+      {on !== undefined && (
         <>
           <ErrorAlert apiError={response.apiError} />
           {data !== undefined && (

@@ -22,7 +22,7 @@ export interface ListSearch {
   q?: string | undefined;
   sort?: string | undefined;
   /** The open dialog. */
-  do?: 'create' | 'delete' | 'regions' | 'kafka' | 'survival' | undefined;
+  do?: 'create' | 'delete' | 'regions' | 'lock' | 'kafka' | 'survival' | undefined;
   /** The key of the row to delete, or the initial value of the create dialog. */
   row?: string | undefined;
 }
@@ -31,7 +31,7 @@ export function parseList(search: Search): ListSearch {
   return {
     q: textParam(search.q),
     sort: textParam(search.sort),
-    do: enumParam(search.do, ['create', 'delete', 'regions', 'kafka', 'survival']),
+    do: enumParam(search.do, ['create', 'delete', 'regions', 'lock', 'kafka', 'survival']),
     row: textParam(search.row),
   };
 }

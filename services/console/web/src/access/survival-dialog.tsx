@@ -44,7 +44,6 @@ export function SurvivalDialog({ tenant, onClose }: { tenant: Tenant; onClose: (
         choices={GOALS}
         onChange={(survive) => setEdits({ ...edits, survive })}
       />
-      {isSwitchedOff && <p role="status">A failover can then lose acknowledged writes.</p>}
       {form.survive === 'region' && (
         <>
           <ChoiceField

@@ -1,18 +1,12 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
 import { useRpcMutation } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import { usePages } from '../api/pages';
 import { useHasPermission } from '../api/permissions';
 import { AccessService, type Tenant } from '../gen/meridian/v1/access_pb';
-import {
-  activeRegions,
-  DEFAULT_PLACEMENT,
-  describeRegions,
-  placementArgs,
-  removedRegions,
-} from '../streams/placement';
-import { ErasureWarning, RegionsField, useSelectableRegions } from '../streams/placement-fields';
-import { nameError } from '../streams/settings';
+import { activeRegions, DEFAULT_PLACEMENT, describeRegions, placementArgs } from '../streams/placement';
+import { RegionsField, useSelectableRegions } from '../streams/placement-fields';
 import { SYSTEM_TENANT, useAccessManagement } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
@@ -80,12 +74,15 @@ export function TenantsPage() {
       onChange={change}
       emptyText="You do not have access to any tenant."
       isBuiltIn={isBuiltIn}
-      onCreate={() => <CreateDialog onClose={close} />}
+      onCreate={() => <CreateDialog tenants={tenants.rows} onClose={close} />}
       onDelete={(name) => <DeleteDialog name={name} onClose={close} />}
       extraAction={regionsLink}
     >
       {canManage && edited !== undefined && search.do === 'regions' && (
         <RegionsDialog tenant={edited} onClose={close} />
+      )}
+      {canManage && edited !== undefined && search.do === 'lock' && (
+        <RegionLockDialog tenant={edited} onClose={close} />
       )}
       {edited !== undefined && search.do === 'kafka' && (
         <KafkaDefaultsDialog tenant={edited} onClose={close} />
@@ -107,6 +104,7 @@ const COLUMNS: Column<Tenant>[] = [
     ),
   },
   { id: 'regions', header: 'Stored in', cell: ({ regions }) => describeRegions(regions) },
+  { id: 'lock', header: 'Region lock', cell: (tenant) => <RegionLockCell tenant={tenant} /> },
   {
     id: 'survival',
     header: 'Survives region loss',
@@ -118,6 +116,19 @@ const COLUMNS: Column<Tenant>[] = [
     cell: (tenant) => tenant.name !== SYSTEM_TENANT && <KafkaDefaultsCell tenant={tenant} />,
   },
 ];
+
+/** Shows whether a restricted tenant's regions are locked, as a link to the dialog if the user can change that. */
+function RegionLockCell({ tenant: { name, regions, regionsLocked } }: { tenant: Tenant }) {
+  const { all: canEdit } = useAccessManagement();
+  if (regions.length === 0 && !regionsLocked) return null;
+  const text = regionsLocked ? 'locked' : 'unlocked';
+  if (!canEdit) return text;
+  return (
+    <Link to="/access/tenants" search={{ do: 'lock', row: name }} title={`Change the region lock of ${name}`}>
+      {text}
+    </Link>
+  );
+}
 
 /** Shows a tenant's home and whether it is in sync, with a link to the dialog if the user can change it. */
 function SurvivalCell({ tenant: { name, survivalStatus } }: { tenant: Tenant }) {
@@ -159,19 +170,22 @@ function KafkaDefaultsCell({ tenant: { name, kafkaDefaults } }: { tenant: Tenant
   );
 }
 
-function CreateDialog({ onClose }: { onClose: () => void }) {
+function CreateDialog({ tenants, onClose }: { tenants: readonly Tenant[]; onClose: () => void }) {
   const [name, setName] = useState('');
   const [regions, setRegions] = useState<string[]>([]);
-  const [existingName, setExistingName] = useState<string>();
   const create = useRpcMutation(AccessService.method.createTenant);
   const restrict = useRpcMutation(AccessService.method.setTenantRegions);
-  const isReady = name !== '' && nameError(name) === undefined;
+  const isBusy = create.isBusy || restrict.isBusy;
+  const isTaken = !isBusy && tenants.some((tenant) => tenant.name === name);
+  const isReady = name !== '' && !isTaken;
+  const proposals = [propose(AccessService.method.createTenant, { name })];
+  if (regions.length > 0) proposals.push(propose(AccessService.method.setTenantRegions, { name, regions }));
+  const dryRun = useDryRun(isReady ? proposals : []);
   const submit = () =>
     create.run({ name }, ({ created }) => {
       if (regions.length === 0) onClose();
+      // Changing the regions of an existing tenant can erase data. The refreshed list reports the name as taken.
       else if (created) restrict.run({ name, regions }, onClose);
-      // Changing the regions of an existing tenant can erase data, so it needs a confirmation.
-      else setExistingName(name);
     });
   return (
     <FormDialog
@@ -179,21 +193,22 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
       verb="Create"
       command={isReady ? ['tenant', 'create', name, ...regionsArgs([], regions)] : undefined}
       isReady={isReady}
-      mutation={{ isBusy: create.isBusy || restrict.isBusy, apiError: create.apiError ?? restrict.apiError }}
+      dryRun={dryRun}
+      mutation={{ isBusy, apiError: create.apiError ?? restrict.apiError }}
       onSubmit={submit}
       onClose={onClose}
     >
       <TextField
         label="Name"
         hint="A tenant is a namespace: stream names need to be unique only within it."
-        error={nameError(name)}
+        error={isTaken ? 'A tenant with this name already exists.' : undefined}
         hasInitialFocus
         isRequired
         value={name}
         onChange={setName}
       />
       <RegionsField hint={REGIONS_HINT} value={regions} onChange={setRegions} />
-      {(existingName === name || restrict.apiError !== undefined) && (
+      {restrict.apiError !== undefined && (
         <p className="wrong" role="status">
           The tenant exists, but these regions were not applied. Use “Regions…” in the list to restrict it.
         </p>
@@ -211,21 +226,41 @@ function RegionsDialog({
 }) {
   const [regions, setRegions] = useState(activeRegions(current));
   const args = regionsArgs(activeRegions(current), regions);
-  // A tenant that is restricted for the first time has no data to erase.
-  const erasedRegions = removedRegions(current, regions, []);
+  const method = AccessService.method.setTenantRegions;
+  const restrict = useRpcMutation(method);
+  const dryRun = useDryRun(args.length > 0 ? [propose(method, { name, regions })] : []);
   return (
-    <ActionDialog
+    <FormDialog
       title={`Regions of tenant ${name}`}
       verb="Save"
       command={args.length > 0 ? ['tenant', 'update', name, ...args] : undefined}
-      isReady={args.length > 0}
-      confirm={erasedRegions.length > 0 ? name : undefined}
-      method={AccessService.method.setTenantRegions}
-      request={{ name, regions }}
+      confirm={dryRun.answer?.outcome === 'unchecked' ? name : undefined}
+      objectName={name}
+      dryRun={dryRun}
+      mutation={restrict}
+      onSubmit={() => restrict.run({ name, regions }, onClose)}
       onClose={onClose}
     >
-      <RegionsField hint={REGIONS_HINT} current={current} value={regions} onChange={setRegions} />
-      <ErasureWarning regions={erasedRegions} />
+      <RegionsField hint={REGIONS_HINT} value={regions} onChange={setRegions} />
+    </FormDialog>
+  );
+}
+
+function RegionLockDialog({ tenant, onClose }: { tenant: Tenant; onClose: () => void }) {
+  // Fixed when the dialog opens, so that a concurrent change cannot reverse the button's effect.
+  const [regionsLocked] = useState(!tenant.regionsLocked);
+  const verb = regionsLocked ? 'Lock' : 'Unlock';
+  return (
+    <ActionDialog
+      title={`${verb} the regions of tenant ${tenant.name}`}
+      verb={verb}
+      isDestructive={!regionsLocked}
+      command={['tenant', 'update', tenant.name, regionsLocked ? '--lock-regions' : '--unlock-regions']}
+      method={AccessService.method.setTenantRegionsLock}
+      request={{ name: tenant.name, regionsLocked }}
+      onClose={onClose}
+    >
+      <p>While its regions are locked, a tenant can lose regions but cannot gain any.</p>
     </ActionDialog>
   );
 }
@@ -241,7 +276,7 @@ function DeleteDialog({ name, onClose }: { name: string; onClose: () => void }) 
       request={{ name }}
       onClose={onClose}
     >
-      <p>All grants on this tenant are also deleted. You must delete the tenant's streams first.</p>
+      <p>You must delete the tenant's streams first.</p>
     </ActionDialog>
   );
 }

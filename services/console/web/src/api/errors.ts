@@ -3,6 +3,7 @@
 import { REMEDIES } from 'virtual:reasons';
 import { Code, ConnectError } from '@connectrpc/connect';
 import { ErrorInfoSchema } from '../gen/google/rpc/error_details_pb';
+import type { Error as ErrorMessage } from '../gen/meridian/v1/common_pb';
 
 export interface ApiError {
   /** The stable error reason listed in the manual, such as PERMISSION_DENIED. */
@@ -58,6 +59,12 @@ export function toApiError(error: unknown): ApiError {
     requestId: undefined,
     isRetryable: RETRYABLE_CODES.has(connectError.code),
   };
+}
+
+/** Converts an error that is part of a response. */
+export function fromErrorMessage({ code, reason, message }: ErrorMessage): ApiError {
+  const remedy = REMEDIES[reason] ?? '';
+  return { reason, message, remedy, requestId: undefined, isRetryable: RETRYABLE_CODES.has(code) };
 }
 
 /** Whether the caller has to log in (again). */

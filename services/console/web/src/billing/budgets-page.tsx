@@ -1,10 +1,11 @@
 import { useState } from 'react';
 import { ListPanel } from '../access/list-panel';
 import { useRpcMutation } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import { usePages } from '../api/pages';
 import type { BudgetStanding } from '../gen/meridian/v1/billing_pb';
 import type { Budget } from '../gen/meridian/v1/terms_pb';
-import { labelsText, nameError } from '../streams/settings';
+import { labelsText } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
 import { FormDialog } from '../ui/form-dialog';
@@ -12,7 +13,7 @@ import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { BillingFrame } from './billing-frame';
 import { DialogButton, LinesField, NameSelect, PercentBar, RowButtons } from './components';
-import { amountError, formatMoney, parseDecimal, percentage } from './decimal';
+import { formatMoney, parseDecimal, percentage } from './decimal';
 import { DEFAULT_THRESHOLDS, labelArgs, labelsLine, parseEditedLabels, parseThresholds } from './forms';
 import { BILLING, USAGE_QUERY_OPTIONS, useOrganisations } from './queries';
 import { RequireMetering } from './require-metering';
@@ -167,13 +168,13 @@ function BudgetDialog({
     parseThresholds(thresholdsText),
   ];
   const isTaken = !put.isBusy && others.some((entry) => key(entry) === `${organisation}/${name}`);
-  const nameProblem = isTaken ? 'A budget with this name already exists. Edit it instead.' : nameError(name);
-  const isFilled =
-    ![organisation, name, amount].includes('') && (nameProblem ?? amountError(amount)) === undefined;
+  const nameProblem = isTaken ? 'A budget with this name already exists. Edit it instead.' : undefined;
+  const isFilled = ![organisation, name, amount].includes('') && !isTaken;
   const budget =
     isFilled && typeof labels !== 'string' && typeof thresholds !== 'string'
       ? { organisation, name, amount, labels, thresholds }
       : undefined;
+  const dryRun = useDryRun(budget === undefined ? [] : [propose(BILLING.putBudget, { budget })]);
   return (
     <FormDialog
       title={before ? `Edit budget ${organisation}/${name}` : 'Create budget'}
@@ -191,7 +192,7 @@ function BudgetDialog({
           ...labelArgs(before?.labels ?? {}, budget.labels),
         ]
       }
-      isReady={budget !== undefined}
+      dryRun={dryRun}
       mutation={put}
       onSubmit={() => put.run({ budget }, onClose)}
       onClose={onClose}
@@ -213,7 +214,6 @@ function BudgetDialog({
         <TextField
           label="Amount"
           hint="Per month, in the currency of the rate card."
-          error={amountError(amount)}
           isRequired
           value={amount}
           onChange={setAmount}

@@ -1,12 +1,10 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
 import { useRpcMutation, useRpcQuery } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import type { RateCard } from '../gen/meridian/v1/terms_pb';
-import { nameError } from '../streams/settings';
-import { ErrorAlert } from '../ui/error-alert';
 import { Field } from '../ui/field';
 import { FormDialog } from '../ui/form-dialog';
-import { StatusBadge } from '../ui/status-badge';
 import { TextField } from '../ui/text-field';
 import { LinesField } from './components';
 import { BILLING } from './queries';
@@ -26,21 +24,15 @@ price = 0.05
 /** Creates or edits a rate card from typed or uploaded text. The node validates it. */
 export function CardDialog({ before, onClose }: { before?: RateCard; onClose: () => void }) {
   const apply = useRpcMutation(BILLING.putRateCard);
-  const check = useRpcMutation(BILLING.putRateCard);
   const navigate = useNavigate();
   const [name, setName] = useState(before?.name ?? '');
   const [text, setText] = useState(before?.text ?? EXAMPLE);
   const [fileError, setFileError] = useState<string>();
-  const [checked, setChecked] = useState<string>();
-  const isReady = name !== '' && nameError(name) === undefined && text.trim() !== '';
+  const isReady = name !== '' && text.trim() !== '';
   const known = useRpcQuery(BILLING.listRateCards, { name }, { enabled: isReady }).data?.rateCards[0];
-  const clearResults = () => {
-    apply.reset();
-    check.reset();
-    setChecked(undefined);
-  };
+  const dryRun = useDryRun(isReady ? [propose(BILLING.putRateCard, { name, text })] : []);
   const write = (to: string) => {
-    clearResults();
+    apply.reset();
     setFileError(undefined);
     setText(to);
   };
@@ -49,21 +41,9 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
     if (file.size > MAX_BYTES) setFileError('A rate card must be at most 64 KiB.');
     else file.text().then(write, () => setFileError('Cannot read the file.'));
   };
-  const validate = () => {
-    clearResults();
-    check.run({ name, text, dryRun: true }, ({ changed, rateCard }) =>
-      setChecked(
-        changed
-          ? `Valid. It will be saved as version ${rateCard?.version}, in ${rateCard?.currency}.`
-          : 'No changes: this matches the current version.',
-      ),
-    );
-  };
-  const run = () => {
-    clearResults();
+  const run = () =>
     apply.run({ name, text }, () => void navigate({ to: '/billing/cards/$name', params: { name } }));
-  };
-  const line = /\bline (\d+): /.exec((apply.apiError ?? check.apiError)?.message ?? '')?.[1];
+  const line = /\bline (\d+): /.exec((apply.apiError ?? dryRun.answer?.error)?.message ?? '')?.[1];
   const lineError =
     line === undefined ? undefined : `Line ${line}: ${text.split('\n')[Number(line) - 1] ?? ''}`;
   return (
@@ -72,7 +52,7 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
       verb="Apply"
       wide
       command={isReady ? ['rate-card', 'apply', name, `${name}.toml`] : undefined}
-      isReady={isReady}
+      dryRun={dryRun}
       mutation={apply}
       onSubmit={run}
       onClose={onClose}
@@ -81,11 +61,10 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
         {before === undefined && (
           <TextField
             label="Name"
-            error={nameError(name)}
             isRequired
             value={name}
             onChange={(to) => {
-              clearResults();
+              apply.reset();
               setName(to);
             }}
           />
@@ -114,13 +93,6 @@ export function CardDialog({ before, onClose }: { before?: RateCard; onClose: ()
           This replaces version {String(known.version)} of {name} for all months that are not yet invoiced.
         </p>
       )}
-      <div className="row">
-        <button type="button" disabled={!isReady} onClick={validate}>
-          Validate
-        </button>
-        <span role="status">{checked !== undefined && <StatusBadge tone="good">{checked}</StatusBadge>}</span>
-      </div>
-      <ErrorAlert apiError={check.apiError} />
     </FormDialog>
   );
 }

@@ -1,5 +1,5 @@
 import { expect, test } from 'vitest';
-import { amountError, formatDecimal, formatMoney, parseDecimal, percentage, sum } from './decimal';
+import { formatDecimal, formatMoney, parseDecimal, percentage, sum } from './decimal';
 import { formatQuantity } from './meters';
 import { daysOf, monthsSince, projectMonthEnd } from './months';
 
@@ -22,11 +22,6 @@ test('rounds halves away from zero and percentages down', () => {
     99n,
     undefined,
   ]);
-});
-
-test('accepts only positive decimal amounts', () => {
-  for (const good of ['', '2500', '0.01']) expect(amountError(good), good).toBeUndefined();
-  for (const bad of ['0', '0.00', '-1', '1,5', '1e3', 'NaN']) expect(amountError(bad), bad).toBeDefined();
 });
 
 test('formats usage in the unit of its meter', () => {

@@ -47,10 +47,3 @@ export function formatMoney(amount: string, currency: string): string {
 export function percentage(part: bigint, whole: bigint): bigint | undefined {
   return whole > 0n ? (part * 100n) / whole : undefined;
 }
-
-/** Returns an error message if an entered amount is invalid. */
-export function amountError(text: string): string | undefined {
-  if (text === '') return undefined;
-  if (!DECIMAL.test(text)) return 'Enter an amount such as 2500 or 19.99.';
-  return parseDecimal(text) > 0n ? undefined : 'Must be greater than 0.';
-}

@@ -39,10 +39,10 @@ test('the command includes only the changed fields', () => {
   expect(wordsOf({ tenantLabels: 'shop:team= web' })).toBe('--remove-tenant-label lab:team');
 });
 
-test('reports an error for each invalid field', () => {
-  const { terms, errors } = changed({ owners: 'ada', tenants: 'a/b', labels: 'x', tenantLabels: 'till:a=b' });
+test('reports an error for each field that cannot be parsed', () => {
+  const { terms, errors } = changed({ labels: 'x', tenantLabels: 'till:a=b' });
   expect(terms).toBeUndefined();
-  expect(Object.keys(errors).sort()).toEqual(['labels', 'owners', 'tenantLabels', 'tenants']);
+  expect(Object.keys(errors).sort()).toEqual(['labels', 'tenantLabels']);
   expect(changed({ tenantLabels: 'team=web' }).errors.tenantLabels).toContain('TENANT:KEY=VALUE');
 });
 

@@ -1,7 +1,6 @@
 // Parses the budget and organisation forms, and builds the equivalent CLI arguments.
 
-import { principalError } from '../access/roles';
-import { type Labels, labelsText, nameError, parseLabels } from '../streams/settings';
+import { type Labels, labelsText, parseLabels } from '../streams/settings';
 
 /** Uses the form `--label=-a=b` if the CLI would mistake the value for an option. */
 export function option(name: string, value: string): string[] {
@@ -85,12 +84,6 @@ export function parseOrganisationForm(
 ): { terms?: OrganisationSettings; errors: Partial<OrganisationForm> } {
   const errors: Partial<OrganisationForm> = {};
   const [owners, names] = [wordsOf(form.owners), wordsOf(form.tenants)];
-  const invalidOwner = owners.find(
-    (owner) => !before.owners.includes(owner) && principalError(owner) !== undefined,
-  );
-  if (invalidOwner !== undefined) errors.owners = `“${invalidOwner}”: ${principalError(invalidOwner)}`;
-  const nameProblem = names.find((name) => nameError(name) !== undefined);
-  if (nameProblem !== undefined) errors.tenants = `“${nameProblem}”: ${nameError(nameProblem)}`;
   const labels = parseEditedLabels(form.labels, before.labels);
   if (typeof labels === 'string') errors.labels = labels;
   const previous = new Map(before.tenants.map(({ name, labels: own }) => [name, own]));
@@ -99,8 +92,7 @@ export function parseOrganisationForm(
       ? previous
       : parseTenantLabels(form.tenantLabels, new Set(names), previous);
   if (typeof own === 'string') errors.tenantLabels = own;
-  if (typeof labels === 'string' || typeof own === 'string' || Object.keys(errors).length > 0)
-    return { errors };
+  if (typeof labels === 'string' || typeof own === 'string') return { errors };
   const tenants = names.map((name) => ({ name, labels: own.get(name) ?? {} }));
   return {
     terms: { displayName: form.displayName, rateCard: form.rateCard, owners, labels, tenants },

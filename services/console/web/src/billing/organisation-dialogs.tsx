@@ -1,8 +1,8 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import type { Organisation } from '../gen/meridian/v1/terms_pb';
-import { nameError } from '../streams/settings';
 import { ActionDialog } from '../ui/action-dialog';
 import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
@@ -14,7 +14,7 @@ import {
   organisationArgs,
   parseOrganisationForm,
 } from './forms';
-import { BILLING, useCards, useMetering } from './queries';
+import { BILLING, useCards } from './queries';
 
 /**
  * Creates or edits an organisation. An edit expects the version that filled the form, so it cannot overwrite
@@ -29,17 +29,14 @@ export function OrganisationDialog({
 }) {
   const put = useRpcMutation(BILLING.putOrganisation);
   const cards = useCards().rows.map((card) => card.name);
-  const { data: metering } = useMetering();
   const [before, setBefore] = useState(current);
   const [name, setName] = useState(current?.name ?? '');
   const [form, setForm] = useState(formOf(current ?? EMPTY_SETTINGS));
   const { terms, errors } = parseOrganisationForm(form, before ?? EMPTY_SETTINGS);
   const args = terms && organisationArgs(before ?? EMPTY_SETTINGS, terms);
-  const isReady =
-    args !== undefined &&
-    name !== '' &&
-    nameError(name) === undefined &&
-    (before === undefined || args.length > 0);
+  const isReady = args !== undefined && name !== '' && (before === undefined || args.length > 0);
+  const request = { organisation: { name, ...terms }, expectedVersion: before?.version ?? 0n };
+  const dryRun = useDryRun(isReady ? [propose(BILLING.putOrganisation, request)] : []);
   const field = (key: keyof OrganisationForm) => ({
     value: form[key],
     error: errors[key],
@@ -55,11 +52,9 @@ export function OrganisationDialog({
       title={before ? `Edit organisation ${name}` : 'Create organisation'}
       verb={before ? 'Save' : 'Create'}
       command={isReady ? ['organisation', before ? 'update' : 'create', name, ...args] : undefined}
-      isReady={isReady}
+      dryRun={dryRun}
       mutation={put}
-      onSubmit={() =>
-        put.run({ organisation: { name, ...terms }, expectedVersion: before?.version ?? 0n }, onClose)
-      }
+      onSubmit={() => put.run(request, onClose)}
       onClose={onClose}
     >
       <div className="fields">
@@ -67,7 +62,6 @@ export function OrganisationDialog({
           <TextField
             label="Name"
             hint="Cannot be changed later."
-            error={nameError(name)}
             isRequired
             value={name}
             onChange={setName}
@@ -108,11 +102,6 @@ export function OrganisationDialog({
           {...field('tenantLabels')}
         />
       </div>
-      {metering !== undefined && metering.metering === undefined && (
-        <p className="notice">
-          Creating the first organisation permanently enables metering, with one-hour windows.
-        </p>
-      )}
       {current?.version !== before?.version && !put.isBusy && (
         <p className="notice row" role="status">
           Another user changed this organisation while you were editing it.

@@ -1,11 +1,10 @@
 import { useState } from 'react';
 import { ListPanel } from '../access/list-panel';
-import { principalError } from '../access/roles';
 import { useRpcMutation } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import { usePages } from '../api/pages';
 import { useHasPermission } from '../api/permissions';
 import { formatList } from '../cluster/node-names';
-import { nameError } from '../streams/settings';
 import { SYSTEM_TENANT, useTenants } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
@@ -32,7 +31,7 @@ import {
   parseLimit,
 } from './limits';
 import { capitalise } from './meters';
-import { BILLING, useMetering } from './queries';
+import { BILLING } from './queries';
 import { useBillingSearch } from './use-billing-search';
 
 const key = ({ holder, limit }: LimitRow) => `${holder} ${limit.flag}`;
@@ -172,7 +171,6 @@ function QuotaDialog({
 }) {
   const put = useRpcMutation(BILLING.putQuota);
   const tenants = useTenants().filter((name) => name !== SYSTEM_TENANT);
-  const { data: metering } = useMetering();
   const [holder, setHolder] = useState(before?.holder ?? '');
   const [inputText, setInputText] = useState<Partial<Record<Limit['field'], string>>>({});
   const fields = limitsFor(holder).map((limit) => {
@@ -183,9 +181,7 @@ function QuotaDialog({
     fields.flatMap(({ limit, read }) => (typeof read === 'bigint' ? [[limit.field, read]] : [])),
   );
   const isTaken = !put.isBusy && others.some((entry) => entry.holder === holder);
-  const nameProblem = isTaken
-    ? 'This tenant or principal already has a quota. Edit it instead.'
-    : (isPrincipal(holder) ? principalError : nameError)(holder);
+  const nameProblem = isTaken ? 'This tenant or principal already has a quota. Edit it instead.' : undefined;
   const args = limitArgs(before?.quota ?? {}, after);
   const isLimited = Object.keys(after).length > 0;
   const isReady =
@@ -194,18 +190,16 @@ function QuotaDialog({
     isLimited &&
     args.length > 0 &&
     fields.every(({ read }) => typeof read !== 'string');
-  const enablesMetering =
-    metering !== undefined &&
-    metering.metering === undefined &&
-    (after.storedBytes ?? after.mirroredBytes) !== undefined;
+  const request = { quota: { ...holderField(holder), ...after } };
+  const dryRun = useDryRun(isReady ? [propose(BILLING.putQuota, request)] : []);
   return (
     <FormDialog
       title={before ? `Edit quota for ${holder}` : 'Create quota'}
       verb="Save"
       command={isReady ? ['quota', 'set', ...holderArgs(holder), ...args] : undefined}
-      isReady={isReady}
+      dryRun={dryRun}
       mutation={put}
-      onSubmit={() => put.run({ quota: { ...holderField(holder), ...after } }, onClose)}
+      onSubmit={() => put.run(request, onClose)}
       onClose={onClose}
     >
       {before === undefined && (
@@ -236,11 +230,6 @@ function QuotaDialog({
         ))}
       </div>
       {before !== undefined && !isLimited && <p>To remove all limits, delete the quota.</p>}
-      {enablesMetering && (
-        <p className="notice">
-          A limit on stored or mirrored bytes permanently enables metering, with one-hour windows.
-        </p>
-      )}
     </FormDialog>
   );
 }

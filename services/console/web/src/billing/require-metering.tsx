@@ -54,7 +54,7 @@ function NotMetered() {
 function StartDialog({ onClose }: { onClose: () => void }) {
   const [inputText, setInputText] = useState('1h');
   const windowMs = parseDuration(inputText) ?? 0n;
-  const isReady = windowMs > 0n && windowMs % 1000n === 0n && 3_600_000n % windowMs === 0n;
+  const isReady = windowMs > 0n;
   return (
     <ActionDialog
       title="Enable metering"
@@ -73,11 +73,7 @@ function StartDialog({ onClose }: { onClose: () => void }) {
       <TextField
         label="Window"
         hint="Usage is sealed (finalised) one window at a time. The window length cannot be changed later. Use 1h in production."
-        error={
-          isReady
-            ? undefined
-            : 'Enter a whole number of seconds that divides an hour evenly, such as 1h, 5m or 10s.'
-        }
+        error={isReady ? undefined : 'Enter a duration such as 1h, 5m or 10s.'}
         value={inputText}
         onChange={setInputText}
       />

@@ -4,7 +4,7 @@ import { TimeField } from '../streams/events/time-field';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
 import { TextField } from '../ui/text-field';
-import { foundersError, nameError, planRegion, type RegionForm } from './add-region';
+import { foundersError, planRegion, type RegionForm } from './add-region';
 
 type Kind = 'all' | 'recent' | 'witness';
 
@@ -26,9 +26,9 @@ export default function AddRegionDialog({ onClose }: { onClose: () => void }) {
       title="Add region"
       verb="Add region"
       command={plan?.command}
-      isReady={plan !== undefined}
+      objectName={name}
       method={TopologyService.method.addRegion}
-      request={plan?.request ?? {}}
+      request={plan?.request}
       onClose={onClose}
     >
       <p>Existing nodes keep running. After you add the region, do this on each of its machines:</p>
@@ -45,7 +45,6 @@ export default function AddRegionDialog({ onClose }: { onClose: () => void }) {
       <TextField
         label="Name"
         hint="Cannot be changed, or reused after the region is removed."
-        error={nameError(name)}
         hasInitialFocus
         value={name}
         onChange={(to) => setName(to.trim())}

@@ -2,7 +2,7 @@ import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { RegionState } from '../gen/meridian/v1/cluster_pb';
 import { RegionStatusSchema } from '../gen/meridian/v1/topology_pb';
-import { foundersError, planRegion, type RegionForm } from './add-region';
+import { planRegion, type RegionForm } from './add-region';
 import { joinProgress } from './join-progress';
 
 const FORM: RegionForm = { name: 'eu', founders: '4, 5 6', isWitness: false, from: undefined };
@@ -13,17 +13,10 @@ test('builds the request and the command', () => {
   expect(plan?.command.join(' ')).toBe('region add eu --founders 4,5,6 --from 1970-01-01T00:00:05Z');
 });
 
-test('rejects invalid forms', () => {
-  for (const change of [
-    { name: '' },
-    { name: '-eu' },
-    { founders: '' },
-    { founders: '4,x' },
-    { founders: '4,4' },
-  ]) {
+test('builds no request from an incomplete or unparsable form', () => {
+  for (const change of [{ name: '' }, { founders: '' }, { founders: '4,x' }]) {
     expect(planRegion({ ...FORM, ...change })).toBeUndefined();
   }
-  expect(foundersError({ ...FORM, isWitness: true })).toBe('A witness has exactly one node.');
 });
 
 test('describes only joining regions', () => {

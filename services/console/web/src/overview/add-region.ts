@@ -9,27 +9,17 @@ export interface RegionForm {
   from: string | undefined;
 }
 
-const NAME = /^[a-zA-Z0-9_][a-zA-Z0-9._-]{0,248}$/;
-
-export function nameError(name: string): string | undefined {
-  return name === '' || NAME.test(name)
+export function foundersError({ founders }: RegionForm): string | undefined {
+  return splitIds(founders).every((id) => /^\d{1,9}$/.test(id))
     ? undefined
-    : 'Use letters, digits, “.”, “_” and “-”, and do not start with “.” or “-”.';
-}
-
-export function foundersError({ founders, isWitness }: RegionForm): string | undefined {
-  const ids = splitIds(founders);
-  if (!ids.every((id) => /^[1-9]\d{0,4}$/.test(id))) return 'Enter node IDs, such as 4, 5, 6.';
-  if (new Set(ids).size < ids.length) return 'Each ID can be listed only once.';
-  return isWitness && ids.length > 1 ? 'A witness has exactly one node.' : undefined;
+    : 'Enter node IDs, such as 4, 5, 6.';
 }
 
 /** Returns `undefined` while the form is incomplete or invalid. */
 export function planRegion(form: RegionForm) {
   const { name, isWitness } = form;
   const founders = splitIds(form.founders).map(Number);
-  if (name === '' || founders.length === 0 || (nameError(name) ?? foundersError(form)) !== undefined)
-    return undefined;
+  if (name === '' || founders.length === 0 || foundersError(form) !== undefined) return undefined;
   const from = isWitness ? undefined : form.from;
   return {
     request: {

@@ -1,15 +1,14 @@
 import { useState } from 'react';
 import { TopologyService } from '../gen/meridian/v1/topology_pb';
+import { wholeNumberError } from '../text/format';
 import { ActionDialog } from '../ui/action-dialog';
 import { TextField } from '../ui/text-field';
-
-const MAX_SHARDS = 1024;
 
 /** Spreads new streams over more shards. */
 export default function AddShardsDialog({ onClose }: { onClose: () => void }) {
   const [text, setText] = useState('');
-  const shards = /^\d+$/.test(text) ? Number(text) : 0;
-  const isValid = shards >= 1 && shards <= MAX_SHARDS;
+  const shards = Number(text);
+  const isValid = wholeNumberError(text) === undefined;
   return (
     <ActionDialog
       title="Add shards"
@@ -27,7 +26,7 @@ export default function AddShardsDialog({ onClose }: { onClose: () => void }) {
       <TextField
         label="Shards for new streams"
         hint="The total in each region. It can never be decreased."
-        error={isValid || text === '' ? undefined : 'Enter a whole number from 1 to 1,024.'}
+        error={text === '' ? undefined : wholeNumberError(text)}
         inputMode="numeric"
         hasInitialFocus
         value={text}

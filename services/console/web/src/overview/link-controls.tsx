@@ -10,6 +10,7 @@ import { Icon } from '../ui/icon';
 import { TextField } from '../ui/text-field';
 import { linkChange, linkWarnings, toLinkForm } from './link-settings';
 
+const MINUTE_MS = 60_000;
 const HOUR_MS = 3_600_000;
 const PAUSE_HOURS: readonly (readonly [number, string])[] = [
   [1, 'After 1 hour'],
@@ -93,11 +94,10 @@ export function LinkSettingsDialog(props: LinkControlProps) {
 export function PauseLinkDialog(props: LinkControlProps) {
   const { origin, region } = props.link;
   const [hours, setHours] = useState(1);
-  const pauseFrom = (startMs: number) =>
-    hours === 0 ? { paused: true } : { paused: true, pausedUntilMs: BigInt(startMs + hours * HOUR_MS) };
-  // Preview from a fixed time, so that the query does not change every second.
-  const [openedAtMs] = useState(props.nowMs);
-  const { warnings, isLoading } = useWarnings(props, pauseFrom(openedAtMs));
+  // Rounded, so that the request is not checked again every second.
+  const endMs = Math.ceil(props.nowMs / MINUTE_MS) * MINUTE_MS + hours * HOUR_MS;
+  const update = hours === 0 ? { paused: true } : { paused: true, pausedUntilMs: BigInt(endMs) };
+  const { warnings, isLoading } = useWarnings(props, update);
   return (
     <ActionDialog
       title={`Pause the link from ${origin} to ${region}`}
@@ -105,7 +105,7 @@ export function PauseLinkDialog(props: LinkControlProps) {
       command={['link', 'pause', origin, region, ...(hours === 0 ? [] : ['--for', `${hours}h`])]}
       isReady={!isLoading}
       method={LinkService.method.updateLink}
-      request={{ origin, region, update: pauseFrom(props.nowMs) }}
+      request={{ origin, region, update }}
       onClose={props.onClose}
     >
       <p>

@@ -1,4 +1,4 @@
-// Converts the link settings form to an update, and describes the harm that an update can do.
+// Converts the link settings form to an update, and describes the forecast of missed events.
 
 import type { LinkSettings, PreviewLinkUpdateResponse } from '../gen/meridian/v1/links_pb';
 import { formatByteRate, formatDuration } from '../text/format';
@@ -49,10 +49,9 @@ export function linkChange(before: LinkForm, after: LinkForm): LinkChange | unde
 
 /** Lists the risks of the previewed settings. `nowMs` is the cluster's time. */
 export function linkWarnings(preview: PreviewLinkUpdateResponse, nowMs: number): string[] {
-  const { link, publishedBytesPerSecond: rate, gapAtMs, gapStream, blockedStreams } = preview;
+  const { link, publishedBytesPerSecond: rate, gapAtMs, gapStream } = preview;
   if (link === undefined || (!link.paused && link.maxBytesPerSecond === undefined)) return [];
   const { origin, region, maxBytesPerSecond: limit } = link;
-  const nameOf = ({ tenant, stream }: { tenant: string; stream: string }) => `${tenant}/${stream}`;
   return [
     rate === undefined &&
       `There is no forecast of missed events, because ${origin} has not reported its publish rate.`,
@@ -62,9 +61,6 @@ export function linkWarnings(preview: PreviewLinkUpdateResponse, nowMs: number):
       `The limit is below the publish rate of ${origin}, ${formatByteRate(Number(rate))}. The lag will keep growing${link.compression ? ', unless compression makes up the difference' : ''}.`,
     gapAtMs !== undefined &&
       gapStream !== undefined &&
-      `Region ${region} can start to miss events in ${formatDuration(Math.max(0, Number(gapAtMs) - nowMs))} (${formatLocalTime(gapAtMs)}). At the current publish rate, retention in ${origin} then deletes events of ${nameOf(gapStream)} before they are replicated.`,
-    blockedStreams.length > 0 &&
-      `During the pause, ${origin} cannot acknowledge publishes to these streams, because too few regions receive their events: ${blockedStreams.map(nameOf).join(', ')}.`,
-    ...preview.tenantWarnings.map((warning) => `${warning.charAt(0).toUpperCase()}${warning.slice(1)}.`),
+      `Region ${region} can start to miss events in ${formatDuration(Math.max(0, Number(gapAtMs) - nowMs))} (${formatLocalTime(gapAtMs)}). At the current publish rate, retention in ${origin} then deletes events of ${gapStream.tenant}/${gapStream.stream} before they are replicated.`,
   ].filter((warning) => warning !== false);
 }

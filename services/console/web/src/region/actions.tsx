@@ -1,21 +1,18 @@
 // The dialogs of the region page. Each previews its effect from the region's current state.
 
 import { useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { pickRegionNode } from '../cluster/node-state';
 import { ClusterService, type WorldRegion } from '../gen/meridian/v1/cluster_pb';
+import { wholeNumberError } from '../text/format';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
 import { Dialog } from '../ui/dialog';
-import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
 import { FailbackDialog } from './failback-dialog';
 import { FailoverDialog } from './failover-dialog';
 import {
-  type Forecast,
   forecastDrain,
   forecastMove,
-  forecastRemoval,
   forecastReplication,
   forecastUndrain,
   type MoveNodes,
@@ -74,7 +71,6 @@ function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { nod
       title={undo ? `Undrain ${name}` : `Drain ${name}`}
       verb={undo ? 'Undrain' : 'Drain'}
       command={['node', 'drain', String(node), ...(undo ? ['--undo'] : [])]}
-      isReady={forecast.rejection === undefined}
       method={ClusterService.method.drainNode}
       callOptions={{
         node: pickRegionNode(state.nodes, region.name, node),
@@ -89,14 +85,12 @@ function DrainDialog({ region, state, node, undo, onClose }: ActionProps & { nod
 
 function RemoveDialog({ region, state, node, onClose }: ActionProps & { node: number }) {
   const name = state.nameOf(node);
-  const forecast = forecastRemoval(node, state);
   return (
     <ActionDialog
       title={`Remove ${name}`}
       verb="Remove permanently"
       command={['node', 'remove', String(node)]}
       confirm={name}
-      isReady={forecast.rejection === undefined}
       method={ClusterService.method.removeNode}
       callOptions={{
         node: pickRegionNode(state.nodes, region.name, node),
@@ -104,7 +98,7 @@ function RemoveDialog({ region, state, node, onClose }: ActionProps & { node: nu
       request={{ node }}
       onClose={onClose}
     >
-      <ForecastText forecast={forecast} state={state} />
+      <p>If the node is running, it is notified and exits. Delete its data directory afterwards.</p>
     </ActionDialog>
   );
 }
@@ -115,9 +109,6 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
   const free = shard === undefined ? [] : targets(shard, state.nodes);
   const [selected, setSelected] = useState<MoveNodes>({});
   const { from, to }: MoveNodes = shard === undefined ? {} : moveNodes(shard, state.nodes, selected);
-  const move = useRpcMutation(ClusterService.method.moveShard, {
-    node: pickRegionNode(state.nodes, region.name, from),
-  });
   if (shard === undefined) {
     return (
       <Dialog title="Move replica" onClose={onClose}>
@@ -128,9 +119,8 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
     );
   }
   const isChosen = from !== undefined && to !== undefined;
-  const forecast: Forecast = isChosen ? forecastMove(shard, from, to, state.nameOf) : { effects: [] };
   return (
-    <FormDialog
+    <ActionDialog
       title={`Move a replica of ${shard.name}`}
       verb="Move"
       command={
@@ -138,11 +128,9 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
           ? ['shard', 'move', '--shard', shard.name, '--from', String(from), '--to', String(to)]
           : undefined
       }
-      isReady={isChosen && forecast.rejection === undefined}
-      mutation={move}
-      onSubmit={() => {
-        if (isChosen) move.run({ origin: shard.origin, number: shard.number, from, to }, onClose);
-      }}
+      method={ClusterService.method.moveShard}
+      callOptions={{ node: pickRegionNode(state.nodes, region.name, from) }}
+      request={isChosen ? { origin: shard.origin, number: shard.number, from, to } : undefined}
       onClose={onClose}
     >
       {isChosen ? (
@@ -164,20 +152,20 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
               onChange={(node) => setSelected({ ...selected, to: node })}
             />
           </div>
-          <ForecastText forecast={forecast} state={state} />
+          <ForecastText forecast={forecastMove(shard, from, to, state.nameOf)} state={state} />
         </>
       ) : (
         <p>Every active node in the region already has a replica of this shard. Add a node first.</p>
       )}
-    </FormDialog>
+    </ActionDialog>
   );
 }
 
 function ReplicasDialog({ region, state, onClose }: ActionProps) {
   const [inputText, setInputText] = useState<string>();
   const text = inputText ?? String(state.replication);
-  const replicas = /^\d+$/.test(text) ? Number(text) : 0;
-  const isNumber = replicas >= 1 && replicas <= 255;
+  const replicas = Number(text);
+  const isNumber = wholeNumberError(text) === undefined;
   const forecast = forecastReplication(replicas, state);
   return (
     <ActionDialog
@@ -186,7 +174,7 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
       command={
         isNumber ? ['region', 'set-replication', String(replicas), '--region', region.name] : undefined
       }
-      isReady={isNumber && replicas !== state.replication && forecast.rejection === undefined}
+      isReady={isNumber && replicas !== state.replication}
       method={ClusterService.method.setReplication}
       callOptions={{
         node: pickRegionNode(state.nodes, region.name),
@@ -197,7 +185,7 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
       <TextField
         label="Replicas per shard"
         hint="Also applies to mirrored shards. 3 replicas tolerate the loss of one node; 5 tolerate the loss of two."
-        error={isNumber ? undefined : 'Enter a whole number from 1 to 255.'}
+        error={wholeNumberError(text)}
         inputMode="numeric"
         value={text}
         onChange={setInputText}

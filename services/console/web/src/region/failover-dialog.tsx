@@ -42,6 +42,7 @@ export function FailoverDialog({ region, onClose }: ActionProps) {
   );
   const preview = dryRun.apiError === undefined ? dryRun.data : undefined;
   const hasMoves = preview !== undefined && movesAnything(preview);
+  const isUnchecked = dryRun.apiError?.isRetryable === true;
   const risk = regionDataAtRisk(region);
 
   if (result !== undefined) {
@@ -65,8 +66,8 @@ export function FailoverDialog({ region, onClose }: ActionProps) {
       command={
         to === '' ? undefined : ['region', 'failover', from, '--to', to, ...(force ? ['--force'] : [])]
       }
-      confirm={preview?.forced && hasMoves ? from : undefined}
-      isReady={hasMoves}
+      confirm={isUnchecked || (preview?.forced && hasMoves) ? from : undefined}
+      isReady={hasMoves || isUnchecked}
       wide
       mutation={failover}
       onSubmit={() => failover.run({ from, to, force }, setResult)}
@@ -88,6 +89,9 @@ export function FailoverDialog({ region, onClose }: ActionProps) {
             Force the moves even if {from} is reachable
           </label>
           <ErrorAlert apiError={dryRun.apiError} />
+          {isUnchecked && (
+            <p>The failover could not be checked. You can still start it, and its moves may be forced.</p>
+          )}
           {dryRun.isLoading && <p role="status">Checking which streams and groups would move…</p>}
         </>
       )}

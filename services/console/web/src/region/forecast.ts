@@ -1,17 +1,10 @@
-// Predicts the effects of a change to a region's nodes, using the same rules as placement.
+// Describes the replicas that a change to a region's nodes moves, one sentence per effect.
 
 import { atSentenceStart, formatList, type NodeNames } from '../cluster/node-names';
 import { nodeState } from '../cluster/node-state';
 import type { Node } from '../gen/meridian/v1/cluster_pb';
 import { pluralise } from '../text/format';
 import type { ShardRow } from './shards';
-
-export interface Forecast {
-  /** One sentence per effect. */
-  effects: string[];
-  /** The reason why the request will be rejected, if it will be. */
-  rejection?: string;
-}
 
 /** The state of the region that forecasts are based on. */
 export interface RegionSnapshot {
@@ -27,76 +20,34 @@ export function activeNodes(nodes: readonly Node[]): Node[] {
   return nodes.filter((node) => node.draining !== true && node.joined !== false && !node.joining);
 }
 
-export function forecastDrain(
-  node: number,
-  { nodes, shards, replication, nameOf }: RegionSnapshot,
-): Forecast {
+export function forecastDrain(node: number, { nodes, shards, nameOf }: RegionSnapshot): string[] {
   const name = atSentenceStart(nameOf(node));
   const nodeShards = shardsOnNode(node, shards);
   const leads = nodeShards.filter((shard) => shard.leader === node).length;
   const others = activeNodes(nodes).filter((other) => other.id !== node);
-  const stuck = nodeShards.filter((shard) => Math.min(members(shard).length, replication) > others.length);
-  const effects = [
+  return [
     nodeShards.length === 0
       ? `${name} has no replicas, so it can be removed immediately after draining.`
       : `${name} has ${pluralise(nodeShards.length, 'replica')} and leads ${pluralise(leads, 'shard')}. ${describeTargets(others.map(({ id }) => nameOf(id)))}`,
     'Publishing and consuming continue during the drain. You can undo it with Undrain.',
   ];
-  if (stuck.length === 0) return { effects };
-  return {
-    effects: [],
-    rejection: `No other node can take over ${pluralise(stuck.length, 'replica')} from ${nameOf(node)}. Add a node first.`,
-  };
 }
 
-export function forecastUndrain(node: number, { shards, nameOf }: RegionSnapshot): Forecast {
+export function forecastUndrain(node: number, { shards, nameOf }: RegionSnapshot): string[] {
   const nodeShards = shardsOnNode(node, shards).length;
-  return {
-    effects: [
-      `${atSentenceStart(nameOf(node))} accepts new replicas again and keeps its remaining ${pluralise(nodeShards, 'replica')}. Replicas that have already moved are not moved back.`,
-    ],
-  };
-}
-
-export function forecastRemoval(node: number, { nodes, shards, nameOf }: RegionSnapshot): Forecast {
-  const name = atSentenceStart(nameOf(node));
-  const row = nodes.find(({ id }) => id === node);
-  if (row?.joined === false) {
-    return {
-      effects: [`${name} was added but never joined. Its node ID and disk cannot be reused.`],
-    };
-  }
-  const effects = [
-    `${name} is permanently removed from the cluster. Its node ID and disk cannot be reused.`,
-    'If the node is running, it is notified and exits. Delete its data directory afterwards.',
+  return [
+    `${atSentenceStart(nameOf(node))} accepts new replicas again and keeps its remaining ${pluralise(nodeShards, 'replica')}. Replicas that have already moved are not moved back.`,
   ];
-  const part = shards.filter((shard) => shard.replicas.some((replica) => replica.node === node)).length;
-  if (part > 0) {
-    return {
-      effects,
-      rejection: `${name} still has replicas of ${pluralise(part, 'shard')}. Drain it and wait for them to move.`,
-    };
-  }
-  if (row !== undefined && row.draining !== true) {
-    return { effects, rejection: `${name} is active and can receive replicas at any time. Drain it first.` };
-  }
-  return { effects };
 }
 
-export function forecastMove(shard: ShardRow, from: number, to: number, nameOf: NodeNames): Forecast {
+export function forecastMove(shard: ShardRow, from: number, to: number, nameOf: NodeNames): string[] {
   const isAlone = members(shard).length === 1;
-  const effects = [
+  return [
     `${atSentenceStart(nameOf(to))} copies shard ${shard.name} (${pluralise(shard.end, 'entry', 'entries')}), then replaces ${nameOf(from)} as a replica.`,
     shard.leader === from
       ? `${isAlone ? 'Leadership moves to the new replica' : 'Leadership first moves to another node'}, so publishing to this shard pauses briefly.`
       : 'Publishing is not interrupted.',
   ];
-  // A learner may belong to a repair, and placement accepts a move during a repair.
-  if (!shard.isChanging || shard.replicas.some(({ isLearner }) => isLearner)) return { effects };
-  return {
-    effects,
-    rejection: `The replicas of shard ${shard.name} are changing. Wait until that has finished.`,
-  };
 }
 
 /** The source and target node of a move. */
@@ -121,25 +72,18 @@ export function targets(shard: ShardRow, nodes: readonly Node[]): Node[] {
   return activeNodes(nodes).filter((node) => !shard.replicas.some((replica) => replica.node === node.id));
 }
 
-export function forecastReplication(replicas: number, { nodes, replication }: RegionSnapshot): Forecast {
-  const capacity = Math.max(activeNodes(nodes).length, replication);
+export function forecastReplication(replicas: number, { replication }: RegionSnapshot): string[] {
   const survives =
     replicas < 3
       ? 'If a node fails, publishing to its shards stops until the node is back.'
       : `Each shard will tolerate the loss of any ${pluralise(Math.floor((replicas - 1) / 2), 'node')}.`;
-  const effects = [
+  return [
     `Each shard in the region changes from ${pluralise(replication, 'replica')} to ${replicas}, one node at a time.`,
     survives,
   ];
-  if (replicas <= capacity) return { effects };
-  return {
-    effects,
-    rejection: `This requires ${replicas} active nodes, but the region has ${capacity}. Add nodes first.`,
-  };
 }
 
-export function forecastReplacement(node: number, { nodes, shards, nameOf }: RegionSnapshot): Forecast {
-  const row = nodes.find(({ id }) => id === node);
+export function forecastReplacement(node: number, { nodes, shards, nameOf }: RegionSnapshot): string[] {
   const effects = [
     `Once the new node has joined, the ${pluralise(shardsOnNode(node, shards).length, 'replica')} of ${nameOf(node)} will be rebuilt from other nodes, and ${nameOf(node)} will be permanently removed.`,
     `Any data stored only on ${nameOf(node)} will be lost. If you can restart it, do that instead.`,
@@ -150,12 +94,7 @@ export function forecastReplacement(node: number, { nodes, shards, nameOf }: Reg
       "A majority of the region's nodes are dead. Once a majority has been replaced, the region is restored automatically.",
     );
   }
-  if (row?.live === true)
-    return {
-      effects,
-      rejection: `${atSentenceStart(nameOf(node))} is still live. Drain and remove it instead.`,
-    };
-  return { effects };
+  return effects;
 }
 
 function shardsOnNode(node: number, shards: readonly ShardRow[]): ShardRow[] {

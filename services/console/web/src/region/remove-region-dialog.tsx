@@ -2,12 +2,14 @@
 
 import { useState } from 'react';
 import { useRpcMutation, useRpcQuery } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import { useHasPermission } from '../api/permissions';
 import { ClusterService, RegionState } from '../gen/meridian/v1/cluster_pb';
 import { type RemovalLosses, TopologyService } from '../gen/meridian/v1/topology_pb';
 import { formatCount, pluralise } from '../text/format';
 import { formatLocalTime } from '../text/timestamps';
 import { ChoiceField } from '../ui/choice-field';
+import { Consequences } from '../ui/dry-run-result';
 import { ErrorAlert } from '../ui/error-alert';
 import { FormDialog } from '../ui/form-dialog';
 import type { ActionProps } from './actions';
@@ -72,12 +74,21 @@ export function RemoveRegionDialog({ region: { name }, state, onClose }: ActionP
     method === 'drain' && discardsHistory,
   ];
   const removal = useRpcMutation(TopologyService.method.removeRegion);
+  const request = { name, force, cancel, discardHistory };
+  // The preview of a forced removal includes its dry run.
+  const dryRun = useDryRun(force ? [] : [propose(TopologyService.method.removeRegion, request)]);
   const preview = useRpcQuery(
     TopologyService.method.getRegionRemoval,
     { name, previewForce: true },
     { ...SURVEY_OPTIONS, enabled: force },
   );
-  const losses = preview.apiError === undefined ? preview.data?.losses : undefined;
+  // The cache may have a preview from an earlier dialog.
+  const [openedAtMs] = useState(() => Date.now());
+  const losses =
+    preview.apiError === undefined && preview.at >= openedAtMs ? preview.data?.losses : undefined;
+  // Each retry clears the error, but must not block the removal again.
+  const [hasPreviewFailed, setHasPreviewFailed] = useState(false);
+  if (preview.apiError !== undefined && !hasPreviewFailed) setHasPreviewFailed(true);
   const flag = (force && '--force') || (cancel && '--cancel') || (discardHistory && '--discard-history');
   return (
     <FormDialog
@@ -85,10 +96,11 @@ export function RemoveRegionDialog({ region: { name }, state, onClose }: ActionP
       verb={cancel ? 'Keep the region' : 'Remove permanently'}
       command={['region', 'remove', name, ...(flag ? [flag] : [])]}
       confirm={cancel ? undefined : name}
-      isReady={!force || losses !== undefined}
+      isReady={!force || losses !== undefined || hasPreviewFailed}
+      dryRun={force ? undefined : dryRun}
       wide={force}
       mutation={removal}
-      onSubmit={() => removal.run({ name, force, cancel, discardHistory }, onClose)}
+      onSubmit={() => removal.run(request, onClose)}
       onClose={onClose}
     >
       <ChoiceField<Method>
@@ -107,8 +119,7 @@ export function RemoveRegionDialog({ region: { name }, state, onClose }: ActionP
           {force
             ? 'The region is removed immediately. Only the events that it has already mirrored remain readable.'
             : 'The region rejects publishes from now on, so move its publishers first. It is removed once the other regions have all its events, which remain readable there.'}{' '}
-          Its nodes shut down, and its name cannot be used again. Global groups and queues continue in another
-          region; regional ones end.
+          Its nodes shut down. Global groups and queues continue in another region.
         </p>
       )}
       {method === 'drain' && (
@@ -125,12 +136,19 @@ export function RemoveRegionDialog({ region: { name }, state, onClose }: ActionP
         <p className="wrong">A node of this region serves this console, so the console will stop working.</p>
       )}
       {force && <ErrorAlert apiError={preview.apiError} />}
-      {force && preview.isLoading && <p role="status">Checking which events would be lost…</p>}
+      {force && losses === undefined && (
+        <p role="status">
+          {hasPreviewFailed
+            ? 'The loss could not be checked. You can still force the removal.'
+            : 'Checking which events would be lost…'}
+        </p>
+      )}
       {force && losses !== undefined && (
         <>
           <p>
             <strong>{describeLosses(losses, state.nameOf)}</strong>
           </p>
+          <Consequences consequences={losses.consequences} />
           <LossTable losses={losses} />
         </>
       )}

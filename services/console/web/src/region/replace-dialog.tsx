@@ -1,7 +1,7 @@
 import { useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
-import { FormDialog } from '../ui/form-dialog';
+import { wholeNumberError } from '../text/format';
+import { ActionDialog } from '../ui/action-dialog';
 import { TextField } from '../ui/text-field';
 import type { ActionProps } from './actions';
 import { forecastReplacement } from './forecast';
@@ -13,7 +13,6 @@ const FIELDS = [
   ['peer', 'Peer address', 'The address that other nodes connect to: http://HOST:PORT or https://HOST:PORT.'],
   ['client', 'Client address', 'The address that clients connect to: http://HOST:PORT or https://HOST:PORT.'],
 ] as const;
-const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
 type Name = (typeof FIELDS)[number][0];
 type Values = Record<Name, string>;
@@ -23,20 +22,14 @@ type Values = Record<Name, string>;
  */
 function fieldError(name: Name, value: string, cluster: string | undefined): string | undefined {
   if (value === '') return undefined;
-  if (name === 'node') return /^[1-9]\d*$/.test(value) ? undefined : 'Enter a whole number, 1 or greater.';
-  if (name !== 'disk')
-    return /^https?:\/\/[^/]+:\d+$/.test(value)
-      ? undefined
-      : 'Expected http://HOST:PORT or https://HOST:PORT.';
-  if (!UUID.test(value)) return 'Invalid UUID.';
-  return value.toLowerCase() === cluster
+  if (name === 'node') return wholeNumberError(value);
+  return name === 'disk' && value.toLowerCase() === cluster
     ? 'This is the cluster UUID. Enter the disk UUID, which is printed after it.'
     : undefined;
 }
 
 /** Adds a new node to replace one whose disk is lost. */
 export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { node: number }) {
-  const add = useRpcMutation(ClusterService.method.addNode);
   const highest = Math.max(0, ...(state.topology.data?.nodes.map(({ id }) => id) ?? []));
   const [values, setValues] = useState<Values>({ node: '', disk: '', peer: '', client: '' });
   const fieldValues = {
@@ -49,7 +42,7 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
   );
   const forecast = forecastReplacement(node, state);
   return (
-    <FormDialog
+    <ActionDialog
       title={`Replace ${state.nameOf(node)}`}
       verb="Replace permanently"
       command={
@@ -72,22 +65,16 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
           : undefined
       }
       confirm={state.nameOf(node)}
-      isReady={isReady && forecast.rejection === undefined}
-      mutation={add}
-      onSubmit={() => {
-        const { disk: diskUuid, peer, client } = fieldValues;
-        add.run(
-          {
-            node: Number(fieldValues.node),
-            region: region.name,
-            diskUuid,
-            peer,
-            client,
-            replaces: node,
-            timeoutMs: 25_000n,
-          },
-          onClose,
-        );
+      isReady={isReady}
+      method={ClusterService.method.addNode}
+      request={{
+        node: Number(fieldValues.node),
+        region: region.name,
+        diskUuid: fieldValues.disk,
+        peer: fieldValues.peer,
+        client: fieldValues.client,
+        replaces: node,
+        timeoutMs: 25_000n,
       }}
       onClose={onClose}
     >
@@ -111,6 +98,6 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
           onChange={(to) => setValues({ ...values, [name]: to.trim() })}
         />
       ))}
-    </FormDialog>
+    </ActionDialog>
   );
 }

@@ -9,14 +9,7 @@ import {
   Shard_Role,
   ShardSchema,
 } from '../gen/meridian/v1/cluster_pb';
-import {
-  forecastDrain,
-  forecastMove,
-  forecastRemoval,
-  forecastReplication,
-  moveNodes,
-  targets,
-} from './forecast';
+import { forecastDrain, forecastMove, moveNodes, targets } from './forecast';
 import { shardRows } from './shards';
 
 const REGIONS = [
@@ -71,27 +64,17 @@ test('takes members and leader from the newest report', () => {
 const node = (id: number, draining = false) =>
   create(NodeSchema, { id, region: 'us', live: true, joined: true, draining });
 
-test('predicts the rejections of placement', () => {
+test('counts the replicas that a drain moves', () => {
   const shards = shardRows(REGIONS, [reported(1, [shard(2, 2, { leader: 1, epoch: 1 })])]);
   const known = { nodes: [node(1), node(2)], shards, replication: 2, nameOf: numberedName };
-  expect(forecastDrain(1, known).rejection).toContain('Add a node first');
-  expect(forecastDrain(1, { ...known, nodes: [node(1), node(2), node(3)] }).rejection).toBeUndefined();
-  expect(forecastDrain(1, known).effects).toEqual([]);
-  expect(forecastDrain(1, { ...known, replication: 1 }).effects[0]).toContain(
-    'has 1 replica and leads 1 shard',
-  );
-  expect(forecastRemoval(1, known).rejection).toContain('Drain it and wait');
-  expect(forecastRemoval(3, { ...known, nodes: [node(3)] }).rejection).toContain('Drain it first');
-  expect(forecastRemoval(3, { ...known, nodes: [node(3, true)] }).rejection).toBeUndefined();
-  expect(forecastReplication(3, known).rejection).toContain('Add nodes first');
-  expect(forecastReplication(1, known).rejection).toBeUndefined();
+  expect(forecastDrain(1, known)[0]).toContain('has 1 replica and leads 1 shard');
 });
 
 test('moves a replica only to an active node without one', () => {
   const [row] = shardRows(REGIONS, [reported(1, [shard(2, 2, { leader: 1, epoch: 1 })])]);
   if (row === undefined) throw new Error('no row');
   expect(targets(row, [node(1), node(2), node(3), node(4, true)]).map(({ id }) => id)).toEqual([3]);
-  expect(forecastMove(row, 1, 3, numberedName).effects[1]).toContain('pauses');
+  expect(forecastMove(row, 1, 3, numberedName)[1]).toContain('pauses');
 });
 
 function rowOf(more: Parameters<typeof shard>[2]) {
@@ -99,15 +82,6 @@ function rowOf(more: Parameters<typeof shard>[2]) {
   if (row === undefined) throw new Error('no row');
   return row;
 }
-
-test('a move is not offered until a change of the replica set has settled', () => {
-  const rejection = (more: Parameters<typeof shard>[2]) =>
-    forecastMove(rowOf(more), 2, 3, numberedName).rejection;
-  expect(rejection({ changing: true })).toContain('are changing');
-  expect(rejection({ leader: 1, changing: true })).toContain('are changing');
-  expect(rejection({ leader: 1, changing: true, learner: 4 })).toBeUndefined();
-  expect(rejection({ leader: 1 })).toBeUndefined();
-});
 
 test('a move drops a selected node that is no longer eligible', () => {
   const nodes = [node(1), node(2), node(3), node(4)];

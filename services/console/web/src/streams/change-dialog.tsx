@@ -1,7 +1,15 @@
 import { create } from '@bufbuild/protobuf';
 import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
-import { type Stream, StreamRegionsSchema, StreamService } from '../gen/meridian/v1/streams_pb';
+import { hasConsequence, propose, useDryRun } from '../api/dry-run';
+import { Consequence_Kind } from '../gen/meridian/v1/dry_run_pb';
+import {
+  type Stream,
+  StreamRegionsSchema,
+  StreamService,
+  StreamSettingsSchema,
+} from '../gen/meridian/v1/streams_pb';
+import { wholeNumberError } from '../text/format';
 import { formatLocalDate } from '../text/timestamps';
 import { ErrorAlert } from '../ui/error-alert';
 import { FormDialog } from '../ui/form-dialog';
@@ -9,15 +17,15 @@ import { LabelsField } from './labels-field';
 import { minRegionsError, minRegionsText, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
 import { PartitionsField } from './partitions-field';
-import { type Placement, placementArgs, placementOf, removedRegions } from './placement';
-import { ErasureWarning, PlacementFields, useSelectableRegions } from './placement-fields';
-import { overrideArgs, overrideForms, parseOverrides, reducesAnyRetention } from './region-retention';
+import { type Placement, placementArgs, placementOf } from './placement';
+import { PlacementFields } from './placement-fields';
+import { overrideArgs, overrideForms, parseOverrides } from './region-retention';
 import { RegionRetentionFields } from './region-retention-fields';
 import { ageError, ageText, parseRetention, retentionArgs, sizeError, sizeText } from './retention';
 import { RetentionFields } from './retention-fields';
 import { formatDeletions } from './retention-status/deletion-preview';
 import { useDeletionPreview } from './retention-status/use-deletion-preview';
-import { labelsText, parseLabels, partitionsError, updateArgs } from './settings';
+import { labelsText, parseLabels, updateArgs } from './settings';
 import { useTenantArgs } from './tenants';
 
 export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () => void }) {
@@ -31,8 +39,8 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
   const [overrides, setOverrides] = useState(overrideForms(before.settings?.regionRetention));
   const [regions, setRegions] = useState(minRegionsText(before.settings?.minRegions));
   const [placement, setPlacement] = useState<Placement>(placementOf(before.settings));
-  const erasedRegions = removedRegions(before.regions, placement.regions, useSelectableRegions());
-  const { settings, name } = before;
+  const settings = before.settings ?? create(StreamSettingsSchema);
+  const name = { tenant: before.name?.tenant ?? '', stream: before.name?.stream ?? '' };
   const regionRetention = parseOverrides(overrides);
   const isRetentionValid =
     ageError(age) === undefined && sizeError(size) === undefined && regionRetention !== undefined;
@@ -42,19 +50,15 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
     regionRetention: { ...regionRetention },
     ...(isRetentionValid && parseRetention(age, size)),
   };
-  const isRetentionReduced =
-    isRetentionValid && settings !== undefined && reducesAnyRetention(settings, retention);
   const isRetentionChanged =
     isRetentionValid &&
-    settings !== undefined &&
     [...retentionArgs(settings, retention), ...overrideArgs(settings, retention)].length > 0;
-  const desired = { partitions: settings?.partitions ?? 1, ...retention };
+  const desired = { partitions: settings.partitions, ...retention };
   const losses = useDeletionPreview(
-    { ...(name && { stream: name }), whatIf: { case: 'settings', value: desired } },
+    { stream: name, whatIf: { case: 'settings', value: desired } },
     { enabled: isRetentionChanged },
   );
-  const tenantArgs = useTenantArgs(name?.tenant ?? '');
-  if (settings === undefined || name === undefined) return null;
+  const tenantArgs = useTenantArgs(name.tenant);
   const parsedLabels = parseLabels(labels);
   const hasConflict = stream.version !== before.version;
   const reload = () => {
@@ -69,7 +73,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
     update.reset();
   };
   const isReady =
-    partitionsError(partitions, settings.partitions) === undefined &&
+    wholeNumberError(partitions) === undefined &&
     typeof parsedLabels !== 'string' &&
     isRetentionValid &&
     minRegionsError(regions) === undefined;
@@ -78,34 +82,44 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
   const args = isReady
     ? [...updateArgs(name.stream, settings, partitions, parsedLabels, guarantees), ...placementOptions]
     : [];
-  const isQuerying = isRetentionReduced && !losses.isSettled;
-  const lost = isRetentionReduced && !isQuerying ? formatDeletions(losses) : undefined;
   const isChanged = args.length > 3;
+  const request = {
+    stream: name,
+    settings: {
+      ...settings,
+      // The node would reject the home if it has moved since the form opened.
+      home: undefined,
+      partitions: Number(partitions),
+      labels: typeof parsedLabels === 'string' ? settings.labels : { ...parsedLabels },
+      ...guarantees,
+      ...(placementOptions.length > 0 && {
+        regions: create(StreamRegionsSchema, { names: [...placement.regions] }),
+        priority: placement.priority,
+      }),
+    },
+    hasRegionRetention: true,
+    hasMinRegions: true,
+    expectedVersion: before.version,
+  };
+  const dryRun = useDryRun(
+    isChanged && !hasConflict ? [propose(StreamService.method.updateStream, request)] : [],
+  );
+  const isUnchecked = dryRun.answer?.outcome === 'unchecked';
+  const mayDeleteEvents =
+    isRetentionChanged && (isUnchecked || hasConsequence(dryRun.answer, Consequence_Kind.DATA_ERASED));
+  const isQuerying = mayDeleteEvents && !losses.isSettled;
+  const lost = mayDeleteEvents && !isQuerying ? formatDeletions(losses) : undefined;
   return (
     <FormDialog
       title={`Edit ${name.stream}`}
       verb="Save"
       command={isChanged ? [...args, ...tenantArgs] : undefined}
-      isReady={isReady && isChanged && !hasConflict && !isQuerying}
-      confirm={isQuerying || lost !== undefined || erasedRegions.length > 0 ? name.stream : undefined}
+      isReady={!isQuerying}
+      confirm={isUnchecked && (isRetentionChanged || placementOptions.length > 0) ? name.stream : undefined}
+      objectName={name.stream}
+      dryRun={dryRun}
       mutation={update}
-      onSubmit={() => {
-        if (typeof parsedLabels === 'string') return;
-        const changed = {
-          ...settings,
-          // The node would reject the home if it has moved since the form opened.
-          home: undefined,
-          partitions: Number(partitions),
-          labels: { ...parsedLabels },
-          ...guarantees,
-          ...(placementOptions.length > 0 && {
-            regions: create(StreamRegionsSchema, { names: [...placement.regions] }),
-            priority: placement.priority,
-          }),
-        };
-        const request = { stream: name, settings: changed, hasRegionRetention: true, hasMinRegions: true };
-        update.run({ ...request, expectedVersion: before.version }, onClose);
-      }}
+      onSubmit={() => update.run(request, onClose)}
       onClose={onClose}
     >
       {hasConflict && (
@@ -116,10 +130,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
           </button>
         </div>
       )}
-      <PartitionsField value={partitions} min={settings.partitions} onChange={setPartitions} />
-      {Number(partitions) > settings.partitions && (
-        <p>Adding partitions maps many keys to different partitions. Existing events are not moved.</p>
-      )}
+      <PartitionsField value={partitions} onChange={setPartitions} />
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
       <RegionRetentionFields value={overrides} onChange={setOverrides} />
       {isRetentionChanged && (
@@ -137,12 +148,9 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
           {lost !== undefined && <p>This change immediately and permanently deletes {lost}.</p>}
         </div>
       )}
-      {isRetentionReduced && <ErrorAlert apiError={losses.apiError} />}
+      {mayDeleteEvents && <ErrorAlert apiError={losses.apiError} />}
       <MinRegionsField value={regions} onChange={setRegions} />
-      {before.shards !== undefined && (
-        <PlacementFields current={before.regions} value={placement} onChange={setPlacement} />
-      )}
-      <ErasureWarning regions={erasedRegions} />
+      {before.shards !== undefined && <PlacementFields value={placement} onChange={setPlacement} />}
       <LabelsField value={labels} onChange={setLabels} />
     </FormDialog>
   );

@@ -1,9 +1,9 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useRpcMutation } from '../api/calls';
 import { type CreateStreamResponse, StreamService } from '../gen/meridian/v1/streams_pb';
+import { wholeNumberError } from '../text/format';
+import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
-import { FormDialog } from '../ui/form-dialog';
 import { ResultFooter } from '../ui/result-footer';
 import { TextField } from '../ui/text-field';
 import { homeArgs, kindOf, NO_HOME } from './home';
@@ -16,7 +16,7 @@ import { DEFAULT_PLACEMENT, placementArgs } from './placement';
 import { PlacementFields } from './placement-fields';
 import { ageError, parseRetention, sizeError } from './retention';
 import { RetentionFields } from './retention-fields';
-import { createArgs, nameError, parseLabels, partitionsError } from './settings';
+import { createArgs, parseLabels } from './settings';
 import { useTenantArgs } from './tenants';
 import { UnconfirmedNodes } from './unconfirmed-nodes';
 
@@ -32,8 +32,7 @@ interface CreateDialogProps {
 
 export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProps) {
   const navigate = useNavigate();
-  const create = useRpcMutation(StreamService.method.createStream);
-  const [name, setName] = useState(nameError(initial) === undefined ? initial : '');
+  const [name, setName] = useState(initial);
   const [partitions, setPartitions] = useState('4');
   const [labels, setLabels] = useState('');
   const [age, setAge] = useState('');
@@ -48,13 +47,24 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
   const parsedLabels = parseLabels(labels);
   const isReady =
     name !== '' &&
-    nameError(name) === undefined &&
-    partitionsError(partitions) === undefined &&
+    wholeNumberError(partitions) === undefined &&
     ageError(age) === undefined &&
     sizeError(size) === undefined &&
     minRegionsError(regions) === undefined &&
     typeof parsedLabels !== 'string';
   const guarantees = { ...parseRetention(age, size), minRegions: parseMinRegions(regions) };
+  const settings = isReady
+    ? {
+        partitions: Number(partitions),
+        labels: { ...parsedLabels },
+        ...guarantees,
+        ...(hasHome && { home }),
+        ...(placementOptions.length > 0 && {
+          regions: { names: [...placement.regions] },
+          priority: placement.priority,
+        }),
+      }
+    : undefined;
   const show = () => void navigate({ to: '/streams/$tenant/$stream', params: { tenant, stream: name } });
 
   if (created !== undefined) {
@@ -80,7 +90,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
     );
   }
   return (
-    <FormDialog
+    <ActionDialog
       title="Create stream"
       verb="Create"
       command={
@@ -93,34 +103,17 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
             ]
           : undefined
       }
-      isReady={isReady}
-      mutation={create}
-      onSubmit={() => {
-        if (typeof parsedLabels === 'string') return;
-        const settings = {
-          partitions: Number(partitions),
-          labels: { ...parsedLabels },
-          ...guarantees,
-          ...(hasHome && { home }),
-          ...(placementOptions.length > 0 && {
-            regions: { names: [...placement.regions] },
-            priority: placement.priority,
-          }),
-        };
-        create.run(
-          { stream: { tenant, stream: name }, settings, timeoutMs: PROPAGATION_TIMEOUT_MS },
-          (response) => {
-            if (response.created && response.unheard.length === 0) show();
-            else setCreated(response);
-          },
-        );
-      }}
+      objectName={name}
+      method={StreamService.method.createStream}
+      request={settings && { stream: { tenant, stream: name }, settings, timeoutMs: PROPAGATION_TIMEOUT_MS }}
+      onSuccess={(response) =>
+        response.created && response.unheard.length === 0 ? show() : setCreated(response)
+      }
       onClose={onClose}
     >
       <TextField
         label="Name"
         hint={`The stream is created in tenant ${tenant}. Allowed characters: a-z A-Z 0-9 . _ -`}
-        error={nameError(name)}
         hasInitialFocus
         isRequired
         value={name}
@@ -132,6 +125,6 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       <PlacementFields value={placement} onChange={setPlacement} />
       <HomeFields value={home} onChange={setHome} />
       <LabelsField value={labels} onChange={setLabels} />
-    </FormDialog>
+    </ActionDialog>
   );
 }

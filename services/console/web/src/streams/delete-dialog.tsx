@@ -1,11 +1,11 @@
 import { useNavigate } from '@tanstack/react-router';
 import { useState } from 'react';
-import { useRpcMutation, useRpcQuery } from '../api/calls';
+import { useRpcQuery } from '../api/calls';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import { type Stream, StreamService, type UnheardNode } from '../gen/meridian/v1/streams_pb';
 import { formatBytes, pluralise } from '../text/format';
+import { ActionDialog } from '../ui/action-dialog';
 import { Dialog } from '../ui/dialog';
-import { FormDialog } from '../ui/form-dialog';
 import { PROPAGATION_TIMEOUT_MS } from './create-dialog';
 import { countBetween } from './offsets';
 import { useTenantArgs } from './tenants';
@@ -15,7 +15,6 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
   // Pin the stream's ID, in case the name is reused before the user confirms.
   const [{ name, id }] = useState(now);
   const navigate = useNavigate();
-  const remove = useRpcMutation(StreamService.method.deleteStream);
   const { data } = useRpcQuery(ClusterService.method.listLanes, { stream: name });
   const [unheard, setUnheard] = useState<readonly UnheardNode[]>();
   const [tenant, stream] = [name?.tenant ?? '', name?.stream ?? ''];
@@ -43,18 +42,14 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
   const sizes = data?.lanes.map(({ start, end, bytes }) => ({ events: countBetween(start, end), bytes }));
   const sum = (part: 'events' | 'bytes') => (sizes ?? []).reduce((all, size) => all + size[part], 0n);
   return (
-    <FormDialog
+    <ActionDialog
       title={`Delete ${stream}`}
       verb="Delete permanently"
       command={['stream', 'delete', stream, ...tenantArgs]}
       confirm={stream}
-      mutation={remove}
-      onSubmit={() =>
-        remove.run({ stream: name, streamId: id, timeoutMs: PROPAGATION_TIMEOUT_MS }, (response) => {
-          if (response.unheard.length === 0) leave();
-          else setUnheard(response.unheard);
-        })
-      }
+      method={StreamService.method.deleteStream}
+      request={{ stream: name, streamId: id, timeoutMs: PROPAGATION_TIMEOUT_MS }}
+      onSuccess={(response) => (response.unheard.length === 0 ? leave() : setUnheard(response.unheard))}
       onClose={onClose}
     >
       <p>
@@ -64,6 +59,6 @@ export function DeleteDialog({ stream: now, onClose }: { stream: Stream; onClose
           : `: ${pluralise(sum('events'), 'event')}, ${formatBytes(sum('bytes'))} in this region alone.`}{' '}
         Its publishers and consumers will get errors.
       </p>
-    </FormDialog>
+    </ActionDialog>
   );
 }

@@ -1,15 +1,10 @@
 // Parses and formats the minimum number of regions for acknowledgement, and builds its CLI argument.
 
-import { pluralise } from '../text/format';
-
-/** The maximum number of nodes in a cluster. The node checks the actual number of regions. */
-const MAX_REGIONS = 32_767;
+import { pluralise, wholeNumberError } from '../text/format';
 
 /** Returns an error message if the number is invalid. Empty input is valid. */
 export function minRegionsError(text: string): string | undefined {
-  return /^\s*\d*\s*$/.test(text) && Number(text) <= MAX_REGIONS
-    ? undefined
-    : 'Enter a whole number, such as 2.';
+  return wholeNumberError(text.trim() || '0');
 }
 
 /** Parses valid input. 0 lets publishers decide. */

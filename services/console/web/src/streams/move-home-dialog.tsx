@@ -3,7 +3,7 @@ import type { Stream } from '../gen/meridian/v1/streams_pb';
 import { TopologyService } from '../gen/meridian/v1/topology_pb';
 import { ActionDialog } from '../ui/action-dialog';
 import { ChoiceField } from '../ui/choice-field';
-import { describeMove, moveArgs } from './home';
+import { moveArgs } from './home';
 import { activeRegions } from './placement';
 import { useSelectableRegions } from './placement-fields';
 import { useTenantArgs } from './tenants';
@@ -48,13 +48,10 @@ export function MoveHomeDialog({ stream, onClose }: { stream: Stream; onClose: (
               {home} is unreachable.
             </p>
           ) : (
-            <>
-              <label className="check">
-                <input type="checkbox" checked={force} onChange={({ target }) => setForce(target.checked)} />
-                Force the move, without waiting for {home}
-              </label>
-              <p>{describeMove(home, region, force)}</p>
-            </>
+            <label className="check">
+              <input type="checkbox" checked={force} onChange={({ target }) => setForce(target.checked)} />
+              Force the move, without waiting for {home}
+            </label>
           )}
         </>
       )}

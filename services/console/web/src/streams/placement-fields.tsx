@@ -1,8 +1,7 @@
-import { formatList } from '../cluster/node-names';
 import { useTopology } from '../cluster/use-topology';
-import { StreamPriority, type StreamRegion, StreamRegion_State } from '../gen/meridian/v1/streams_pb';
+import { StreamPriority } from '../gen/meridian/v1/streams_pb';
 import { ChoiceField } from '../ui/choice-field';
-import { type Placement, priorityName, regionsIn } from './placement';
+import { type Placement, priorityName } from './placement';
 
 /** Nodes below this feature level ignore the regions, priority and home of a stream. */
 const PLACEMENT_FEATURE_LEVEL = 13;
@@ -19,16 +18,13 @@ export function useSelectableRegions(): string[] {
 
 interface RegionsFieldProps {
   hint: string;
-  /** The regions of the existing stream or tenant. */
-  current?: readonly StreamRegion[] | undefined;
   value: readonly string[];
   onChange: (value: string[]) => void;
 }
 
 /** Checkboxes for the regions that may store a stream or tenant. */
-export function RegionsField({ hint, current = [], value, onChange }: RegionsFieldProps) {
+export function RegionsField({ hint, value, onChange }: RegionsFieldProps) {
   const regions = useSelectableRegions();
-  const erased = regionsIn(current, StreamRegion_State.ERASING, StreamRegion_State.ERASED);
   if (regions.length === 0) return null;
   const toggle = (region: string, isChecked: boolean) =>
     onChange(regions.filter((name) => (name === region ? isChecked : value.includes(name))));
@@ -41,11 +37,9 @@ export function RegionsField({ hint, current = [], value, onChange }: RegionsFie
             <input
               type="checkbox"
               checked={value.includes(region)}
-              disabled={erased.includes(region)}
               onChange={({ target }) => toggle(region, target.checked)}
             />
             Store in {region}
-            {erased.includes(region) && ' (removed earlier; cannot be added again)'}
           </label>
         </div>
       ))}
@@ -55,19 +49,17 @@ export function RegionsField({ hint, current = [], value, onChange }: RegionsFie
 }
 
 interface PlacementFieldsProps {
-  current?: readonly StreamRegion[];
   value: Placement;
   onChange: (value: Placement) => void;
 }
 
 /** Fields for a stream's regions and priority. */
-export function PlacementFields({ current, value, onChange }: PlacementFieldsProps) {
+export function PlacementFields({ value, onChange }: PlacementFieldsProps) {
   if (useSelectableRegions().length === 0) return null;
   return (
     <>
       <RegionsField
         hint="Select none to store the stream in every region that its tenant may use. Clients must connect to a region that stores the stream. Only a stream that is created with regions, or with a low or high priority, can change these two settings later."
-        current={current}
         value={value.regions}
         onChange={(regions) => onChange({ ...value, regions })}
       />
@@ -79,16 +71,5 @@ export function PlacementFields({ current, value, onChange }: PlacementFieldsPro
         onChange={(priority) => onChange({ ...value, priority })}
       />
     </>
-  );
-}
-
-/** Warns that regions will erase their copy. */
-export function ErasureWarning({ regions }: { regions: readonly string[] }) {
-  if (regions.length === 0) return null;
-  return (
-    <p role="status">
-      The copy in {formatList(regions)} will be erased, after the remaining regions have received all its
-      events. Regional groups and queues there end. A removed region cannot be added again.
-    </p>
   );
 }

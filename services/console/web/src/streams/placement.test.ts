@@ -1,13 +1,6 @@
 import { expect, test } from 'vitest';
 import { StreamPriority, StreamRegion_State } from '../gen/meridian/v1/streams_pb';
-import {
-  DEFAULT_PLACEMENT,
-  describeRegions,
-  isStoredIn,
-  placementArgs,
-  placementOf,
-  removedRegions,
-} from './placement';
+import { DEFAULT_PLACEMENT, describeRegions, isStoredIn, placementArgs, placementOf } from './placement';
 
 const REGIONS = [
   { name: 'eu', state: StreamRegion_State.ACTIVE },
@@ -24,12 +17,6 @@ test('a region serves a stream until it starts to erase it', () => {
   ]);
   expect([isStoredIn([], 'us'), describeRegions([])]).toEqual([true, 'all regions']);
   expect(describeRegions(REGIONS)).toMatch(/^eu, uk \(leaving.*, ch \(removed: copy erased\)$/);
-});
-
-test('finds the regions that a change erases', () => {
-  expect(removedRegions(REGIONS, ['us'], ['us', 'eu', 'uk'])).toEqual(['eu']);
-  expect(removedRegions([], ['us'], ['us', 'eu'])).toEqual(['eu']);
-  expect(removedRegions(REGIONS, [], ['us', 'eu'])).toEqual([]);
 });
 
 test('the CLI options name only changed settings', () => {

@@ -49,16 +49,6 @@ export function describeRegions(regions: Regions): string {
   return regions.map(({ name, state }) => name + (STATE_NOTES[state] ?? '')).join(', ');
 }
 
-/** Returns the regions that erase their copy if `requested` replaces `current`. `all` lists the cluster's regions. */
-export function removedRegions(
-  current: Regions,
-  requested: readonly string[],
-  all: readonly string[],
-): string[] {
-  if (requested.length === 0) return [];
-  return (current.length === 0 ? all : activeRegions(current)).filter((name) => !requested.includes(name));
-}
-
 /** Returns the options for the settings that differ. */
 export function placementArgs(before: Placement, after: Placement): string[] {
   const list = ({ regions }: Placement) => [...regions].sort().join(',');

@@ -1,11 +1,5 @@
 import { expect, test } from 'vitest';
-import {
-  overrideArgs,
-  overrideForms,
-  parseOverrides,
-  type RetentionSettings,
-  reducesAnyRetention,
-} from './region-retention';
+import { overrideArgs, overrideForms, parseOverrides, type RetentionSettings } from './region-retention';
 import { ageError, parseRetention, sizeError } from './retention';
 
 const inputText = (age: string, size = '', region = 'eu') => new Map([[region, { age, size }]]);
@@ -18,13 +12,7 @@ test('round-trips region overrides', () => {
     expect(overrideForms(parseOverrides(searchTexts))).toEqual(searchTexts);
   expect(parseOverrides(inputText('forever'))?.eu?.retentionMs).toBe(2n ** 64n - 1n);
   expect(parseOverrides(inputText(' '))).toEqual({});
-  for (const bad of [
-    inputText('all'),
-    inputText('59s'),
-    inputText('', 'forever'),
-    inputText('', '0B'),
-    inputText('', '99999999TiB'),
-  ])
+  for (const bad of [inputText('all'), inputText('', 'forever'), inputText('', '99999999TiB')])
     expect(parseOverrides(bad)).toBeUndefined();
   // The stream's default is unlimited if its field is empty.
   expect([ageError('forever'), sizeError('all')]).not.toContain(undefined);
@@ -39,14 +27,4 @@ test('the CLI arguments match the form', () => {
   expect(args(eu('1d', '1GiB'), eu('2d', '1GiB'))).toBe('--region-retention eu=2d');
   expect(args(eu('1d'), {})).toBe('--remove-region-retention eu');
   expect(args(eu('1d', '1GiB'), eu('1d'))).toBe('--remove-region-retention eu --region-retention eu=1d');
-});
-
-test('detects less retention from adding or removing an override', () => {
-  const week = parseRetention('7d', '');
-  expect(reducesAnyRetention({}, week)).toBe(true);
-  expect(reducesAnyRetention(week, { ...week, ...eu('1d') })).toBe(true);
-  expect(reducesAnyRetention(week, { ...week, ...eu('', '1GiB') })).toBe(true);
-  expect(reducesAnyRetention({ ...week, ...eu('forever') }, week)).toBe(true);
-  expect(reducesAnyRetention({ ...week, ...eu('1d') }, week)).toBe(false);
-  expect(reducesAnyRetention(week, { ...week, ...eu('8d') })).toBe(false);
 });

@@ -1,4 +1,4 @@
-// Parses and compares per-region retention overrides, and builds the equivalent CLI arguments.
+// Parses per-region retention overrides, and builds the equivalent CLI arguments.
 
 import { create } from '@bufbuild/protobuf';
 import { type RegionRetention, RegionRetentionSchema } from '../gen/meridian/v1/streams_pb';
@@ -8,7 +8,6 @@ import {
   overrideText,
   parseRetention,
   type Retention,
-  reducesRetention,
   sizeError,
   sizeText,
 } from './retention';
@@ -73,25 +72,10 @@ export function overrideArgs(before: RetentionSettings, after: RetentionSettings
   });
 }
 
-/** Whether any region may retain less than before. */
-export function reducesAnyRetention(before: RetentionSettings, after: RetentionSettings): boolean {
-  const isLess = (region: string) =>
-    reducesRetention(effectiveRetention(before, region), effectiveRetention(after, region));
-  return reducesRetention(before, after) || overriddenRegions(before, after).some(isLess);
-}
-
 function overriddenRegions(...all: RetentionSettings[]): string[] {
   return [...new Set(all.flatMap(({ regionRetention = {} }) => Object.keys(regionRetention)))].sort();
 }
 
 function overrideFor({ regionRetention = {} }: RetentionSettings, region: string): Retention {
   return (Object.hasOwn(regionRetention, region) && regionRetention[region]) || {};
-}
-
-function effectiveRetention(settings: RetentionSettings, region: string): Retention {
-  const { retentionMs = settings.retentionMs, retentionBytes = settings.retentionBytes } = overrideFor(
-    settings,
-    region,
-  );
-  return { retentionMs, retentionBytes };
 }

@@ -4,7 +4,6 @@ import {
   ageText,
   formatRetention,
   parseRetention,
-  reducesRetention,
   retentionArgs,
   sizeError,
   sizeText,
@@ -19,9 +18,9 @@ test('round-trips durations and sizes', () => {
     expect(sizeError(text), text).toBeUndefined();
     expect(sizeText(parseRetention('', text).retentionBytes)).toBe(text);
   }
-  for (const bad of ['7', 'd', '0d', '59s', '-1d', '1.5d', '7 days', '1constructor'])
+  for (const bad of ['7', 'd', '-1d', '1.5d', '7 days', '1constructor'])
     expect(ageError(bad), bad).toBeDefined();
-  for (const bad of ['0B', '10', '10GB', '1.5GiB']) expect(sizeError(bad), bad).toBeDefined();
+  for (const bad of ['10', '10GB', '1.5GiB']) expect(sizeError(bad), bad).toBeDefined();
 });
 
 test('the CLI arguments match the form', () => {
@@ -29,12 +28,6 @@ test('the CLI arguments match the form', () => {
   expect(retentionArgs({}, both)).toEqual(['--retention', '7d', '--retention-bytes', '10GiB']);
   expect(retentionArgs(both, week)).toEqual(['--retention-bytes', 'all']);
   expect(retentionArgs(week, {})).toEqual(['--retention', 'forever']);
-  expect([
-    reducesRetention({}, week),
-    reducesRetention(week, both),
-    reducesRetention(both, week),
-    reducesRetention(week, week),
-  ]).toEqual([true, true, false, false]);
 });
 
 test('describes retention limits', () => {

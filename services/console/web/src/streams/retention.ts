@@ -12,7 +12,6 @@ const UNLIMITED = 2n ** 64n - 1n;
 const NO_LIMIT = 'unlimited';
 const FOREVER = 'forever';
 const ALL = 'all';
-const MIN_RETENTION_MS = 60_000n;
 
 const DURATION_UNITS = { d: 86_400_000n, h: 3_600_000n, m: 60_000n, s: 1000n, ms: 1n };
 const SIZE_UNITS = { TiB: 1n << 40n, GiB: 1n << 30n, MiB: 1n << 20n, KiB: 1n << 10n, B: 1n };
@@ -24,16 +23,14 @@ const SIZE_UNITS = { TiB: 1n << 40n, GiB: 1n << 30n, MiB: 1n << 20n, KiB: 1n << 
 export function ageError(text: string, isOverride = false): string | undefined {
   if (isOverride && isNoLimit(text, FOREVER)) return undefined;
   const ms = parseWithUnit(text, DURATION_UNITS);
-  if (ms === undefined && text.trim() !== '') return 'Enter a duration such as 7d, 36h or 90m.';
-  return ms !== undefined && ms < MIN_RETENTION_MS ? 'Must be at least 1m.' : undefined;
+  return ms === undefined && text.trim() !== '' ? 'Enter a duration such as 7d, 36h or 90m.' : undefined;
 }
 
 /** Returns an error message if the retention size is invalid. An override also accepts `unlimited`. */
 export function sizeError(text: string, isOverride = false): string | undefined {
   if (isOverride && isNoLimit(text, ALL)) return undefined;
   const size = parseWithUnit(text, SIZE_UNITS);
-  if (size === undefined && text.trim() !== '') return 'Enter a size such as 10GiB or 500MiB.';
-  return size === 0n ? 'Must be greater than 0.' : undefined;
+  return size === undefined && text.trim() !== '' ? 'Enter a size such as 10GiB or 500MiB.' : undefined;
 }
 
 function isNoLimit(text: string, cliWord: string): boolean {
@@ -83,12 +80,6 @@ export function retentionArgs(before: Retention, after: Retention): string[] {
       ? []
       : ['--retention-bytes', sizeText(after.retentionBytes) || ALL];
   return [...age, ...size];
-}
-
-/** Whether the change may delete events that were retained before. */
-export function reducesRetention(before: Retention, after: Retention): boolean {
-  const isLess = (was: bigint | undefined, is: bigint | undefined) => (is ?? UNLIMITED) < (was ?? UNLIMITED);
-  return isLess(before.retentionMs, after.retentionMs) || isLess(before.retentionBytes, after.retentionBytes);
 }
 
 /** For example `7 d, up to 10.0 GiB per lane`. For an override, includes only the limits that it sets. */

@@ -1,18 +1,6 @@
 import { expect, test } from 'vitest';
 import { formatCommand } from '../text/command';
-import { createArgs, labelsText, nameError, parseLabels, partitionsError, updateArgs } from './settings';
-
-test('validates names and partition counts', () => {
-  expect(['orders', '_a.B-9', 'x'.repeat(249), ''].map(nameError)).toEqual(Array(4).fill(undefined));
-  for (const bad of ['a b', 'a/b', 'ü', '.a', '-a', 'x'.repeat(250), 'a\n'])
-    expect(nameError(bad), bad).toBeDefined();
-  expect(['1', '1024'].map((text) => partitionsError(text))).toEqual([undefined, undefined]);
-  for (const bad of ['', '0', '1025', '1.5', '1e2', '-1']) expect(partitionsError(bad), bad).toBeDefined();
-  expect([partitionsError('4', 4), partitionsError('3', 4)?.includes('cannot be removed')]).toEqual([
-    undefined,
-    true,
-  ]);
-});
+import { createArgs, labelsText, parseLabels, updateArgs } from './settings';
 
 test('parses one label per line', () => {
   expect(parseLabels(' team = a=b \n\n__proto__=x\nempty=')).toEqual(
@@ -22,14 +10,7 @@ test('parses one label per line', () => {
       ['empty', ''],
     ]),
   );
-  for (const bad of [
-    'a',
-    '=b',
-    'a=1\na=2',
-    `${'k'.repeat(64)}=`,
-    `k=${'ü'.repeat(129)}`,
-    Array.from({ length: 65 }, (_, index) => `k${index}=`).join('\n'),
-  ]) {
+  for (const bad of ['a', '=b', 'a=1\na=2']) {
     expect(parseLabels(bad), bad).toBeTypeOf('string');
   }
   expect(labelsText({ b: '1', a: '2' })).toBe('a=2\nb=1');

@@ -67,3 +67,8 @@ export function formatByteRate(perSecond: number): string {
 export function formatPercent(part: number): string {
   return `${Math.round(part * 100)}%`;
 }
+
+/** Returns an error message unless `text` is a number that fits a 32-bit field. The server checks its range. */
+export function wholeNumberError(text: string): string | undefined {
+  return /^\d{1,9}$/.test(text) ? undefined : 'Enter a whole number.';
+}

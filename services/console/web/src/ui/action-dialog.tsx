@@ -1,21 +1,35 @@
 import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from '@bufbuild/protobuf';
 import { type CallOptions, useRpcMutation } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import { FormDialog, type FormDialogProps } from './form-dialog';
 
 interface ActionDialogProps<I extends DescMessage, O extends DescMessage>
-  extends Omit<FormDialogProps, 'mutation' | 'onSubmit'> {
+  extends Omit<FormDialogProps, 'mutation' | 'dryRun' | 'onSubmit'> {
   method: DescMethodUnary<I, O>;
-  /** The request that submitting the form sends. */
-  request: NoInfer<MessageInitShape<I>>;
+  /** The request that submitting the form sends. `undefined` while the form is incomplete. */
+  request: NoInfer<MessageInitShape<I>> | undefined;
+  /** Set to false for a method that `ValidateChanges` does not support. */
+  hasDryRun?: boolean;
   callOptions?: Omit<CallOptions, 'signal'>;
   /** Receives the response. By default, the dialog closes. */
   onSuccess?: (response: MessageShape<O>) => void;
 }
 
-/** A form dialog that sends one RPC. Use `FormDialog` directly to control the call yourself. */
+/** A form dialog that checks and sends one RPC. Use `FormDialog` directly to control the call yourself. */
 export function ActionDialog<I extends DescMessage, O extends DescMessage>(props: ActionDialogProps<I, O>) {
-  const { method, request, callOptions, onSuccess, ...form } = props;
+  const { method, request, hasDryRun = true, callOptions, onSuccess, ...form } = props;
   const mutation = useRpcMutation(method, callOptions);
-  const submit = () => mutation.run(request, onSuccess ?? form.onClose);
-  return <FormDialog {...form} mutation={mutation} onSubmit={submit} />;
+  const isReady = request !== undefined && form.isReady !== false;
+  const proposals = request !== undefined && isReady && hasDryRun ? [propose<I, O>(method, request)] : [];
+  const dryRun = useDryRun(proposals, callOptions?.node);
+  const submit = () => request !== undefined && mutation.run(request, onSuccess ?? form.onClose);
+  return (
+    <FormDialog
+      {...form}
+      isReady={isReady}
+      dryRun={hasDryRun ? dryRun : undefined}
+      mutation={mutation}
+      onSubmit={submit}
+    />
+  );
 }

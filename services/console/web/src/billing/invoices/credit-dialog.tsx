@@ -4,7 +4,7 @@ import type { Invoice } from '../../gen/meridian/v1/invoice_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { TextField } from '../../ui/text-field';
-import { amountError, formatMoney, parseDecimal } from '../decimal';
+import { formatMoney, parseDecimal } from '../decimal';
 import { option } from '../forms';
 import { BILLING } from '../queries';
 
@@ -20,7 +20,7 @@ export function CreditDialog({
   const [line, setLine] = useState(0);
   const [amount, setAmount] = useState('');
   const [reason, setReason] = useState('');
-  const isReady = reason.trim() !== '' && amountError(amount) === undefined;
+  const isReady = reason.trim() !== '';
   const args = [
     ...option('--reason', reason),
     ...(line > 0 ? ['--line', String(line)] : []),
@@ -62,7 +62,6 @@ export function CreditDialog({
       <TextField
         label="Amount"
         hint={`In ${currency}. Leave empty to credit the full remaining amount.`}
-        error={amountError(amount)}
         value={amount}
         onChange={setAmount}
       />

@@ -1,14 +1,12 @@
-import { useState } from 'react';
-import { useRpcMutation } from '../../api/calls';
+import { useMemo, useState } from 'react';
 import { type Group, GroupService } from '../../gen/meridian/v1/groups_pb';
+import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
-import { FormDialog } from '../../ui/form-dialog';
 import { ResultFooter } from '../../ui/result-footer';
 import { TextField } from '../../ui/text-field';
 import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
-import { nameError } from '../settings';
 import { useTenantArgs } from '../tenants';
 import { SCOPES, type Scope, scopeText, startOf, toAbsolutePosition } from './groups';
 import { GROUP_START_PRESETS } from './start-presets';
@@ -22,14 +20,14 @@ interface CreateGroupDialogProps {
 
 /** Creates a group before its first member joins, so that it starts at a chosen position. */
 export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDialogProps) {
-  const create = useRpcMutation(GroupService.method.createGroup);
   const [name, setName] = useState('');
   const [from, setFrom] = useState('start');
   const [scope, setScope] = useState<Scope>('region');
   const [existing, setExisting] = useState<Group>();
   const tenantArgs = useTenantArgs(source.tenant);
-  const position = toAbsolutePosition(from, Date.now());
-  const isReady = name !== '' && nameError(name) === undefined && position !== undefined;
+  const position = useMemo(() => toAbsolutePosition(from, Date.now()), [from]);
+  const start = position === undefined ? undefined : startOf(position);
+  const isReady = name !== '' && position !== undefined;
   if (existing !== undefined) {
     return (
       <Dialog title={`Group ${existing.group} already exists`} onClose={onClose}>
@@ -39,7 +37,7 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
     );
   }
   return (
-    <FormDialog
+    <ActionDialog
       title="Create consumer group"
       verb="Create"
       command={
@@ -48,15 +46,11 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
           : undefined
       }
       isReady={isReady}
-      mutation={create}
-      onSubmit={() => {
-        const start = position && startOf(position);
-        if (!start) return;
-        create.run({ stream: { ...source }, group: name, start, scope: SCOPES[scope] }, (response) => {
-          if (response.existed && response.group !== undefined) setExisting(response.group);
-          else onCreated(name);
-        });
-      }}
+      method={GroupService.method.createGroup}
+      request={start && { stream: { ...source }, group: name, start, scope: SCOPES[scope] }}
+      onSuccess={({ existed, group }) =>
+        existed && group !== undefined ? setExisting(group) : onCreated(name)
+      }
       onClose={onClose}
     >
       <p>
@@ -66,7 +60,6 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
       <TextField
         label="Name"
         hint="Members join the group by this name. Allowed characters: a-z A-Z 0-9 . _ -"
-        error={nameError(name)}
         hasInitialFocus
         isRequired
         value={name}
@@ -84,6 +77,6 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
         choices={(Object.keys(SCOPES) as Scope[]).map((entry) => [entry, scopeText(SCOPES[entry])])}
         onChange={setScope}
       />
-    </FormDialog>
+    </ActionDialog>
   );
 }

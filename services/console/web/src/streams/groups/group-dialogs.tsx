@@ -126,7 +126,6 @@ export function DeleteGroupDialog({
       isDestructive
       command={[kind, 'delete', source.stream, name, ...tenantArgs]}
       confirm={name}
-      isReady={group.members.length === 0}
       method={GroupService.method.deleteGroup}
       request={{ stream: { ...source }, group: name }}
       onSuccess={onDeleted}
@@ -143,7 +142,6 @@ export function DeleteGroupDialog({
           group is recreated and starts at the earliest event.
         </p>
       )}
-      <InUseWarning group={group} />
     </ActionDialog>
   );
 }

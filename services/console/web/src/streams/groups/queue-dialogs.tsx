@@ -1,15 +1,13 @@
 import { useState } from 'react';
-import { useRpcMutation, useRpcQuery } from '../../api/calls';
+import { useRpcQuery } from '../../api/calls';
 import { GroupService } from '../../gen/meridian/v1/groups_pb';
 import { QueueService, type QueueSettings, type RedriveResponse } from '../../gen/meridian/v1/queues_pb';
 import { ActionDialog } from '../../ui/action-dialog';
 import { ChoiceField } from '../../ui/choice-field';
 import { Dialog } from '../../ui/dialog';
-import { FormDialog } from '../../ui/form-dialog';
 import { ResultFooter } from '../../ui/result-footer';
 import { TextField } from '../../ui/text-field';
 import type { StreamRef } from '../events/subscription';
-import { nameError } from '../settings';
 import { useTenantArgs } from '../tenants';
 import { QueueFields } from './queue-fields';
 import {
@@ -40,18 +38,17 @@ export function CreateQueueDialog({ source, onCreated, onClose }: CreateQueueDia
   const [from, setFrom] = useState<'start' | 'end'>('start');
   const [form, setForm] = useState(DEFAULT_QUEUE_FORM);
   const tenantArgs = useTenantArgs(source.tenant);
-  const isValid = name !== '' && nameError(name) === undefined;
   // Creating a queue that exists would replace its settings.
   const existing = useRpcQuery(
     GroupService.method.getGroup,
     { stream: source, group: name },
-    { enabled: isValid },
+    { enabled: name !== '' },
   );
   const isFree = existing.apiError?.reason === 'GROUP_NOT_FOUND';
   const lookupError = existing.data
     ? 'A group or queue with this name already exists on this stream.'
     : existing.apiError?.message;
-  const error = nameError(name) ?? (isFree ? undefined : lookupError);
+  const error = isFree ? undefined : lookupError;
   const isReady = isFree && Object.keys(formErrors(form)).length === 0;
   return (
     <ActionDialog
@@ -117,29 +114,26 @@ export function QueueSettingsDialog({
   settings,
   onClose,
 }: QueueDialogProps & { settings: QueueSettings }) {
-  const put = useRpcMutation(QueueService.method.putQueue);
   const defaultDeadLetterStream = deadLetterStreamName(source.stream, name);
   // The settings when the dialog opened. Other users may change them in the meantime.
   const [before] = useState(() => formOf(settings, defaultDeadLetterStream));
   const [form, setForm] = useState(before);
   const tenantArgs = useTenantArgs(source.tenant);
+  const desired = mergedForm(before, form, formOf(settings, defaultDeadLetterStream));
   const args = settingsArgs(before, form);
   const isReady = args.length > 0 && Object.keys(formErrors(form)).length === 0;
   return (
-    <FormDialog
+    <ActionDialog
       title={`Settings for ${name}`}
       verb="Save"
       command={isReady ? ['queue', 'update', source.stream, name, ...args, ...tenantArgs] : undefined}
       isReady={isReady}
-      mutation={put}
-      onSubmit={() => {
-        const desired = mergedForm(before, form, formOf(settings, defaultDeadLetterStream));
-        put.run({ stream: { ...source }, group: name, settings: settingsOf(desired) }, onClose);
-      }}
+      method={QueueService.method.putQueue}
+      request={{ stream: { ...source }, group: name, settings: settingsOf(desired) }}
       onClose={onClose}
     >
       <QueueFields form={form} defaultDeadLetterStream={defaultDeadLetterStream} onChange={setForm} />
-    </FormDialog>
+    </ActionDialog>
   );
 }
 
@@ -178,6 +172,7 @@ export function RedriveDialog({
       ]}
       isReady={error === undefined}
       method={QueueService.method.redrive}
+      hasDryRun={false}
       request={{ stream: { ...source }, group: name, maxEvents: Number(max) }}
       onSuccess={setDone}
       onClose={onClose}

@@ -49,7 +49,6 @@ export function QueueFields({ form, defaultDeadLetterStream, onChange }: QueueFi
         label="Dead-letter stream"
         hint="Created automatically if it does not exist."
         placeholder={defaultDeadLetterStream}
-        error={errors.deadLetters}
         value={form.deadLetters}
         onChange={(deadLetters) => set({ deadLetters })}
       />

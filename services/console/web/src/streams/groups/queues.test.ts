@@ -36,22 +36,15 @@ test('round-trips settings through the form', () => {
   expect(formOf(SETTINGS, deadLetterStreamName('orders', 'mails')).deadLetters).toBe('');
 });
 
-test('rejects invalid queue settings', () => {
+test('rejects settings that cannot be parsed, or that would select a default', () => {
   const bad = {
     ...DEFAULT_QUEUE_FORM,
-    lease: '13h',
+    lease: '0s',
     tries: '0',
     retryAfter: '5',
-    delay: '16m',
-    deadLetters: 'a b',
+    delay: 'soon',
   };
-  expect(Object.keys(formErrors(bad)).sort()).toEqual([
-    'deadLetters',
-    'delay',
-    'lease',
-    'retryAfter',
-    'tries',
-  ]);
+  expect(Object.keys(formErrors(bad)).sort()).toEqual(['delay', 'lease', 'retryAfter', 'tries']);
   expect(formErrors({ ...DEFAULT_QUEUE_FORM, lease: '' })).toHaveProperty('lease');
 });
 

@@ -1,10 +1,10 @@
-// Parses, validates and describes work queue settings, and builds the equivalent CLI arguments.
+// Parses and describes work queue settings, and builds the equivalent CLI arguments.
 
 import type { MessageInitShape } from '@bufbuild/protobuf';
 import type { QueueSettings, QueueSettingsSchema, RedriveResponse } from '../../gen/meridian/v1/queues_pb';
 import { formatCount, formatDuration, pluralise } from '../../text/format';
 import { ageText, parseDuration } from '../retention';
-import { nameError, option } from '../settings';
+import { option } from '../settings';
 
 /** The values of the queue settings form. */
 export interface QueueForm {
@@ -27,11 +27,6 @@ export const DEFAULT_QUEUE_FORM: QueueForm = {
   isOrdered: false,
 };
 
-const SECOND = 1000n;
-const MAX_DELAY_MS = 900n * SECOND;
-const MAX_LEASE_MS = 43_200n * SECOND;
-const MAX_TRIES = 1000;
-
 /** Returns the name of a queue's default dead-letter stream. */
 export function deadLetterStreamName(stream: string, queue: string): string {
   return `${stream}.${queue.replaceAll('.', '_')}.dead`;
@@ -51,24 +46,20 @@ export function formOf(settings: QueueSettings, defaultDeadLetterStream: string)
   };
 }
 
-/** Returns an error message for each invalid field. */
+/** Returns an error message for each field that cannot be sent. The server would replace 0 with a default. */
 export function formErrors(form: QueueForm): Partial<Record<keyof QueueForm, string>> {
-  const maxTries = /^\d+$/.test(form.tries) ? Number(form.tries) : 0;
   const errors = {
-    lease: timeError(form.lease, SECOND, MAX_LEASE_MS, 'Must be between 1s and 12h.'),
-    tries: maxTries >= 1 && maxTries <= MAX_TRIES ? undefined : 'Must be between 1 and 1,000.',
-    retryAfter: timeError(form.retryAfter, 1n, MAX_DELAY_MS, 'Must be at most 15m.'),
-    delay:
-      form.delay.trim() === '' ? undefined : timeError(form.delay, 0n, MAX_DELAY_MS, 'Must be at most 15m.'),
-    deadLetters: nameError(form.deadLetters),
+    lease: durationError(form.lease, 1n),
+    tries: /^[1-9]\d{0,8}$/.test(form.tries) ? undefined : 'Enter a whole number, 1 or greater.',
+    retryAfter: durationError(form.retryAfter, 1n),
+    delay: durationError(form.delay.trim() || '0s', 0n),
   };
   return Object.fromEntries(Object.entries(errors).filter(([, error]) => error !== undefined));
 }
 
-function timeError(text: string, min: bigint, max: bigint, bounds: string): string | undefined {
+function durationError(text: string, minMs: bigint): string | undefined {
   const ms = parseDuration(text);
-  if (ms === undefined) return 'Enter a duration such as 30s, 5m or 1h.';
-  return ms < min || ms > max ? bounds : undefined;
+  return ms === undefined || ms < minMs ? 'Enter a duration such as 30s, 5m or 1h.' : undefined;
 }
 
 /** Converts a valid form to settings. */

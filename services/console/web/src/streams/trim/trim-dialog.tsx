@@ -1,5 +1,6 @@
 import { useState } from 'react';
 import { useRpcMutation } from '../../api/calls';
+import { propose, useDryRun } from '../../api/dry-run';
 import { type Stream, StreamService } from '../../gen/meridian/v1/streams_pb';
 import { formatCount } from '../../text/format';
 import { formatLocalTime, formatUtc } from '../../text/timestamps';
@@ -101,15 +102,17 @@ function TrimConfirmDialog({ source, id, before, onBack, onDone, onClose }: Trim
   const isKnown = losses.isSettled && losses.answers.length > 0;
   const at = isKnown ? trimCursor(id, before, losses) : undefined;
   const cursor = typeof at === 'string' ? undefined : at;
+  const request = cursor && { stream: source, before: cursor };
+  const dryRun = useDryRun(request ? [propose(StreamService.method.trimStream, request)] : []);
   return (
     <FormDialog
       title={`Trim ${source.stream}?`}
       verb="Trim permanently"
       command={[...trimArgs(source.stream, before), ...tenantArgs]}
       confirm={source.stream}
-      isReady={cursor !== undefined}
+      dryRun={dryRun}
       mutation={trim}
-      onSubmit={() => cursor !== undefined && trim.run({ stream: source, before: cursor }, onDone)}
+      onSubmit={() => request && trim.run(request, onDone)}
       onClose={onClose}
     >
       <p>

@@ -9,6 +9,7 @@ use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::residency::active_regions;
 use meridian_sdk::v1::{Deletion, StrayEvents};
 use meridian_sdk::{Admin, ConsumerOptions, Event, Item, Publisher, PublisherOptions};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, StreamId};
@@ -43,6 +44,8 @@ pub struct ForgetStrayEventsArgs {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// A deleted stream in the output of `stream list --deleted`.
@@ -126,7 +129,11 @@ pub async fn forget_stray_events(args: ForgetStrayEventsArgs) -> CommandOutcome 
     let admin = args.connection.any_region_client(args.timeout)?.admin();
     let deletion = find_deletion(&admin, args.id).await?;
     let row = DeletedStreamRow::from(&deletion);
-    admin.settle_deletion(StreamId(args.id), deletion.strays).await?;
+    args.change
+        .run(&admin, Confirm::IfHarmful, async |admin| {
+            Ok(admin.settle_deletion(StreamId(args.id), deletion.strays.clone()).await?)
+        })
+        .await?;
     eprintln!(
         "discarded {} of deleted stream {} (id {})",
         human::format_event_count(row.stray_event_count),

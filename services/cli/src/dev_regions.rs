@@ -96,7 +96,7 @@ async fn add_region(args: AddRegionArgs) -> CommandOutcome {
     let cluster_file = editor.cluster_file_path();
     let admin =
         ConnectionFlags::from_cluster_file(&cluster_file).any_region_client(NODE_OPERATION_TIMEOUT)?.admin();
-    let mut words: Vec<OsString> = vec!["add".into(), args.name.as_str().into()];
+    let mut words: Vec<OsString> = vec!["add".into(), "--yes".into(), args.name.as_str().into()];
     for file in editor.prepare_region(&args.name, args.nodes, args.witness).map_err(dev_error_to_failure)? {
         words.extend(["--config".into(), file.into_os_string()]);
     }

@@ -16,6 +16,7 @@ use meridian_node::config::NodeConfig;
 use meridian_node::data_dir;
 use meridian_sdk::v1::unreached_address::Listener;
 use meridian_sdk::v1::{self, AddNodeRequest, GetTopologyResponse, Shard, UnreachedAddress};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::colour::Severity;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::TextPage;
@@ -87,6 +88,8 @@ pub struct AddNodeArgs {
     timeout: Duration,
     #[command(flatten)]
     connection: ClusterConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `node list`.
@@ -118,6 +121,8 @@ pub struct DrainNodeArgs {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `node remove`.
@@ -130,6 +135,8 @@ pub struct RemoveNodeArgs {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `node rebuild-index`.
@@ -184,7 +191,11 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Remove(args) => {
             let ResolvedNode { id, region_client, node_names } =
                 args.connection.resolve_node(&args.node, args.timeout).await?;
-            region_client.admin.remove_node(id).await?;
+            args.change
+                .run(&region_client.admin, Confirm::IfHarmful, async |admin| {
+                    Ok(admin.remove_node(id).await?)
+                })
+                .await?;
             eprintln!(
                 "removed node {} from region {}; stop its process and delete its data directory",
                 node_names.format_node(id.0),
@@ -198,7 +209,11 @@ pub async fn run(command: Command) -> CommandOutcome {
 async fn drain_node(args: DrainNodeArgs) -> CommandOutcome {
     let ResolvedNode { id, region_client, node_names } =
         args.connection.resolve_node(&args.node, args.timeout).await?;
-    region_client.admin.drain_node(id, args.undo).await?;
+    args.change
+        .run(&region_client.admin, Confirm::IfHarmful, async |admin| {
+            Ok(admin.drain_node(id, args.undo).await?)
+        })
+        .await?;
     let (node, region_name) = (node_names.format_node(id.0), &region_client.name);
     if args.undo {
         eprintln!("node {node} of region {region_name} is back in service");
@@ -277,7 +292,12 @@ async fn add_node(args: AddNodeArgs) -> CommandOutcome {
         Box::pin(replacement::warn_of_restore(&client.admin(), replaced_node_id)).await;
     }
     let request = AddNodeRequest { replaces: replaced_node_id, ..request };
-    if client.admin().add_node(request).await? {
+    let admin = client.admin();
+    let is_new = args
+        .change
+        .run(&admin, Confirm::IfHarmful, async |admin| Ok(admin.add_node(request.clone()).await?))
+        .await?;
+    if is_new {
         eprintln!(
             "added node {node} to region {region}; it joins when it starts (check with `meridian node list`)"
         );

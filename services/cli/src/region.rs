@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use meridian_connect::target::ConnectionFlags;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::AddNodeRequest;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human;
 use meridian_topology::{
@@ -52,6 +53,8 @@ pub struct SetReplicationArgs {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Builds the add-node request for a node of a new region. A configuration with which the node could not start is
@@ -81,7 +84,9 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Restore(args) => return region_restore::run(args).await,
     };
     let admin = args.connection.region_admin(args.timeout).await?;
-    admin.set_replication(args.replicas).await?;
+    args.change
+        .run(&admin, Confirm::IfHarmful, async |admin| Ok(admin.set_replication(args.replicas).await?))
+        .await?;
     let region = admin.topology().await?.region;
     eprintln!(
         "region {region} will keep {} per shard; `meridian shard list` shows the progress",

@@ -8,10 +8,12 @@ use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::v1::get_retention_request::WhatIf;
 use meridian_sdk::v1::{GetRetentionResponse, KeptLane, StreamSettings};
 use meridian_sdk::{Admin, SdkError};
+use meridian_terminal::change::{ChangeArgs, Confirm, consequences_to_json};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
-use meridian_terminal::{human, output, prompt, suggest, timestamp};
+use meridian_terminal::{human, output, suggest, timestamp};
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp, writer_name};
 use serde::Serialize;
+use serde_json::json;
 
 use crate::consume;
 use crate::fan_out::{SLOW_REGION_TIMEOUT, query_regions, selected_region_clients};
@@ -211,27 +213,13 @@ fn describe_events_to_delete(
     (!losses.is_empty()).then(|| losses.join(", "))
 }
 
-/// Asks the user to confirm the deletion described by `effect`. With `--yes` or without a terminal, only prints it.
-fn confirm_deletion(effect: &str, assume_yes: bool) -> Result<(), CommandFailure> {
-    if !assume_yes && prompt::is_interactive() {
-        return prompt::confirm(&format!("{effect}. This cannot be undone. Continue?"));
-    }
-    if !assume_yes {
-        prompt::abort_if_stdin_says_no()?;
-    }
-    eprintln!("{effect}");
-    Ok(())
-}
-
-/// Previews new retention settings. Warns if a disk would fill up first, and asks for confirmation if shorter retention
-/// deletes events immediately.
-pub async fn confirm_retention_change(
+/// Warns if a disk would fill up before the new retention applies, or if it deletes events now. Returns whether it does.
+pub async fn forecast_retention(
     target: &ConnectionFlags,
     stream: &str,
     settings: &StreamSettings,
     shortens_retention: bool,
-    assume_yes: bool,
-) -> Result<(), CommandFailure> {
+) -> Result<bool, CommandFailure> {
     let what_if = WhatIf::Settings(settings.clone());
     let preview_future = async {
         let regions = target.all_region_clients(DELETION_PREVIEW_TIMEOUT).await?;
@@ -241,20 +229,18 @@ pub async fn confirm_retention_change(
         Ok(preview) => preview,
         Err(failure) if shortens_retention => return Err(failure),
         // Ignore a failed preview, because retention is not being shortened and so no events are deleted.
-        Err(_) => return Ok(()),
+        Err(_) => return Ok(false),
     };
     for response in &preview.responses {
         if let Some(full_at_ms) = response.disk_full_at_ms {
             eprintln!("meridian: warning: {}", disk_full_warning(&response.region, full_at_ms));
         }
     }
-    match describe_events_to_delete(&preview).filter(|_| shortens_retention) {
-        Some(losses) => confirm_deletion(
-            &format!("the new retention of stream {stream} will delete {losses}"),
-            assume_yes,
-        ),
-        None => Ok(()),
+    let losses = describe_events_to_delete(&preview).filter(|_| shortens_retention);
+    if let Some(losses) = &losses {
+        eprintln!("the new retention of stream {stream} will delete {losses}");
     }
+    Ok(losses.is_some())
 }
 
 /// Formats the warning that a disk will fill up before retention deletes anything.
@@ -300,17 +286,13 @@ pub struct TrimStreamArgs {
     /// when the cluster received the event. Times without a zone offset are UTC.
     #[arg(long, value_name = "TIME|CURSOR", value_parser = parse_trim_point, allow_hyphen_values = true)]
     before: TrimPoint,
-    /// Report how many events would be deleted, without deleting them.
-    #[arg(long)]
-    dry_run: bool,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Deletes the start of a stream in every region.
@@ -321,12 +303,12 @@ pub async fn trim_stream(args: TrimStreamArgs) -> CommandOutcome {
     };
     // Give slow regions the full timeout, because trimming by time needs a response from every region. A dry run uses
     // the straggler timeout instead.
-    let straggler_timeout = if args.dry_run { SLOW_REGION_TIMEOUT } else { args.timeout };
+    let straggler_timeout = if args.change.dry_run { SLOW_REGION_TIMEOUT } else { args.timeout };
     let regions = args.connection.all_region_clients(args.timeout).await?;
     let preview = query_retention(&regions, &args.stream, Some(&proposed_trim), straggler_timeout).await?;
     let responses = &preview.responses;
     match (&args.before, &preview.unreachable_regions[..]) {
-        (TrimPoint::Time(_), [region, ..]) if !args.dry_run => {
+        (TrimPoint::Time(_), [region, ..]) if !args.change.dry_run => {
             let message = format!(
                 "cannot trim by time: region {region} is unreachable. Retry when the region is \
                  reachable, or trim by cursor; nothing was deleted"
@@ -341,7 +323,28 @@ pub async fn trim_stream(args: TrimStreamArgs) -> CommandOutcome {
         TrimPoint::Time(time) => format!("received before {}", timestamp::format_utc(time.0)),
         TrimPoint::Cursor(_) => "before that cursor".to_owned(),
     };
-    let Some(losses) = describe_events_to_delete(&preview) else {
+    let cursor = match &args.before {
+        TrimPoint::Cursor(cursor) => cursor.clone(),
+        TrimPoint::Time(_) => furthest_trim_cursor(responses)?,
+    };
+    let admin = args.connection.any_region_client(args.timeout)?.admin();
+    let trim = async |admin: &Admin| {
+        suggest::with_stream_suggestions(admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await)
+            .await
+    };
+    let losses = describe_events_to_delete(&preview);
+    if args.change.json {
+        let mut consequences = Vec::new();
+        if losses.is_some() {
+            consequences = args.change.review(&admin, Confirm::IfHarmful, trim).await?;
+        }
+        let consequences = consequences_to_json(&consequences);
+        output::print_json(
+            &json!({ "dry_run": true, "would_delete": losses, "consequences": consequences }),
+        )?;
+        return Ok(CommandExitCode::Ok);
+    }
+    let Some(losses) = losses else {
         eprintln!(
             "nothing to trim: only whole batches are deleted, and stream {} has no complete batch {cutoff_text}",
             args.stream
@@ -349,25 +352,17 @@ pub async fn trim_stream(args: TrimStreamArgs) -> CommandOutcome {
         return Ok(CommandExitCode::Ok);
     };
     if args.dry_run {
+        args.change.review(&admin, Confirm::IfHarmful, trim).await?;
         output::print_line(format_args!("would delete {losses} ({cutoff_text})"))?;
         return Ok(CommandExitCode::Ok);
     }
-    confirm_deletion(
-        &format!("trimming stream {} will delete {losses} ({cutoff_text})", args.stream),
-        args.yes,
-    )?;
-    let cursor = match args.before {
-        TrimPoint::Cursor(cursor) => cursor,
-        TrimPoint::Time(_) => furthest_trim_cursor(responses)?,
-    };
-    let admin: Admin = args.connection.any_region_client(args.timeout)?.admin();
-    suggest::with_stream_suggestions(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await)
-        .await?;
+    eprintln!("trimming stream {} will delete {losses} ({cutoff_text})", args.stream);
+    args.change.run(&admin, Confirm::Always("This cannot be undone. Continue?".to_owned()), trim).await?;
     eprintln!("trimmed stream {}", args.stream);
     Ok(CommandExitCode::Ok)
 }
 
-/// Rejects a cursor beyond the end of the stream. A node would reject it too, but only after the user has confirmed.
+/// Rejects a cursor beyond the end of the stream. A node knows only its own region's end, and waits before it rejects one.
 fn check_cursor_not_past_end(
     cursor: &Cursor,
     responses: &[GetRetentionResponse],

@@ -12,6 +12,7 @@ use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::{ConnectionFlags, RegionClient, ResolvedNode};
 use meridian_sdk::v1::{self, GetTopologyResponse, ListShardsResponse, Shard, shard::Role};
 use meridian_sdk::{Reason, SdkError};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::colour::Severity;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::TextPage;
@@ -78,6 +79,8 @@ pub struct MoveReplicaArgs {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// A shard as reported by one node of the region that stores it.
@@ -136,18 +139,20 @@ async fn move_replica(args: MoveReplicaArgs) -> CommandOutcome {
         destination_node,
     };
     let replica_label = format!("region {}'s replica of shard {origin}/{number}", region_client.name);
-    match region_client.admin.move_shard(replica_move.shard, source_node, destination_node).await {
-        Ok(()) => {}
-        Err(SdkError::Refused(error)) if error.reason == Reason::PlacementRefused => {
-            // The move may have been rejected because it is already complete.
-            if replica_move.stage(&region_client.admin.list_shards().await?.shards) != ReplicaMoveStage::Done
-            {
-                return Err(SdkError::Refused(error).into());
+    let is_moving = args.change.run(&region_client.admin, Confirm::IfHarmful, async |admin| {
+        match admin.move_shard(replica_move.shard, source_node, destination_node).await {
+            Err(SdkError::Refused(error)) if error.reason == Reason::PlacementRefused => {
+                // The move may have been rejected because it is already complete.
+                let is_done =
+                    replica_move.stage(&admin.list_shards().await?.shards) == ReplicaMoveStage::Done;
+                if is_done { Ok(false) } else { Err(SdkError::Refused(error).into()) }
             }
-            eprintln!("{replica_label} is already on node {}", node_names.format_node(destination_node.0));
-            return Ok(CommandExitCode::Ok);
+            result => result.map(|()| true).map_err(CommandFailure::from),
         }
-        Err(error) => return Err(error.into()),
+    });
+    if !is_moving.await? {
+        eprintln!("{replica_label} is already on node {}", node_names.format_node(destination_node.0));
+        return Ok(CommandExitCode::Ok);
     }
     let (source_node, destination_node) =
         (node_names.format_node(source_node.0), node_names.format_node(destination_node.0));

@@ -8,11 +8,12 @@ use clap::{Args, Subcommand};
 use futures::TryFutureExt as _;
 use meridian_connect::names::NodeNames;
 use meridian_connect::target::ConnectionFlags;
-use meridian_sdk::v1::{DeleteStreamResponse, StreamRegions, StreamSettings, UnheardNode};
-use meridian_sdk::{Admin, Reason, SdkError};
+use meridian_sdk::v1::{StreamRegions, StreamSettings, UnheardNode};
+use meridian_sdk::{Admin, Reason};
+use meridian_terminal::change::{ChangeArgs, ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
-use meridian_terminal::{human, output, prompt, regions};
+use meridian_terminal::{announce, human, output, regions};
 use meridian_types::StreamId;
 
 use self::row::{StreamRow, print_stream};
@@ -96,13 +97,12 @@ pub struct CreateStreamArgs {
     /// Add a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `stream show`.
@@ -180,17 +180,12 @@ pub struct UpdateStreamArgs {
     /// Remove a label.
     #[arg(long, value_name = "KEY")]
     remove_label: Vec<String>,
-    /// Skip the confirmation prompt that appears if the new retention deletes events, or if a region is removed.
-    /// Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `stream delete`.
@@ -198,9 +193,6 @@ pub struct UpdateStreamArgs {
 pub struct DeleteStreamArgs {
     /// Name of the stream.
     stream: String,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
     /// Succeed even if the stream does not exist.
     #[arg(long)]
     ignore_not_found: bool,
@@ -208,6 +200,8 @@ pub struct DeleteStreamArgs {
     timeout_args: TimeoutArgs,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
@@ -227,7 +221,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Update(args) => Box::pin(update_stream(args)).await,
         Command::Move(args) => {
             let stream = Box::pin(stream_home::move_home(&args)).await?;
-            print_stream(&StreamRow::from(stream), args.json)
+            print_stream(&StreamRow::from(stream), args.change.json)
         }
         Command::Trim(args) => retention::trim_stream(args).await,
         Command::Explain(args) => retention::explain_retention(args).await,
@@ -239,12 +233,27 @@ pub async fn run(command: Command) -> CommandOutcome {
 
 async fn delete_stream(args: DeleteStreamArgs) -> CommandOutcome {
     let admin = args.connection.any_region_client(args.timeout_args.timeout)?.admin();
-    let delete_response = match confirm_and_delete(&args, &admin).await? {
-        Err(error) if args.ignore_not_found && error.reason() == Some(Reason::StreamNotFound) => {
-            eprintln!("stream {} does not exist", args.stream);
-            return Ok(CommandExitCode::Ok);
+    let name = &args.stream;
+    // The ID spares a stream that is created again while the prompt is open.
+    let mut id = None;
+    if args.change.may_prompt() {
+        id = admin.get_stream(name).await.ok().map(|stream| StreamId(stream.id));
+    }
+    let confirm =
+        Confirm::UnlessHarmless(format!("delete stream {name} and all its events in every region?"));
+    let deletion = args.change.run(&admin, confirm, async |admin| {
+        let result = match id {
+            Some(id) => admin.delete_only(name, id).await,
+            None => admin.delete(name).await,
+        };
+        match result {
+            Err(error) if args.ignore_not_found && error.reason() == Some(Reason::StreamNotFound) => Ok(None),
+            result => suggest::with_stream_suggestions(admin, name, result).await.map(Some),
         }
-        delete_response => suggest::with_stream_suggestions(&admin, &args.stream, delete_response).await?,
+    });
+    let Some(delete_response) = deletion.await? else {
+        eprintln!("stream {name} does not exist");
+        return Ok(CommandExitCode::Ok);
     };
     eprintln!("deleted stream {}", args.stream);
     let consequence = "until a node has applied the deletion, it still accepts events for the deleted stream. To find such \
@@ -253,35 +262,11 @@ async fn delete_stream(args: DeleteStreamArgs) -> CommandOutcome {
     Ok(CommandExitCode::Ok)
 }
 
-/// Asks for confirmation and deletes the stream. The outer error means that the user declined; the inner result is the
-/// node's response.
-async fn confirm_and_delete(
-    args: &DeleteStreamArgs,
-    admin: &Admin,
-) -> Result<Result<DeleteStreamResponse, SdkError>, CommandFailure> {
-    if args.yes || !prompt::is_interactive() {
-        if !args.yes {
-            prompt::abort_if_stdin_says_no()?;
-        }
-        return Ok(admin.delete(&args.stream).await);
-    }
-    // A stream that does not exist needs no confirmation.
-    let stream = match admin.get_stream_to(MANAGE_STREAMS_PERMISSION, &args.stream).await {
-        Ok(stream) => stream,
-        Err(error) => return Ok(Err(error)),
-    };
-    prompt::confirm(&format!(
-        "delete stream {} (id {}) and all its events in every region?",
-        args.stream, stream.id
-    ))?;
-    Ok(admin.delete_only(&args.stream, StreamId(stream.id)).await)
-}
-
 async fn create_stream(args: CreateStreamArgs) -> CommandOutcome {
     let client = args.connection.any_region_client(args.timeout_args.timeout)?;
     let mut settings = StreamSettings {
         partitions: args.partitions,
-        labels: args.label.into_iter().collect(),
+        labels: args.label.iter().cloned().collect(),
         min_regions: args.min_regions,
         deletion_protection: args.deletion_protection.then_some(true),
         home: args.home.settings(),
@@ -292,7 +277,12 @@ async fn create_stream(args: CreateStreamArgs) -> CommandOutcome {
     args.topic_settings.apply(&mut settings);
     args.regions_and_priority.apply_to(&mut settings);
     let admin = client.admin();
-    let response = admin.create(&args.stream, settings).await?;
+    let response = args
+        .change
+        .run(&admin, Confirm::IfHarmful, async |admin| {
+            Ok(admin.create(&args.stream, settings.clone()).await?)
+        })
+        .await?;
     warn_about_unconfirmed_nodes(
         &response.unheard,
         "until a node has applied the change, it may reject events for the new stream",
@@ -304,7 +294,7 @@ async fn create_stream(args: CreateStreamArgs) -> CommandOutcome {
         was_created: Some(response.created),
         ..StreamRow::from(response.stream.unwrap_or_default())
     };
-    if !args.json {
+    if !args.change.json {
         let status = if response.created { "created" } else { "already exists with these settings:" };
         eprintln!("stream {} {status}", row.name);
     }
@@ -327,7 +317,7 @@ async fn create_stream(args: CreateStreamArgs) -> CommandOutcome {
         eprintln!("meridian: warning: {warning}");
     }
     row.check_deletion_protection_enabled(args.deletion_protection)?;
-    print_stream(&row, args.json)
+    print_stream(&row, args.change.json)
 }
 
 /// Returns a warning if a stream is named `REGION.STREAM`, because it then hides the Kafka topic that carries that
@@ -403,7 +393,7 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     let admin = client.admin();
     let current_stream = admin.get_stream_to(MANAGE_STREAMS_PERMISSION, &args.stream).await;
     let current_stream = suggest::with_stream_suggestions(&admin, &args.stream, current_stream).await?;
-    let old_settings = current_stream.settings.unwrap_or_default();
+    let (old_settings, version) = (current_stream.settings.unwrap_or_default(), current_stream.version);
     for region in args
         .remove_region_retention
         .iter()
@@ -415,24 +405,16 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     let retention_settings_of = |source: &StreamSettings| {
         (source.retention_ms, source.retention_bytes, source.region_retention.clone())
     };
-    if retention_settings_of(&old_settings) != retention_settings_of(&settings) {
-        let is_retention_shorter = shortens_retention(&old_settings, &settings);
-        retention::confirm_retention_change(
-            &args.connection,
-            &args.stream,
-            &settings,
-            is_retention_shorter,
-            args.yes,
-        )
-        .await?;
+    let mut confirm = Confirm::IfHarmful;
+    if args.all_regions || !args.regions_and_priority.region_names().is_empty() {
+        confirm = regions::region_change_question(&format!("stream {}", args.stream));
     }
-    let subject = format!("stream {}", args.stream);
-    regions::confirm_region_removal(
-        &subject,
-        &current_stream.regions,
-        &args.regions_and_priority.region_names(),
-        args.yes,
-    )?;
+    if retention_settings_of(&old_settings) != retention_settings_of(&settings) {
+        let is_shorter = shortens_retention(&old_settings, &settings);
+        if retention::forecast_retention(&args.connection, &args.stream, &settings, is_shorter).await? {
+            confirm = Confirm::Always("This cannot be undone. Continue?".to_owned());
+        }
+    }
     // Collect the dead-letter stream names before the update, because removing a region from the stream deletes that
     // region's queues.
     let checks_erasure = args.wait || !args.regions_and_priority.region_names().is_empty();
@@ -440,12 +422,19 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     if checks_erasure {
         dead_letters = Some(dead_letter_stream_names(&admin, &args.stream).await);
     }
-    if let Some(enabled) = args.automatic_failover {
-        Box::pin(admin.set_automatic_failover(&args.stream, enabled)).await?;
-        eprintln!("automatic failover of stream {} is {}", args.stream, if enabled { "on" } else { "off" });
-    }
-    // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
-    let mut stream = admin.update_stream(&args.stream, settings, current_stream.version).await?;
+    let update = args.change.run(&admin, confirm, async |admin| {
+        if let Some(enabled) = args.automatic_failover {
+            Box::pin(admin.set_automatic_failover(&args.stream, enabled)).await?;
+            announce!(
+                "automatic failover of stream {} is {}",
+                args.stream,
+                if enabled { "on" } else { "off" }
+            );
+        }
+        // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
+        Ok(admin.update_stream(&args.stream, settings.clone(), version).await?)
+    });
+    let mut stream = update.await?;
     if args.wait {
         let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
         regions::wait_until_copies_erased(current_regions).await?;

@@ -7,8 +7,9 @@ use clap::{ArgGroup, Args, ValueEnum};
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::home_segment::Kind;
 use meridian_sdk::v1::{HomeSegment, HomeSettings, Stream};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::CommandFailure;
-use meridian_terminal::{human, prompt, suggest, timestamp};
+use meridian_terminal::{human, suggest, timestamp};
 use meridian_types::RegionName;
 use serde::Serialize;
 
@@ -61,41 +62,34 @@ pub struct MoveHomeArgs {
     /// An ordered stream never needs this option.
     #[arg(long)]
     force: bool,
-    /// Skip the confirmation prompt of --force. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
-    /// Print JSON.
-    #[arg(long)]
-    pub json: bool,
     /// Fail if no node responds within this time. The move itself may take longer.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    pub change: ChangeArgsWithJson,
 }
 
 /// Moves a stream's home, and returns the stream.
 pub async fn move_home(args: &MoveHomeArgs) -> Result<Stream, CommandFailure> {
     let (name, to) = (&args.stream, args.to.as_str());
     let admin = args.connection.preferred_region_client(to, args.timeout)?.admin();
-    if args.force && !Box::pin(admin.get_stream(name)).await.is_ok_and(|stream| has_voters(&stream)) {
-        let question = format!(
-            "force the home of stream {name} to region {to}? Events that region {to} does not have yet will be appended later."
-        );
-        prompt::confirm_unless_assume_yes(args.yes, &question)?;
-    }
-    let result = Box::pin(admin.move_home(name, to, args.force)).await;
-    let response = suggest::with_stream_suggestions(&admin, name, result).await?;
-    match (args.json, response.changed) {
+    let question =
+        format!("force the home of stream {name} to region {to}, which may lack its latest events?");
+    let confirm = if args.force { Confirm::UnlessHarmless(question) } else { Confirm::IfHarmful };
+    let response = args
+        .change
+        .run(&admin, confirm, async |admin| {
+            suggest::with_stream_suggestions(admin, name, admin.move_home(name, to, args.force).await).await
+        })
+        .await?;
+    match (args.change.json, response.changed) {
         (true, _) => {}
         (false, true) => eprintln!("moved the home of stream {name} to region {to}"),
         (false, false) => eprintln!("the home of stream {name} is already region {to}"),
     }
     Ok(response.stream.unwrap_or_default())
-}
-
-fn has_voters(stream: &Stream) -> bool {
-    stream.home.as_ref().is_some_and(|home| !home.voters.is_empty())
 }
 
 /// A stream's home as shown in text and JSON output.

@@ -11,9 +11,10 @@ mod update;
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{GroupScope, Reason, SdkError, StartFrom, v1};
+use meridian_terminal::change::{ChangeArgs, ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
-use meridian_terminal::{output, prompt};
+use meridian_terminal::{announce, output};
 
 use self::describe::GroupDetails;
 use crate::consume::parse_start_position;
@@ -71,9 +72,8 @@ pub struct CreateGroupArgs {
     /// network partition. Requires three regions or witnesses.
     #[arg(long)]
     majority_lease: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `group show` and `queue show`.
@@ -91,12 +91,11 @@ pub struct DescribeGroupArgs {
 pub struct DeleteGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
     /// Succeed even if the group does not exist.
     #[arg(long)]
     ignore_not_found: bool,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Returns the name of a protobuf `GroupScope` value.
@@ -122,17 +121,22 @@ pub async fn run(command: Command) -> CommandOutcome {
 async fn create_group(args: CreateGroupArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
-    let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
-    let (mut created_group, is_new) = suggest::with_stream_suggestions(&admin, stream, result).await?;
-    if args.majority_lease {
-        args.selector.set_majority_lease(&admin, GroupKind::ConsumerGroup, Some(true), is_new).await?;
-        created_group.majority_lease = true;
-    }
-    if args.deletion_protection {
-        args.selector.enable_protection_or_roll_back(&admin, GroupKind::ConsumerGroup, is_new).await?;
-        created_group.deletion_protection = true;
-    }
-    if args.json {
+    let creation = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let result =
+            admin.create_group(stream, group, args.from.clone(), args.scope.map(GroupScope::from)).await;
+        let (mut created_group, is_new) = suggest::with_stream_suggestions(admin, stream, result).await?;
+        if args.majority_lease {
+            args.selector.set_majority_lease(admin, GroupKind::ConsumerGroup, Some(true), is_new).await?;
+            created_group.majority_lease = true;
+        }
+        if args.deletion_protection {
+            args.selector.enable_protection_or_roll_back(admin, GroupKind::ConsumerGroup, is_new).await?;
+            created_group.deletion_protection = true;
+        }
+        Ok((created_group, is_new))
+    });
+    let (created_group, is_new) = creation.await?;
+    if args.change.json {
         let mut view = GroupDetails::new(created_group, &region_names(&admin).await?);
         view.was_created = Some(is_new);
         output::print_json(&view)?;
@@ -172,33 +176,27 @@ pub async fn delete_group(args: DeleteGroupArgs, kind: GroupKind) -> CommandOutc
         args.ignore_not_found
             && matches!(error.reason(), Some(Reason::GroupNotFound | Reason::StreamNotFound))
     };
-    let should_prompt = !args.yes && prompt::is_interactive();
-    if !args.yes && !should_prompt {
-        prompt::abort_if_stdin_says_no()?;
-    }
     match admin.get_group(stream, group).await {
-        // A group that does not exist needs no confirmation.
         Err(error) if is_ignorable_not_found(&error) => {}
         result => {
             let existing_group = suggest::with_group_suggestions(&admin, stream, group, result).await?;
             args.selector.check_kind(kind, &existing_group, "delete")?;
-            let consumer_noun = if existing_group.queue.is_some() { "workers" } else { "members" };
-            if should_prompt {
-                prompt::confirm(&format!(
-                    "delete {kind} {group} of stream {stream}? Its position will be lost, so new {consumer_noun} \
-                     will start over."
-                ))?;
+        }
+    }
+    let confirm =
+        Confirm::UnlessHarmless(format!("delete {kind} {group} of stream {stream} and its position?"));
+    args.change
+        .run(&admin, confirm, async |admin| {
+            match admin.delete_group(stream, group).await {
+                Err(error) if is_ignorable_not_found(&error) => {
+                    announce!("{kind} {group} of stream {stream} does not exist")
+                }
+                result => {
+                    suggest::with_group_suggestions(admin, stream, group, result).await?;
+                    announce!("deleted {kind} {group} of stream {stream}");
+                }
             }
-        }
-    }
-    match admin.delete_group(stream, group).await {
-        Err(error) if is_ignorable_not_found(&error) => {
-            eprintln!("{kind} {group} of stream {stream} does not exist")
-        }
-        result => {
-            suggest::with_group_suggestions(&admin, stream, group, result).await?;
-            eprintln!("deleted {kind} {group} of stream {stream}");
-        }
-    }
-    Ok(CommandExitCode::Ok)
+            Ok(CommandExitCode::Ok)
+        })
+        .await
 }

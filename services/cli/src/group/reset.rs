@@ -2,10 +2,11 @@
 //! before skipping any.
 
 use clap::Args;
-use meridian_sdk::StartFrom;
 use meridian_sdk::v1::ResetGroupResponse;
+use meridian_sdk::{Admin, StartFrom};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
-use meridian_terminal::{human, output, prompt, suggest};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::Cursor;
 use serde::Serialize;
 
@@ -20,16 +21,8 @@ pub struct ResetGroupArgs {
     #[arg(long, value_name = "POSITION", value_parser = parse_start_position, allow_hyphen_values = true,
         help = format!("New position: {STREAM_POSITION_HELP}"))]
     to: StartFrom,
-    /// Report how many events would be redelivered and skipped, without changing anything.
-    #[arg(long)]
-    dry_run: bool,
-    /// Do not ask for confirmation when the reset would skip events. Without this option and without a terminal, the
-    /// command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// The JSON output of a reset.
@@ -55,24 +48,33 @@ pub async fn reset_group(args: ResetGroupArgs, kind: GroupKind) -> CommandOutcom
     args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "reset")?;
     let reset_preview = admin.reset_group(stream, group, args.to, true).await;
     let reset_preview = suggest::with_group_suggestions(&admin, stream, group, reset_preview).await?;
-    if !args.dry_run {
-        confirm_skipping_events(&reset_preview, &format!("{kind} {group}"), stream, args.yes)?;
-        // Reset to the cursor from the dry run, so that the reported counts stay true even if new events have arrived.
-        let position = Cursor::from_bytes(&reset_preview.after).map_err(|error| {
-            CommandFailure::bad_input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
-        })?;
-        let result = admin.reset_group(stream, group, StartFrom::Cursor(position), false).await;
-        suggest::with_group_suggestions(&admin, stream, group, result).await?;
+    // Reset to the cursor from the dry run, so that the reported counts stay true even if new events have arrived.
+    let position = Cursor::from_bytes(&reset_preview.after).map_err(|error| {
+        CommandFailure::bad_input(format!(
+            "cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"
+        ))
+    })?;
+    let reset = async |admin: &Admin| {
+        let result = admin.reset_group(stream, group, StartFrom::Cursor(position.clone()), false).await;
+        suggest::with_group_suggestions(admin, stream, group, result).await
+    };
+    let question =
+        format!("permanently skip {} of stream {stream}?", human::format_event_count(reset_preview.skipped));
+    let confirm = if reset_preview.skipped > 0 { Confirm::Always(question) } else { Confirm::IfHarmful };
+    if args.change.dry_run {
+        args.change.review(&admin, confirm, reset).await?;
+    } else {
+        args.change.run(&admin, confirm, reset).await?;
     }
-    if args.json {
+    if args.change.json {
         output::print_json(&GroupResetSummary {
             redelivered_events: reset_preview.again,
             skipped_events: reset_preview.skipped,
             cursor_before: cursor_text(&reset_preview.before),
             cursor_after: cursor_text(&reset_preview.after),
-            dry_run: args.dry_run,
+            dry_run: args.change.dry_run,
         })?;
-    } else if args.dry_run {
+    } else if args.change.dry_run {
         output::print_line(describe_reset(&reset_preview, true))?;
     } else {
         eprintln!("reset {kind} {group} of stream {stream}: {}", describe_reset(&reset_preview, false));
@@ -91,23 +93,6 @@ fn cursor_text(bytes: &[u8]) -> Option<String> {
 /// Returns the previous cursor if the reset changed the position.
 fn cursor_for_undo(plan: &ResetGroupResponse) -> Option<String> {
     cursor_text(&plan.before).filter(|_| plan.again > 0 || plan.skipped > 0)
-}
-
-/// Asks for confirmation if events would be skipped and `--yes` was not given.
-fn confirm_skipping_events(
-    plan: &ResetGroupResponse,
-    group_label: &str,
-    stream: &str,
-    assume_yes: bool,
-) -> Result<(), CommandFailure> {
-    if plan.skipped == 0 || assume_yes {
-        return Ok(());
-    }
-    if !prompt::is_interactive() {
-        return prompt::abort_if_stdin_says_no();
-    }
-    let skipped = human::format_event_count(plan.skipped);
-    prompt::confirm(&format!("{group_label} will permanently skip {skipped} of stream {stream}. Continue?"))
 }
 
 fn describe_reset(plan: &ResetGroupResponse, is_dry_run: bool) -> String {

@@ -7,7 +7,7 @@ use clap::Args;
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::{Admin, Client, v1};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure};
-use meridian_terminal::{human, suggest};
+use meridian_terminal::{announce, human, suggest};
 
 /// Options that select the node to connect to and the request timeout.
 #[derive(Debug, Args)]
@@ -77,7 +77,7 @@ impl GroupSelector {
         let result = admin.set_group_deletion_protection(stream, group, enabled).await;
         suggest::with_group_suggestions(admin, stream, group, result).await?;
         let protection_label = if enabled { "on" } else { "off" };
-        eprintln!("deletion protection of {kind} {group} of stream {stream} is {protection_label}");
+        announce!("deletion protection of {kind} {group} of stream {stream} is {protection_label}");
         Ok(())
     }
 
@@ -99,7 +99,7 @@ impl GroupSelector {
         }
         suggest::with_group_suggestions(admin, stream, group, result).await?;
         let label = if enabled { "on" } else { "off" };
-        eprintln!("the majority lease of {kind} {group} of stream {stream} is {label}");
+        announce!("the majority lease of {kind} {group} of stream {stream} is {label}");
         Ok(())
     }
 

@@ -1,8 +1,9 @@
 //! `meridian group update`: makes a regional group global, and sets its deletion protection and majority lease.
 
 use clap::Args;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
-use meridian_terminal::suggest;
+use meridian_terminal::{announce, suggest};
 
 use super::{GroupKind, GroupSelector};
 use crate::scope::GroupScopeArg;
@@ -23,6 +24,8 @@ pub struct UpdateGroupArgs {
     /// network partition. Requires three regions or witnesses. Pass `=false` to turn the lease off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     majority_lease: Option<bool>,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Changes the scope, the deletion protection or the majority lease of a group or a queue.
@@ -30,15 +33,19 @@ pub async fn update_group(args: UpdateGroupArgs, kind: GroupKind) -> CommandOutc
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "update")?;
-    if let Some(scope) = args.scope {
-        let result = admin.set_group_scope(stream, group, scope.into()).await;
-        if suggest::with_group_suggestions(&admin, stream, group, result).await? {
-            eprintln!("{kind} {group} of stream {stream} is now global");
-        } else {
-            eprintln!("{kind} {group} of stream {stream} already has the requested scope");
-        }
-    }
-    args.selector.set_majority_lease(&admin, kind, args.majority_lease, false).await?;
-    args.selector.set_deletion_protection(&admin, kind, args.deletion_protection).await?;
-    Ok(CommandExitCode::Ok)
+    args.change
+        .run(&admin, Confirm::IfHarmful, async |admin| {
+            if let Some(scope) = args.scope {
+                let result = admin.set_group_scope(stream, group, scope.into()).await;
+                if suggest::with_group_suggestions(admin, stream, group, result).await? {
+                    announce!("{kind} {group} of stream {stream} is now global");
+                } else {
+                    announce!("{kind} {group} of stream {stream} already has the requested scope");
+                }
+            }
+            args.selector.set_majority_lease(admin, kind, args.majority_lease, false).await?;
+            args.selector.set_deletion_protection(admin, kind, args.deletion_protection).await?;
+            Ok(CommandExitCode::Ok)
+        })
+        .await
 }

@@ -9,8 +9,9 @@ mod work;
 use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
-use meridian_terminal::{human, output, prompt, suggest};
+use meridian_terminal::{announce, human, output, suggest};
 use serde::Serialize;
 
 use self::settings::{QueueSettingsArgs, describe_reset_settings};
@@ -81,9 +82,8 @@ pub struct CreateQueueArgs {
     /// network partition. Requires three regions or witnesses.
     #[arg(long)]
     majority_lease: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `queue update`.
@@ -102,9 +102,8 @@ pub struct UpdateQueueArgs {
     /// network partition. Requires three regions or witnesses. Pass `=false` to turn the lease off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     majority_lease: Option<bool>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `queue redrive`.
@@ -163,45 +162,43 @@ async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
     let requested_settings = args.settings.clone().apply_to(QueueSettings::default());
     // A failed lookup must not stop the command, which reports its own errors.
     let existing_settings = Box::pin(admin.get_group(stream, queue)).await.ok().and_then(|group| group.queue);
-    let kept_settings = existing_settings.map(|settings| args.settings.apply_to(settings));
-    if kept_settings.as_ref().is_some_and(|kept| kept.ordered_by_key)
-        && !requested_settings.ordered_by_key
-        && prompt::is_interactive()
-    {
-        prompt::confirm(&format!(
-            "Queue {queue} is ordered by key, but --ordered-by-key is omitted. Turn key order off?"
-        ))?;
-    }
-    let result = admin.put_queue(stream, queue, requested_settings, args.from).await;
-    let (settings, was_created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
-    let warnings = match &kept_settings {
-        Some(kept) => describe_reset_settings(kept, &settings),
-        None if was_created => Vec::new(),
-        None => vec!["all omitted settings, including --ordered-by-key, now have their defaults".to_owned()],
-    };
-    for warning in warnings {
-        eprintln!("warning: queue {queue} already exists: {warning}");
-    }
-    if let Some(scope) = args.scope {
-        let result = admin.set_group_scope(stream, queue, scope.into()).await;
-        if result.is_err() && was_created {
-            // If setting the scope failed, delete the new queue so that it does not remain regional. Ignore a deletion
-            // error, because the scope error is the one to report.
-            let _ = admin.delete_group(stream, queue).await;
+    let kept_settings = existing_settings.map(|settings| args.settings.clone().apply_to(settings));
+    let creation = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let result = admin.put_queue(stream, queue, requested_settings.clone(), args.from.clone()).await;
+        let (settings, was_created) = suggest::with_stream_suggestions(admin, stream, result).await?;
+        let warnings = match &kept_settings {
+            Some(kept) => describe_reset_settings(kept, &settings),
+            None if was_created => Vec::new(),
+            None => {
+                vec!["all omitted settings, including --ordered-by-key, now have their defaults".to_owned()]
+            }
+        };
+        for warning in warnings {
+            announce!("warning: queue {queue} already exists: {warning}");
         }
-        suggest::with_group_suggestions(&admin, stream, queue, result).await?;
-    }
-    if args.majority_lease {
-        args.selector.set_majority_lease(&admin, GroupKind::WorkQueue, Some(true), was_created).await?;
-    }
-    if args.deletion_protection {
-        args.selector.enable_protection_or_roll_back(&admin, GroupKind::WorkQueue, was_created).await?;
-    }
+        if let Some(scope) = args.scope {
+            let result = admin.set_group_scope(stream, queue, scope.into()).await;
+            if result.is_err() && was_created {
+                // If setting the scope failed, delete the new queue so that it does not remain regional. Ignore a deletion
+                // error, because the scope error is the one to report.
+                let _ = admin.delete_group(stream, queue).await;
+            }
+            suggest::with_group_suggestions(admin, stream, queue, result).await?;
+        }
+        if args.majority_lease {
+            args.selector.set_majority_lease(admin, GroupKind::WorkQueue, Some(true), was_created).await?;
+        }
+        if args.deletion_protection {
+            args.selector.enable_protection_or_roll_back(admin, GroupKind::WorkQueue, was_created).await?;
+        }
+        Ok((settings, was_created))
+    });
+    let (settings, was_created) = creation.await?;
     let already_exists_message = "already exists and keeps its position. The queue now has these settings:";
     print_queue_settings(
         &QueueChangeOutput { stream, queue, was_created, settings: settings.into() },
         already_exists_message,
-        args.json,
+        args.change.json,
     )
 }
 
@@ -210,27 +207,31 @@ async fn update_queue(args: UpdateQueueArgs) -> CommandOutcome {
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let existing_queue = args.selector.fetch(&admin).await?;
     args.selector.check_kind(GroupKind::WorkQueue, &existing_queue, "update")?;
-    if let Some(scope) = args.scope {
-        let result = admin.set_group_scope(stream, queue, scope.into()).await;
-        if suggest::with_group_suggestions(&admin, stream, queue, result).await? {
-            eprintln!("queue {queue} of stream {stream} is now global");
+    let update = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        if let Some(scope) = args.scope {
+            let result = admin.set_group_scope(stream, queue, scope.into()).await;
+            if suggest::with_group_suggestions(admin, stream, queue, result).await? {
+                announce!("queue {queue} of stream {stream} is now global");
+            }
         }
-    }
-    args.selector.set_majority_lease(&admin, GroupKind::WorkQueue, args.majority_lease, false).await?;
-    args.selector.set_deletion_protection(&admin, GroupKind::WorkQueue, args.deletion_protection).await?;
-    let mut settings = existing_queue.queue.unwrap_or_default();
-    // Omit the dead-letter stream name if it is the default, because sending a name explicitly requires permission to
-    // publish to that stream.
-    if settings.dead_letters == format!("{stream}.{queue}.dead") {
-        settings.dead_letters.clear();
-    }
-    // If the queue was deleted concurrently, `put_queue` recreates the queue, positioned at the start of the stream.
-    let result = admin.put_queue(stream, queue, args.settings.apply_to(settings), StartFrom::Start).await;
-    let (settings, was_created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
+        args.selector.set_majority_lease(admin, GroupKind::WorkQueue, args.majority_lease, false).await?;
+        args.selector.set_deletion_protection(admin, GroupKind::WorkQueue, args.deletion_protection).await?;
+        let mut settings = existing_queue.queue.clone().unwrap_or_default();
+        // Omit the dead-letter stream name if it is the default, because sending a name explicitly requires permission to
+        // publish to that stream.
+        if settings.dead_letters == format!("{stream}.{queue}.dead") {
+            settings.dead_letters.clear();
+        }
+        // If the queue was deleted concurrently, `put_queue` recreates the queue, positioned at the start of the stream.
+        let result =
+            admin.put_queue(stream, queue, args.settings.clone().apply_to(settings), StartFrom::Start).await;
+        suggest::with_stream_suggestions(admin, stream, result).await
+    });
+    let (settings, was_created) = update.await?;
     print_queue_settings(
         &QueueChangeOutput { stream, queue, was_created, settings: settings.into() },
         "now has these settings:",
-        args.json,
+        args.change.json,
     )
 }
 

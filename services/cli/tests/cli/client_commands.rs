@@ -144,9 +144,11 @@ fn server_rejection_exits_3_and_usage_error_exits_2() {
         assert!(stderr(&output).ends_with("(did you mean flights?)\n"), "{command:?}: {}", stderr(&output));
     }
     let ignore_not_found_output = run_against(&server, &["stream", "delete", "nope", "--ignore-not-found"]);
+    let expected = "meridian: warning: the change could not be checked: dry runs need a node of release 0.4.0 or later\n\
+                    stream nope does not exist\n";
     assert_eq!(
         (exit_code(&ignore_not_found_output), stderr(&ignore_not_found_output).as_str()),
-        (0, "stream nope does not exist\n")
+        (0, expected)
     );
     let missing_path = dir.path().join("missing");
     for args in [

@@ -3,10 +3,11 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, v1};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, table};
+use meridian_terminal::{announce, human, table};
 use serde_json::{Value, json};
 
 use super::common::{
@@ -56,6 +57,8 @@ pub struct SetBudgetArgs {
     thresholds: Vec<u32>,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `budget list`.
@@ -79,6 +82,8 @@ pub struct DeleteBudgetArgs {
     ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 fn parse_percent(argument: &str) -> Result<u32, String> {
@@ -154,13 +159,11 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Set(args) => {
             let admin = args.connection.admin()?;
             let budget = args.build_budget(args.budget_ref.list_organisation_budgets(&admin).await?)?;
-            let response = admin.put_budget(budget.clone()).await;
-            let response = add_name_suggestions(
-                &admin,
-                [ResourceName::Organisation(&args.budget_ref.organisation)],
-                response,
-            )
-            .await?;
+            let update = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+                let names = [ResourceName::Organisation(&budget.organisation)];
+                add_name_suggestions(admin, names, admin.put_budget(budget.clone()).await).await
+            });
+            let response = update.await?;
             eprintln!(
                 "{} {}",
                 args.budget_ref.display_name(),
@@ -189,21 +192,29 @@ pub async fn run(command: Command) -> CommandOutcome {
                 eprintln!("a forecast is available once a full day of the month has been metered");
             }
         }
-        Command::Delete(DeleteBudgetArgs { budget_ref, ignore_not_found, connection }) => {
+        Command::Delete(DeleteBudgetArgs { budget_ref, ignore_not_found, connection, change }) => {
             let admin = connection.admin()?;
-            if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
-                let organisation_budgets =
-                    budget_ref.list_organisation_budgets(&admin).await.unwrap_or_default();
-                let budget_names: Vec<String> =
-                    organisation_budgets.into_iter().map(|budget| budget.name).collect();
-                return ignore_not_found.handle_missing(not_found_error(
-                    &budget_ref.display_name(),
-                    &budget_ref.budget,
-                    &budget_names,
-                    "budget",
-                ));
-            }
-            eprintln!("deleted {}", budget_ref.display_name());
+            let deletion = change.run(&admin, Confirm::IfHarmful, async |admin| {
+                if !admin
+                    .delete_budget(&budget_ref.organisation, &budget_ref.budget)
+                    .await
+                    .map_err(to_failure)?
+                {
+                    let organisation_budgets =
+                        budget_ref.list_organisation_budgets(admin).await.unwrap_or_default();
+                    let budget_names: Vec<String> =
+                        organisation_budgets.into_iter().map(|budget| budget.name).collect();
+                    return ignore_not_found.handle_missing(not_found_error(
+                        &budget_ref.display_name(),
+                        &budget_ref.budget,
+                        &budget_names,
+                        "budget",
+                    ));
+                }
+                announce!("deleted {}", budget_ref.display_name());
+                Ok(CommandExitCode::Ok)
+            });
+            return deletion.await;
         }
     }
     Ok(CommandExitCode::Ok)

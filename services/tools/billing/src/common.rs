@@ -6,7 +6,7 @@ use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Admin, Client, Reason, SdkError};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
-use meridian_terminal::{human, prompt};
+use meridian_terminal::{announce, human};
 use meridian_types::TenantName;
 
 /// Options that select the node to connect to and the request timeout.
@@ -44,25 +44,6 @@ impl ConnectionArgs {
     }
 }
 
-/// The `--yes` flag of commands that cannot be undone.
-#[derive(Debug, clap::Args)]
-pub struct ConfirmArgs {
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
-}
-
-impl ConfirmArgs {
-    /// Prompts for confirmation unless `--yes` was given. Fails if the user declines.
-    pub fn confirm(&self, question: &str) -> Result<(), CommandFailure> {
-        match self.yes {
-            true => Ok(()),
-            false if prompt::is_interactive() => prompt::confirm(&human::escape_control_chars(question)),
-            false => prompt::abort_if_stdin_says_no(),
-        }
-    }
-}
-
 /// The `--ignore-not-found` flag of delete commands.
 #[derive(Debug, clap::Args)]
 pub struct IgnoreNotFoundArgs {
@@ -78,7 +59,7 @@ impl IgnoreNotFoundArgs {
         if !self.ignore_not_found {
             return Err(error);
         }
-        eprintln!("{}", error.message);
+        announce!("{}", error.message);
         Ok(CommandExitCode::Ok)
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use meridian_rating::Month;
 use meridian_sdk::v1;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, table, timestamp};
+use meridian_terminal::{announce, human, table, timestamp};
 use serde_json::{Value, json};
 
-use super::common::{ConfirmArgs, ConnectionArgs, to_failure};
+use super::common::{ConnectionArgs, to_failure};
 use super::text;
 
 /// Subcommands of `meridian billing`.
@@ -35,9 +36,9 @@ pub struct StartMeteringArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_window_length)]
     window: Option<Duration>,
     #[command(flatten)]
-    confirmation: ConfirmArgs,
-    #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `billing status`.
@@ -108,23 +109,25 @@ pub async fn run(command: Command) -> CommandOutcome {
 
 async fn start_metering(args: &StartMeteringArgs) -> CommandOutcome {
     let admin = args.connection.admin()?;
-    let (metering, is_new) = match admin.metering().await.map_err(to_failure)?.metering {
-        Some(metering) => (metering, false),
-        None => {
-            args.confirmation.confirm(
-                "enable usage metering? Metering cannot be disabled later, and nodes cannot be \
-                 downgraded to a release without metering.",
-            )?;
-            let response = admin.start_metering(args.window.unwrap_or_default()).await.map_err(to_failure)?;
-            (response.metering.unwrap_or_default(), response.started)
+    let existing = admin.metering().await.map_err(to_failure)?.metering;
+    let confirm = Confirm::UnlessHarmless("enable usage metering permanently?".to_owned());
+    let start = args.change.run(&admin, confirm, async |admin| {
+        let (metering, is_new) = match existing {
+            Some(metering) => (metering, false),
+            None => {
+                let response =
+                    admin.start_metering(args.window.unwrap_or_default()).await.map_err(to_failure)?;
+                (response.metering.unwrap_or_default(), response.started)
+            }
+        };
+        if args.window.is_some_and(|window| window != Duration::from_millis(metering.window_ms)) {
+            let message = format!("{}; the window length cannot be changed", describe_metering(&metering));
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
         }
-    };
-    if args.window.is_some_and(|window| window != Duration::from_millis(metering.window_ms)) {
-        let message = format!("{}; the window length cannot be changed", describe_metering(&metering));
-        return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
-    }
-    eprintln!("{}{}", if is_new { "" } else { "no change: " }, describe_metering(&metering));
-    Ok(CommandExitCode::Ok)
+        announce!("{}{}", if is_new { "" } else { "no change: " }, describe_metering(&metering));
+        Ok(CommandExitCode::Ok)
+    });
+    start.await
 }
 
 fn describe_metering(metering: &v1::Metering) -> String {

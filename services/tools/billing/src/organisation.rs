@@ -2,16 +2,15 @@
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, Reason, v1};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, table, timestamp};
+use meridian_terminal::{announce, human, table, timestamp};
 use serde_json::{Value, json};
 
-use super::common::{
-    ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions, to_failure,
-};
+use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions, to_failure};
 use super::text::{self, unknown_item_error};
 
 /// Maximum number of attempts at an update that conflicts with concurrent changes.
@@ -87,6 +86,8 @@ pub struct CreateOrganisationArgs {
     updates: OrganisationFieldArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `organisation update`.
@@ -100,6 +101,8 @@ pub struct UpdateOrganisationArgs {
     removals: OrganisationRemovalArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `organisation list`.
@@ -135,9 +138,9 @@ pub struct DeleteOrganisationArgs {
     #[command(flatten)]
     ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
-    confirmation: ConfirmArgs,
-    #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 fn parse_tenant_prefix(text: &str) -> Result<(String, String), String> {
@@ -236,8 +239,18 @@ impl OrganisationRemovalArgs {
 
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => create_organisation(&args).await?,
-        Command::Update(args) => update_organisation(&args).await?,
+        Command::Create(args) => {
+            let admin = args.connection.admin()?;
+            args.change
+                .run(&admin, Confirm::IfHarmful, async |admin| create_organisation(admin, &args).await)
+                .await?;
+        }
+        Command::Update(args) => {
+            let admin = args.connection.admin()?;
+            args.change
+                .run(&admin, Confirm::IfHarmful, async |admin| update_organisation(admin, &args).await)
+                .await?;
+        }
         Command::Delete(args) => return delete_organisation(&args).await,
         Command::List(ListOrganisationsArgs { json, connection }) => {
             let organisations = connection.admin()?.list_organisations().await.map_err(to_failure)?;
@@ -268,13 +281,13 @@ async fn fetch_organisation(admin: &Admin, name: &str) -> Result<v1::Organisatio
 }
 
 async fn create_organisation(
-    CreateOrganisationArgs { organisation: name, updates, connection }: &CreateOrganisationArgs,
+    admin: &Admin,
+    CreateOrganisationArgs { organisation: name, updates, .. }: &CreateOrganisationArgs,
 ) -> Result<(), CommandFailure> {
-    let admin = connection.admin()?;
     let new_organisation = updates.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
     let is_new = match admin.put_organisation(new_organisation, Some(0)).await {
         Err(error) if error.reason() == Some(Reason::VersionConflict) => {
-            let existing_organisation = fetch_organisation(&admin, name).await?;
+            let existing_organisation = fetch_organisation(admin, name).await?;
             if updates.apply_to(existing_organisation.clone())? != existing_organisation {
                 let message = format!(
                     "organisation {name} already exists with different settings; use `meridian \
@@ -284,20 +297,20 @@ async fn create_organisation(
             }
             false
         }
-        result => add_name_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
+        result => add_name_suggestions(admin, updates.referenced_resources(), result).await?.changed,
     };
     match is_new {
-        true => eprintln!("created organisation {name}"),
-        false => eprintln!("organisation {name} already exists"),
+        true => announce!("created organisation {name}"),
+        false => announce!("organisation {name} already exists"),
     }
     Ok(())
 }
 
 async fn update_organisation(
-    UpdateOrganisationArgs { organisation: name, updates, removals, connection }: &UpdateOrganisationArgs,
+    admin: &Admin,
+    UpdateOrganisationArgs { organisation: name, updates, removals, .. }: &UpdateOrganisationArgs,
 ) -> Result<(), CommandFailure> {
-    let admin = connection.admin()?;
-    let mut existing_organisation = fetch_organisation(&admin, name).await?;
+    let mut existing_organisation = fetch_organisation(admin, name).await?;
     removals.check_removals_exist(&existing_organisation)?;
     let mut attempts = 1;
     let is_changed = loop {
@@ -312,29 +325,28 @@ async fn update_organisation(
                 attempts += 1
             }
             result => {
-                break add_name_suggestions(&admin, updates.referenced_resources(), result).await?.changed;
+                break add_name_suggestions(admin, updates.referenced_resources(), result).await?.changed;
             }
         }
-        existing_organisation = fetch_organisation(&admin, name).await?;
+        existing_organisation = fetch_organisation(admin, name).await?;
     };
-    eprintln!("organisation {name} {}", if is_changed { "updated" } else { "is unchanged" });
+    announce!("organisation {name} {}", if is_changed { "updated" } else { "is unchanged" });
     Ok(())
 }
 
 async fn delete_organisation(
-    DeleteOrganisationArgs { organisation: name, force, ignore_not_found, confirmation, connection }: &DeleteOrganisationArgs,
+    DeleteOrganisationArgs { organisation: name, force, ignore_not_found, change, connection }: &DeleteOrganisationArgs,
 ) -> CommandOutcome {
     let admin = connection.admin()?;
     if admin.organisation(name).await.map_err(to_failure)?.is_none() {
         return ignore_not_found
             .handle_missing(ResourceName::Organisation(name).build_not_found_error(&admin).await);
     }
-    let unbilled_warning = if *force { " Its unbilled usage will never be billed." } else { "" };
-    confirmation.confirm(&format!(
-        "delete organisation {name} and its budgets? Reusing the name later creates a separate \
-         organisation.{unbilled_warning}"
-    ))?;
-    admin.delete_organisation(name, *force).await.map_err(to_failure)?;
+    let confirm =
+        Confirm::Always(format!("delete organisation {name} and its budgets, without any further invoice?"));
+    change
+        .run(&admin, confirm, async |admin| admin.delete_organisation(name, *force).await.map_err(to_failure))
+        .await?;
     eprintln!("deleted organisation {name}");
     Ok(CommandExitCode::Ok)
 }

@@ -3,10 +3,11 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, v1};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, table};
+use meridian_terminal::{announce, human, table};
 use serde_json::{Map, Value, json};
 
 use super::common::{
@@ -81,6 +82,8 @@ pub struct SetQuotaArgs {
     limits: QuotaLimitArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `quota list`.
@@ -111,6 +114,8 @@ pub struct DeleteQuotaArgs {
     ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 fn strip_per_second_suffix(text: &str) -> &str {
@@ -215,24 +220,28 @@ pub async fn run(command: Command) -> CommandOutcome {
                 false => output::print_text(render_quota_list(&response).as_str())?,
             }
         }
-        Command::Delete(DeleteQuotaArgs { subject, ignore_not_found, connection }) => {
+        Command::Delete(DeleteQuotaArgs { subject, ignore_not_found, connection, change }) => {
             let (admin, quota) = (connection.admin()?, subject.unlimited_quota());
             let subject = quota_subject_name(&quota);
-            if !delete_quota(&admin, &quota).await? {
-                let quotas = fetch_quotas(&admin, &v1::Quota::default())
-                    .await
-                    .map(|quotas| quotas.quotas)
-                    .unwrap_or_default();
-                let subject_names: Vec<String> =
-                    quotas.iter().filter_map(|row| row.quota.as_ref().map(quota_subject_name)).collect();
-                return ignore_not_found.handle_missing(not_found_error(
-                    &format!("quota of {subject}"),
-                    &subject,
-                    &subject_names,
-                    "quota",
-                ));
-            }
-            eprintln!("{}", describe_quota_limits(&quota));
+            let deletion = change.run(&admin, Confirm::IfHarmful, async |admin| {
+                if !delete_quota(admin, &quota).await? {
+                    let quotas = fetch_quotas(admin, &v1::Quota::default())
+                        .await
+                        .map(|quotas| quotas.quotas)
+                        .unwrap_or_default();
+                    let subject_names: Vec<String> =
+                        quotas.iter().filter_map(|row| row.quota.as_ref().map(quota_subject_name)).collect();
+                    return ignore_not_found.handle_missing(not_found_error(
+                        &format!("quota of {subject}"),
+                        &subject,
+                        &subject_names,
+                        "quota",
+                    ));
+                }
+                announce!("{}", describe_quota_limits(&quota));
+                Ok(CommandExitCode::Ok)
+            });
+            return deletion.await;
         }
     }
     Ok(CommandExitCode::Ok)
@@ -256,23 +265,20 @@ async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Comman
 }
 
 async fn set_quota(
-    SetQuotaArgs { subject, limits, connection }: &SetQuotaArgs,
+    SetQuotaArgs { subject, limits, connection, change }: &SetQuotaArgs,
 ) -> Result<(), CommandFailure> {
     let (admin, unlimited_quota) = (connection.admin()?, subject.unlimited_quota());
     let existing_quota =
         fetch_quotas(&admin, &unlimited_quota).await?.quotas.into_iter().find_map(|row| row.quota);
     let quota = limits.apply_to(existing_quota.unwrap_or_else(|| unlimited_quota.clone()));
-    let is_changed = match quota == unlimited_quota {
-        true => delete_quota(&admin, &quota).await?,
-        false => {
-            add_name_suggestions(
-                &admin,
-                [ResourceName::Tenant(&quota.tenant)],
-                admin.put_quota(quota.clone()).await,
-            )
-            .await?
+    let update = change.run(&admin, Confirm::IfHarmful, async |admin| {
+        if quota == unlimited_quota {
+            return delete_quota(admin, &quota).await;
         }
-    };
+        let result = admin.put_quota(quota.clone()).await;
+        add_name_suggestions(admin, [ResourceName::Tenant(&quota.tenant)], result).await
+    });
+    let is_changed = update.await?;
     eprintln!("{}{}", if is_changed { "" } else { "quota unchanged: " }, describe_quota_limits(&quota));
     Ok(())
 }

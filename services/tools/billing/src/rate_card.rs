@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use meridian_rating::RateCard;
 use meridian_sdk::v1;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, table, timestamp};
 use serde_json::{Value, json};
 
-use super::common::{ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure};
+use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure};
 
 /// Read limit for a rate card file, far above the size of a valid card in any encoding.
 const MAX_RATE_CARD_FILE_BYTES: u64 = 1 << 20;
@@ -90,9 +91,9 @@ pub struct DeleteRateCardArgs {
     #[command(flatten)]
     ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
-    confirmation: ConfirmArgs,
-    #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
@@ -117,14 +118,16 @@ pub async fn run(command: Command) -> CommandOutcome {
                 output::print_text(table::table_page(&columns, cards.into_iter().map(to_row)).as_str())?;
             }
         }
-        Command::Delete(DeleteRateCardArgs { card, ignore_not_found, confirmation, connection }) => {
+        Command::Delete(DeleteRateCardArgs { card, ignore_not_found, change, connection }) => {
             let admin = connection.admin()?;
             if admin.rate_card(&card, 0).await.map_err(to_failure)?.is_none() {
                 return ignore_not_found
                     .handle_missing(ResourceName::RateCard(&card).build_not_found_error(&admin).await);
             }
-            confirmation.confirm(&format!("delete rate card {card}?"))?;
-            admin.delete_rate_card(&card).await.map_err(to_failure)?;
+            let confirm = Confirm::Always(format!("delete rate card {card}?"));
+            change
+                .run(&admin, confirm, async |admin| admin.delete_rate_card(&card).await.map_err(to_failure))
+                .await?;
             eprintln!("deleted rate card {card}");
         }
     }

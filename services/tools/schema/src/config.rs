@@ -1,6 +1,7 @@
 //! Implements `meridian schema config`, which shows and changes the registry's settings.
 
 use meridian_sdk::v1;
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::table::Column::Text;
 use meridian_terminal::{output, table};
@@ -37,11 +38,10 @@ pub struct ConfigArgs {
     /// Allow `--mode import` although schemas are already registered.
     #[arg(long, requires = "mode")]
     force: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 pub async fn run(args: ConfigArgs) -> Result<(), CommandFailure> {
@@ -62,13 +62,17 @@ pub async fn run(args: ConfigArgs) -> Result<(), CommandFailure> {
             force: args.force,
             ..Default::default()
         };
-        admin.update_schema_settings(request).await.map_err(to_failure)?;
+        args.change
+            .run(&admin, Confirm::IfHarmful, async |admin| {
+                admin.update_schema_settings(request.clone()).await.map_err(to_failure)
+            })
+            .await?;
     }
     let request = v1::GetSchemaSettingsRequest { subject: subject.clone(), ..Default::default() };
     let response = admin.get_schema_settings(request).await.map_err(to_failure)?;
     let own = setting_values(&response.own.unwrap_or_default());
     let effective = setting_values(&response.effective.unwrap_or_default());
-    if args.json {
+    if args.change.json {
         let to_object = |values: &[(&str, Value)]| values.iter().cloned().collect::<Value>();
         return output::print_json(
             &json!({ "subject": subject, "own": to_object(&own), "effective": to_object(&effective) }),

@@ -2,6 +2,7 @@
 //! clients and the AsyncAPI export.
 
 use meridian_sdk::{Admin, Reason, SdkError, v1};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::table::Column::{Number, Text};
@@ -9,7 +10,7 @@ use meridian_terminal::{human, output, suggest, table, timestamp};
 use serde_json::json;
 
 use crate::connection::ConnectionArgs;
-use crate::event_part::{ANY_SUBJECT, EventPart, contract_or_default};
+use crate::event_part::{ANY_SUBJECT, EventPart};
 use crate::registry::{latest_version, to_failure};
 use crate::values::{Enforcement, SchemaFormat};
 
@@ -20,11 +21,10 @@ pub struct ContractArgs {
     stream: String,
     #[command(flatten)]
     changes: ContractChanges,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
@@ -90,16 +90,21 @@ pub struct AsyncApiArgs {
 }
 
 pub async fn run(
-    ContractArgs { stream, changes, json, connection }: ContractArgs,
+    ContractArgs { stream, changes, change, connection }: ContractArgs,
 ) -> Result<(), CommandFailure> {
     let admin = connection.admin()?;
     let mut contract = with_stream_suggestions(&admin, &stream, admin.stream_contract(&stream).await).await?;
     if changes != ContractChanges::default() {
-        contract = admin.put_stream_contract(&stream, changes.apply(contract)).await.map_err(to_failure)?;
+        let requested = changes.apply(contract);
+        contract = change
+            .run(&admin, Confirm::IfHarmful, async |admin| {
+                admin.put_stream_contract(&stream, requested.clone()).await.map_err(to_failure)
+            })
+            .await?;
     }
     let key = describe_schema_enforcement(&admin, &stream, &contract, EventPart::Key).await?;
     let value = describe_schema_enforcement(&admin, &stream, &contract, EventPart::Value).await?;
-    if json {
+    if change.json {
         return output::print_json(&json!({
             "stream": stream,
             "owner": contract.owner,
@@ -124,19 +129,6 @@ pub async fn run(
         output::print_line(format_args!("{name:<13}{}", human::escape_control_chars(text)))?;
     }
     Ok(())
-}
-
-/// Warns if `subject` has no schema although its stream's contract enforces one. The stream is derived from the
-/// subject's name. Ignores failed requests.
-pub async fn warn_if_enforced_without_schema(admin: &Admin, subject: &str) {
-    for part in [EventPart::Key, EventPart::Value] {
-        if let Some(stream) = subject.strip_suffix(&format!("-{part}"))
-            && let Ok(contract) = contract_or_default(admin, stream).await
-            && part.subject(stream, &contract) == subject
-        {
-            let _ = describe_schema_enforcement(admin, stream, &contract, part).await;
-        }
-    }
 }
 
 /// Describes the enforcement and the subject of keys or values. Warns if the enforced subject has no schema.

@@ -16,7 +16,7 @@ pub const ALL_SCHEMA_CONTEXTS_PREFIX: &str = ":*:";
 
 pub const SUBJECT_NOT_FOUND_CODE: u32 = 40401;
 pub const VERSION_NOT_FOUND_CODE: u32 = 40402;
-pub const INCOMPATIBLE_SCHEMA_CODE: u32 = 409;
+const INCOMPATIBLE_SCHEMA_CODE: u32 = 409;
 
 /// A version of a subject, with the schemas that it references.
 pub struct RegisteredSchema {

@@ -3,20 +3,19 @@
 use std::path::PathBuf;
 
 use meridian_schema::Format;
-use meridian_sdk::v1;
+use meridian_sdk::{Admin, SdkError, v1};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, output, prompt, table, timestamp};
+use meridian_terminal::{human, output, table, timestamp};
 use serde_json::{Value, json};
 
 use crate::check::CompatibilityReport;
 use crate::connection::ConnectionArgs;
-use crate::contract::warn_if_enforced_without_schema;
 use crate::file::{SchemaFile, SchemaFileArgs};
 use crate::registry::{
-    ALL_SCHEMA_CONTEXTS_PREFIX, INCOMPATIBLE_SCHEMA_CODE, LATEST_VERSION, RegisteredSchema,
-    SUBJECT_NOT_FOUND_CODE, VERSION_NOT_FOUND_CODE, missing_subject_hint, parse_definition, to_failure,
-    with_subject_suggestions,
+    ALL_SCHEMA_CONTEXTS_PREFIX, LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND_CODE,
+    VERSION_NOT_FOUND_CODE, missing_subject_hint, parse_definition, to_failure, with_subject_suggestions,
 };
 use crate::values::{SchemaFormat, parse_version};
 
@@ -36,11 +35,10 @@ pub struct RegisterArgs {
     /// Normalize the schema first, so that schemas that differ only in insignificant ordering get the same id.
     #[arg(long)]
     normalize: bool,
-    /// Print the version as JSON.
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `schema list`.
@@ -100,14 +98,10 @@ pub struct DeleteArgs {
     /// Succeed even if the subject or version does not exist.
     #[arg(long)]
     ignore_not_found: bool,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
-    /// Print the deleted versions as JSON.
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 pub async fn register_schema(args: RegisterArgs) -> CommandOutcome {
@@ -119,9 +113,15 @@ pub async fn register_schema(args: RegisterArgs) -> CommandOutcome {
         normalize: args.normalize,
         ..Default::default()
     };
-    let response = match admin.register_schema(request).await {
+    let result = args
+        .change
+        .run(&admin, Confirm::IfHarmful, async |admin| {
+            admin.register_schema(request.clone()).await.map_err(to_failure)
+        })
+        .await;
+    let response = match result {
         // Run a compatibility check to list the reasons separately, because the error joins them into one line.
-        Err(error) if error.registry_code() == Some(INCOMPATIBLE_SCHEMA_CODE) => {
+        Err(failure) if failure.exit_code == CommandExitCode::CheckFailed && !args.change.dry_run => {
             let request = v1::CheckSchemaRequest {
                 subject: args.subject,
                 schema: Some(file.definition),
@@ -129,14 +129,14 @@ pub async fn register_schema(args: RegisterArgs) -> CommandOutcome {
                 ..Default::default()
             };
             return match CompatibilityReport::fetch(&admin, file.name, request).await {
-                Ok(report) if !report.is_compatible() => report.print(args.json),
-                _ => Err(to_failure(error)),
+                Ok(report) if !report.is_compatible() => report.print(args.change.json),
+                _ => Err(failure),
             };
         }
-        result => result.map_err(to_failure)?,
+        result => result?,
     };
     let version = response.version.unwrap_or_default();
-    if args.json {
+    if args.change.json {
         let mut row = version_json(&version);
         row["created"] = response.created.into();
         return output::print_json(&row).map(|()| CommandExitCode::Ok);
@@ -234,23 +234,17 @@ pub async fn get_schema(args: GetArgs) -> Result<(), CommandFailure> {
 }
 
 pub async fn delete_schema_versions(args: DeleteArgs) -> Result<(), CommandFailure> {
-    let DeleteArgs { subject, version, permanent, force, .. } = args;
+    let DeleteArgs { subject, version, permanent, force, ignore_not_found, .. } = args;
     let admin = args.connection.admin()?;
     let adverb = if permanent { "permanently " } else { "" };
-    match args.yes {
-        true => {}
-        false if prompt::is_interactive() => {
-            let versions = match version {
-                None => "all versions".to_owned(),
-                Some(LATEST_VERSION) => "the latest version".to_owned(),
-                Some(number) => format!("version {number}"),
-            };
-            prompt::confirm(&format!("{adverb}delete {versions} of subject {subject:?}?"))?;
-        }
-        false => prompt::abort_if_stdin_says_no()?,
-    }
+    let selection = match version {
+        None => "all versions".to_owned(),
+        Some(LATEST_VERSION) => "the latest version".to_owned(),
+        Some(number) => format!("version {number}"),
+    };
+    let confirm = Confirm::Always(format!("{adverb}delete {selection} of subject {subject:?}?"));
     // Resolve `latest` to a version number first. Otherwise a retried request would also delete the previous version.
-    let result = async {
+    let delete = async |admin: &Admin| -> Result<v1::DeleteSchemaVersionsResponse, SdkError> {
         let mut request = v1::DeleteSchemaVersionsRequest {
             subject: subject.clone(),
             version,
@@ -273,14 +267,12 @@ pub async fn delete_schema_versions(args: DeleteArgs) -> Result<(), CommandFailu
         [SUBJECT_NOT_FOUND_CODE, VERSION_NOT_FOUND_CODE].contains(&code)
             || ALREADY_DELETED_CODES.contains(&code)
     };
-    let versions = match Box::pin(result).await {
-        Err(error) if args.ignore_not_found && error.registry_code().is_some_and(is_missing) => Vec::new(),
-        result => with_subject_suggestions(&admin, &subject, result).await?.versions,
-    };
-    if !permanent && !versions.is_empty() {
-        Box::pin(warn_if_enforced_without_schema(&admin, &subject)).await;
-    }
-    if args.json {
+    let deletion = args.change.run(&admin, confirm, async |admin| match Box::pin(delete(admin)).await {
+        Err(error) if ignore_not_found && error.registry_code().is_some_and(is_missing) => Ok(Vec::new()),
+        result => Ok(with_subject_suggestions(admin, &subject, result).await?.versions),
+    });
+    let versions: Vec<u32> = deletion.await?;
+    if args.change.json {
         return output::print_json(
             &json!({ "subject": subject, "versions": versions, "permanent": permanent }),
         );

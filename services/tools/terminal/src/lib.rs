@@ -1,5 +1,6 @@
 //! Output, prompts, signals and exit codes that all commands share.
 
+pub mod change;
 pub mod colour;
 pub mod exit;
 pub mod human;

@@ -1,15 +1,14 @@
-//! CLI output and prompts for streams and tenants that are restricted to certain regions.
+//! CLI output for streams and tenants that are restricted to certain regions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_sdk::residency::active_regions;
 use meridian_sdk::v1::stream_region::State;
 use meridian_sdk::v1::{RegionState, StreamRegion};
 use meridian_sdk::{Admin, SdkError};
 
+use crate::change::{Confirm, is_in_dry_run};
 use crate::exit::{CommandExitCode, CommandFailure};
-use crate::prompt;
 
 const ERASURE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -56,6 +55,9 @@ pub async fn print_stored_in_all_regions_note(admin: &Admin, kind: &str, name: &
 /// Warns if the cluster has two regions and no witness. Losing one region can then cost the catalog its majority, so
 /// homes cannot fail over.
 pub async fn warn_if_no_witness(admin: &Admin) {
+    if is_in_dry_run() {
+        return;
+    }
     let Ok(topology) = Box::pin(admin.topology()).await else { return };
     let active_count = topology.regions.iter().filter(|row| row.state() == RegionState::Active).count();
     if active_count == 2 && topology.witnesses.is_empty() {
@@ -66,23 +68,10 @@ pub async fn warn_if_no_witness(admin: &Admin) {
     }
 }
 
-/// Asks for confirmation if a change from `current` to `requested` makes any region erase its copy of `subject`.
-pub fn confirm_region_removal(
-    subject: &str,
-    current: &[StreamRegion],
-    requested: &[String],
-    assume_yes: bool,
-) -> Result<(), CommandFailure> {
-    let mut removed = active_regions(current);
-    removed.retain(|region| !requested.contains(region));
-    if assume_yes || requested.is_empty() || (removed.is_empty() && !current.is_empty()) {
-        return Ok(());
-    }
-    if !prompt::is_interactive() {
-        return prompt::abort_if_stdin_says_no();
-    }
-    let removed = if removed.is_empty() { "all other regions".to_owned() } else { removed.join(", ") };
-    prompt::confirm(&format!("erase {subject} in {removed}? A removed region cannot be added again."))
+pub fn region_change_question(subject: &str) -> Confirm {
+    Confirm::UnlessHarmless(format!(
+        "change the regions of {subject}? An added region gets a copy, and a removed one permanently erases its copy."
+    ))
 }
 
 /// Returns the cause and the remedy if a region cannot finish erasing its copy.

@@ -7,10 +7,11 @@ use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::SdkError;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{self, LinkSettings, LinkUpdate, WorldLink, link};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm, consequences_to_json};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::table::table_page;
-use meridian_terminal::{human, output, prompt, timestamp};
+use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Timestamp, parse_bytes};
 use serde_json::{Value, json};
 
@@ -18,10 +19,16 @@ use serde_json::{Value, json};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List each direction between two regions, with its state and settings.
-    List(CommonLinkArgs),
+    List {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        args: CommonLinkArgs,
+    },
     /// Set the bandwidth limit or the compression of one direction. Warns first if the limit would cause gaps.
     Set(SetLinkArgs),
-    /// Stop mirroring one region's events to another. Warns first if the pause would cause gaps.
+    /// Stop mirroring one region's events to another. Warns first if the pause would stop clients or cause gaps.
     Pause(PauseLinkArgs),
     /// End a pause. The destination then catches up, within the link's bandwidth limit.
     Resume(LinkChangeArgs),
@@ -30,9 +37,6 @@ pub enum Command {
 /// Options of all `link` subcommands.
 #[derive(Debug, Args)]
 pub struct CommonLinkArgs {
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -47,14 +51,10 @@ pub struct LinkChangeArgs {
     from: String,
     /// The region that mirrors them.
     to: String,
-    /// Show the effect, and change nothing.
-    #[arg(long)]
-    dry_run: bool,
-    /// Do not ask for confirmation.
-    #[arg(long, short)]
-    yes: bool,
     #[command(flatten)]
     common_args: CommonLinkArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `link set`.
@@ -105,7 +105,7 @@ fn parse_compression(text: &str) -> Result<bool, String> {
 
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::List(args) => list_links(&args).await,
+        Command::List { json, args } => list_links(&args, json).await,
         Command::Set(SetLinkArgs { limit, compression, change_args }) => {
             let update = LinkUpdate {
                 max_bytes_per_second: limit.and_then(|limit| limit.0),
@@ -156,7 +156,7 @@ pub fn link_state_name(link: &WorldLink) -> &'static str {
     }
 }
 
-async fn list_links(args: &CommonLinkArgs) -> CommandOutcome {
+async fn list_links(args: &CommonLinkArgs, as_json: bool) -> CommandOutcome {
     let admin = args.connection.any_region_client(args.timeout)?.admin();
     let links = admin.list_links().await.map_err(to_failure)?;
     let overview = admin.world(Duration::ZERO).await?;
@@ -164,7 +164,7 @@ async fn list_links(args: &CommonLinkArgs) -> CommandOutcome {
         let status = overview.links.iter().find(|row| row.origin == link.origin && row.region == link.region);
         status.map_or("unknown", link_state_name)
     };
-    if args.json {
+    if as_json {
         let to_row = |link: &LinkSettings| {
             let mut row = link_settings_to_json(link);
             row["state"] = state_of(link).into();
@@ -196,31 +196,34 @@ async fn list_links(args: &CommonLinkArgs) -> CommandOutcome {
 async fn apply_link_update(args: &LinkChangeArgs, update: impl Fn() -> LinkUpdate) -> CommandOutcome {
     let admin = args.common_args.connection.any_region_client(args.common_args.timeout)?.admin();
     let preview = admin.preview_link_update(&args.from, &args.to, update()).await.map_err(to_failure)?;
-    let warnings = link_update_warnings(&preview, now_ms());
+    let mut warnings = link_update_warnings(&preview, now_ms());
     for warning in &warnings {
         eprintln!("meridian: warning: {warning}");
     }
+    let question = "change the link anyway?".to_owned();
+    let can_slow_link = update().paused == Some(true) || update().max_bytes_per_second.is_some();
+    let confirm =
+        if can_slow_link && !warnings.is_empty() { Confirm::Always(question) } else { Confirm::IfHarmful };
+    let review = args.change.review(&admin, confirm, async |admin| {
+        admin.update_link(&args.from, &args.to, update()).await.map_err(to_failure)
+    });
+    let consequences = review.await?;
+    warnings.extend(consequences.iter().map(|consequence| consequence.message.clone()));
     let (mut link, mut changed) = (preview.link.clone(), false);
-    if !args.dry_run {
-        let can_slow_link = update().paused == Some(true) || update().max_bytes_per_second.is_some();
-        if can_slow_link && !warnings.is_empty() && !args.yes {
-            match prompt::is_interactive() {
-                true => prompt::confirm("change the link anyway?")?,
-                false => prompt::abort_if_stdin_says_no()?,
-            }
-        }
+    if !args.change.dry_run {
         let response = admin.update_link(&args.from, &args.to, update()).await.map_err(to_failure)?;
         (link, changed) = (response.link, response.changed);
     }
     let link = link.unwrap_or_default();
-    if args.common_args.json {
+    if args.change.json {
         let mut row = link_settings_to_json(&link);
         row["changed"] = changed.into();
         row["gap_at_ms"] = json!(preview.gap_at_ms);
         row["warnings"] = json!(warnings);
+        row["consequences"] = consequences_to_json(&consequences);
         output::print_json(&row)?;
     } else {
-        let note = match (args.dry_run, changed) {
+        let note = match (args.change.dry_run, changed) {
             (true, _) => " (dry run; nothing was changed)",
             (false, false) => " (unchanged)",
             (false, true) => "",
@@ -271,7 +274,6 @@ fn link_update_warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) ->
             names.join(", ")
         ));
     }
-    warnings.extend_from_slice(&preview.tenant_warnings);
     warnings
 }
 

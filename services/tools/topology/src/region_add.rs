@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Admin, topology, v1};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::signals::TerminationSignals;
-use meridian_terminal::{human, output, timestamp};
+use meridian_terminal::{announce, human, output, timestamp};
 
 use crate::region_list::{RegionRow, fetch_regions};
 
@@ -59,14 +60,13 @@ pub struct Args {
     /// Wait until the region is active, and print the progress. Ctrl-C stops the waiting, but not the join.
     #[arg(long)]
     wait: bool,
-    /// Print the region as JSON.
-    #[arg(long)]
-    json: bool,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ClusterConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// The value of `--from`: the time from which the new region copies events.
@@ -116,17 +116,21 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfigFn) -> CommandOutco
         witness: args.witness,
         replace: args.replace,
     };
-    if topology::add_region(&admin, request).await?.added {
-        eprintln!("added region {name}");
-    } else {
-        eprintln!("region {name} already exists with these settings");
-    }
-    for node in nodes {
-        let id = node.node;
-        if admin.add_node(node).await? {
-            eprintln!("added node {id} to region {name}; it joins when it starts");
+    let addition = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        if topology::add_region(admin, request.clone()).await?.added {
+            announce!("added region {name}");
+        } else {
+            announce!("region {name} already exists with these settings");
         }
-    }
+        for node in &nodes {
+            let id = node.node;
+            if admin.add_node(node.clone()).await? {
+                announce!("added node {id} to region {name}; it joins when it starts");
+            }
+        }
+        Ok(())
+    });
+    addition.await?;
     let mut region = fetch_region(&admin, name).await?;
     if args.wait {
         let signals = TerminationSignals::listen()?;
@@ -149,7 +153,7 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfigFn) -> CommandOutco
             return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
         }
     }
-    if args.json {
+    if args.change.json {
         output::print_json(&region)?;
     }
     Ok(CommandExitCode::Ok)

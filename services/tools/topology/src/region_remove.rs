@@ -8,6 +8,7 @@ use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::Client;
 use meridian_sdk::topology::{region_removal, remove_region};
 use meridian_sdk::v1::{self, RegionState};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm, consequences_to_json};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::table::table_page;
@@ -36,23 +37,16 @@ pub struct RemoveRegionArgs {
     #[arg(long, conflicts_with = "force")]
     cancel: bool,
     /// Remove the region without waiting for it, for example because it is permanently down. First reports what
-    /// will be lost or weakened.
+    /// will be lost or weakened. Without a terminal, requires --yes unless nothing is lost.
     #[arg(long)]
     force: bool,
-    /// With --force, only report what would be lost or weakened.
-    #[arg(long, requires = "force")]
-    dry_run: bool,
-    /// Skip the confirmation prompt. Without a terminal, --force requires this flag unless nothing is lost.
-    #[arg(long, short)]
-    yes: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ClusterConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 pub async fn run(args: RemoveRegionArgs) -> CommandOutcome {
@@ -66,12 +60,13 @@ pub async fn run(args: RemoveRegionArgs) -> CommandOutcome {
     if args.force {
         return force_remove_region(&args, &client, request).await;
     }
-    if !args.cancel {
-        let question =
-            format!("Permanently remove region {name}, with its nodes and its regional groups and queues?");
-        prompt::confirm_unless_assume_yes(args.yes, &question)?;
-    }
-    let mut removal = remove_region(&client.admin(), request).await?;
+    let question =
+        format!("Permanently remove region {name}, with its nodes and its regional groups and queues?");
+    let confirm = if args.cancel { Confirm::IfHarmful } else { Confirm::Always(question) };
+    let mut removal = args
+        .change
+        .run(&client.admin(), confirm, async |admin| Ok(remove_region(admin, request.clone()).await?))
+        .await?;
     if !args.cancel && !args.no_wait && !removal.removed {
         eprintln!(
             "region {name} is draining and rejects publishes. The removal continues if you interrupt this \
@@ -79,7 +74,7 @@ pub async fn run(args: RemoveRegionArgs) -> CommandOutcome {
         );
         removal = wait_until_removed(&client, name).await?;
     }
-    if args.json {
+    if args.change.json {
         print_removal_json(name, &removal, None)?;
     } else if removal.removed {
         print_region_removed(name, &removal);
@@ -144,27 +139,27 @@ async fn force_remove_region(
         if !preview.unreachable_nodes.is_empty() {
             estimate = estimate_lost_events(client, name).await;
         }
-        if !args.json {
+        if !args.change.json {
             print_removal_losses(name, &preview, estimate)?;
         }
         for consequence in &preview.consequences {
             eprintln!("warning: {}", human::escape_control_chars(&consequence.message));
         }
         warn_of_tenants_at_risk(client, name, args.timeout).await;
-        if !args.dry_run {
+        if !args.change.dry_run {
             let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
-            if may_lose_events && !args.yes && !prompt::is_interactive() {
+            if may_lose_events && !args.change.yes && !prompt::is_interactive() {
                 return Err(CommandFailure::bad_input(format!(
                     "region {name} was not removed, because events may be lost; to accept that, add --yes"
                 )));
             }
             let question = format!("Permanently remove region {name}, and lose what only it stores?");
-            prompt::confirm_unless_assume_yes(args.yes, &question)?;
+            prompt::confirm_unless_assume_yes(args.change.yes, &question)?;
             removal = remove_region(&client.admin(), request).await?;
             // A retried call has no report if the region was removed in the meantime.
             let previewed_events = preview.events;
             let losses = removal.losses.get_or_insert(preview);
-            if !args.json {
+            if !args.change.json {
                 if losses.events != previewed_events {
                     output::print_line("The figures changed before the region stopped accepting publishes.")?;
                     print_removal_losses(name, losses, estimate)?;
@@ -178,7 +173,7 @@ async fn force_remove_region(
             }
         }
     }
-    if args.json {
+    if args.change.json {
         print_removal_json(name, &removal, estimate)?;
     } else if removal.removed {
         print_region_removed(name, &removal);
@@ -307,10 +302,6 @@ fn print_removal_json(
             "last_surviving_ms": lane.last_surviving_ms,
         })
     };
-    let consequence_to_json = |row: &v1::Consequence| {
-        let kind = row.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
-        json!({ "kind": kind, "object": row.object, "message": row.message })
-    };
     let losses = removal.losses.as_ref().map(|losses| {
         json!({
             "events": losses.events,
@@ -320,7 +311,7 @@ fn print_removal_json(
             "unreachable_nodes": losses.unreachable_nodes,
             "unreachable_other_nodes": losses.unreachable_other_nodes,
             "estimated_events": estimate,
-            "consequences": losses.consequences.iter().map(consequence_to_json).collect::<Vec<_>>(),
+            "consequences": consequences_to_json(&losses.consequences),
         })
     });
     let is_draining = removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Draining);

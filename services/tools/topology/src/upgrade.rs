@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::{Admin, SdkError};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
-use meridian_terminal::{human, output, prompt};
+use meridian_terminal::{human, output};
 
 /// Prefixes of the versions that do not implement FinalizeUpgrade.
 const VERSIONS_WITHOUT_FINALISATION: [&str; 3] = ["0.1.", "0.2.", "0.3."];
@@ -23,20 +24,13 @@ pub enum Command {
 /// Arguments for `upgrade finalize`.
 #[derive(Debug, clap::Args)]
 pub struct FinalizeArgs {
-    /// Only check that the upgrade can be finalised.
-    #[arg(long)]
-    dry_run: bool,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionFlags,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
@@ -49,20 +43,21 @@ pub async fn run(command: Command) -> CommandOutcome {
         result => result?,
     };
     let (previous, target) = (preview.previous_feature_level, preview.target_feature_level);
-    let changed = previous < target && !args.dry_run;
+    let changed = previous < target && !args.change.dry_run;
     if changed {
         let question = format!(
             "raise the feature level from {previous} to {target}? The cluster cannot be downgraded afterwards."
         );
-        prompt::confirm_unless_assume_yes(args.yes, &question)?;
-        admin.finalize_upgrade(false).await?;
+        args.change
+            .run(&admin, Confirm::Always(question), async |admin| Ok(admin.finalize_upgrade(false).await?))
+            .await?;
     }
-    if args.json {
+    if args.change.json {
         output::print_json(&serde_json::json!({
             "previous_feature_level": previous,
             "target_feature_level": target,
             "changed": changed,
-            "dry_run": args.dry_run,
+            "dry_run": args.change.dry_run,
         }))?;
     } else if changed {
         eprintln!("finalised the upgrade: the cluster is at feature level {target}");

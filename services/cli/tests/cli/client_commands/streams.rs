@@ -46,6 +46,9 @@ fn creates_shows_updates_and_deletes_streams() {
     let names: Vec<&str> =
         streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["s", "t"]);
+    // Like a node of 0.3.0, the fake server has no dry runs.
+    assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "t", "--dry-run"])), 3);
+    assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "t", "--json"])), 2);
     // Without a terminal, there is no confirmation prompt.
     assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "t"])), 0);
     assert_eq!(exit_code(&run_against(&server, &["stream", "show", "t"])), 3);
@@ -82,7 +85,9 @@ fn previews_retention_and_trim_deletions() {
             .contains("no complete batch received before 2")
     );
     let trim_args = ["stream", "trim", "s", "--before", "-1m"];
-    let preview = output_of(&[&trim_args[..], &["--dry-run"]].concat());
+    let preview = run_against(&server, &[&trim_args[..], &["--dry-run"]].concat());
+    assert_eq!(exit_code(&preview), 0, "{}", stderr(&preview));
+    let preview = stdout(&preview);
     assert!(
         preview.starts_with("would delete 3 events in us (received before 2") && preview.ends_with("Z)\n")
     );

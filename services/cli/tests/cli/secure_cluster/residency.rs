@@ -20,7 +20,20 @@ fn restrictions_are_shown_verified_and_restored() {
     assert!(created.contains("regions:     eu\npriority:    high\n"), "{created}");
     let listed = run_ok("stream list");
     assert!(listed.contains(" ID  REGIONS\n") && listed.contains("  eu\n"), "{listed}");
-    run_ok("tenant create shop --regions eu");
+    assert_eq!(run_ok("tenant create shop --regions eu --lock-regions --dry-run"), "");
+    // The last of its calls is refused, because the cluster has no witness.
+    assert!(!run_err("tenant create shop --survive region --dry-run").contains("created tenant"));
+    assert!(!run_ok("tenant list").contains("shop"));
+    run_ok("tenant create shop --regions eu --lock-regions");
+    assert!(run_ok("tenant list").contains("shop\teu\tRegions: locked\n"));
+    let refused = user.run(&on_cluster("tenant update shop --all-regions --dry-run --json"));
+    assert_eq!(refused.status.code(), Some(3));
+    assert!(serde_json::from_slice::<Value>(&refused.stdout).unwrap()["refusal"].is_string());
+    let widening = run_ok("tenant update shop --unlock-regions --regions us,eu --dry-run");
+    assert!(widening.contains("tenant shop will be copied to us\n"), "{widening}");
+    let widening = run_json("stream update orders --regions us,eu --dry-run --json");
+    assert_eq!(widening["consequences"][0]["kind"], "data_leaves_region");
+    run_ok("tenant update shop --unlock-regions");
     assert!(run_ok("tenant list").contains("shop\teu\n"));
     assert!(run_err("tenant update default --regions eu").contains("already has streams"));
     run_ok("stream create carts --partitions 1 --tenant shop");

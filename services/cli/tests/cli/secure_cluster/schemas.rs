@@ -156,8 +156,10 @@ fn manages_versions_settings_and_contracts() {
     write_file(&user, "reordered.json", r#"{"properties":{"x":{"type":"integer"}},"type":"object"}"#);
     schema(0, "register orders-key click.json");
     schema(0, "diff orders-key reordered.json --exit-code");
-    schema(0, "contract orders --key-enforcement id");
-    assert!(schema(0, "delete orders-key").contains("every key violates the contract of stream orders"));
+    schema(0, "contract orders --key-enforcement id --report-only=false");
+    assert!(schema(0, "delete orders-key --dry-run").contains("default/orders will reject every key"));
+    schema(0, "contract orders --report-only");
+    schema(0, "delete orders-key");
     assert!(schema(3, "list orders-key").contains("it is soft-deleted"));
 
     user.run_ok(&in_us("tenant create shop"));

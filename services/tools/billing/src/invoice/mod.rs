@@ -9,15 +9,15 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use meridian_rating::Month;
 use meridian_sdk::v1;
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
-use meridian_terminal::{human, output};
+use meridian_terminal::{human, output, prompt};
 use serde_json::{Value, json};
 
 use self::export::InvoiceOutputArgs;
 use self::selector::InvoiceSelector;
 use super::common::{
-    ConfirmArgs, ConnectionArgs, ResourceName, add_name_suggestions, check_organisation_exists_if_list_empty,
-    to_failure,
+    ConnectionArgs, ResourceName, add_name_suggestions, check_organisation_exists_if_list_empty, to_failure,
 };
 use super::text;
 
@@ -86,8 +86,9 @@ pub struct SealInvoicesArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    #[command(flatten)]
-    confirmation: ConfirmArgs,
+    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
@@ -132,13 +133,10 @@ pub struct CreditNoteArgs {
     /// Amount to credit, such as 12.50. Default: the full amount, minus earlier credit notes.
     #[arg(long, value_name = "AMOUNT", value_parser = NonEmptyStringValueParser::new())]
     amount: Option<String>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    confirmation: ConfirmArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
@@ -172,16 +170,19 @@ pub async fn run(command: Command) -> CommandOutcome {
 }
 
 async fn seal_invoices(
-    SealInvoicesArgs { organisation, month, early, is_final, json, confirmation, connection }: SealInvoicesArgs,
+    SealInvoicesArgs { organisation, month, early, is_final, json, yes, connection }: SealInvoicesArgs,
 ) -> CommandOutcome {
     let admin = connection.admin()?;
     let invoices_description =
         organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
             format!("the {}invoice of {name}", if is_final { "final " } else { "" })
         });
-    confirmation.confirm(&format!(
-        "seal {invoices_description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
-    ))?;
+    prompt::confirm_unless_assume_yes(
+        yes,
+        &format!(
+            "seal {invoices_description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
+        ),
+    )?;
     let organisation = organisation.unwrap_or_default();
     let mut request =
         v1::SealInvoicesRequest { organisation: organisation.clone(), early, ..Default::default() };
@@ -238,7 +239,7 @@ async fn list_invoices(
 }
 
 async fn issue_credit_note(
-    CreditNoteArgs { invoice_selector, reason, line, amount, json, confirmation, connection }: CreditNoteArgs,
+    CreditNoteArgs { invoice_selector, reason, line, amount, change, connection }: CreditNoteArgs,
 ) -> CommandOutcome {
     let admin = connection.admin()?;
     let invoice = selector::fetch_sealed_invoice(&admin, &invoice_selector.to_ref()).await?;
@@ -246,14 +247,18 @@ async fn issue_credit_note(
         .as_ref()
         .map_or("the remaining amount".to_owned(), |amount| format!("{amount} {}", invoice.currency));
     let line_text = line.map(|line| format!("line {line} of ")).unwrap_or_default();
-    confirmation.confirm(&format!(
+    let confirm = Confirm::Always(format!(
         "credit {amount_text} of {line_text}{}? A credit note cannot be undone.",
         page::invoice_title(&invoice)
-    ))?;
+    ));
     let credits_remaining_amount = amount.is_none();
     let (amount, line) = (amount.unwrap_or_default(), line.unwrap_or(0));
     let request = v1::CreateCreditNoteRequest { invoice: invoice.number, amount, line, reason };
-    let response = admin.create_credit_note(request).await.map_err(to_failure)?;
+    let response = change
+        .run(&admin, confirm, async |admin| {
+            admin.create_credit_note(request.clone()).await.map_err(to_failure)
+        })
+        .await?;
     let credit_note = response.credit_note.unwrap_or_default();
     if !response.created {
         eprintln!("{} already exists", page::invoice_title(&credit_note));
@@ -263,7 +268,7 @@ async fn issue_credit_note(
              invoice's remaining amount"
         );
     }
-    if json {
+    if change.json {
         output::print_json(&page::invoice_summary_json(&credit_note))
     } else {
         output::print_text(page::render_invoice_list(&[credit_note]).as_str())

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use meridian_access::{ApiKey, KeyId};
 use meridian_sdk::v1::Grant;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, private_file, suggest, timestamp};
 
@@ -36,6 +37,8 @@ pub struct CreateApiKeyArgs {
     file: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `api-key revoke`.
@@ -45,6 +48,8 @@ pub struct RevokeApiKeyArgs {
     id: String,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
@@ -65,12 +70,16 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Create(args) => create_api_key(args).await,
         Command::List(args) => list_api_keys(args).await,
         Command::Revoke(DeleteArgs {
-            command_args: RevokeApiKeyArgs { id, connection },
+            command_args: RevokeApiKeyArgs { id, connection, change },
             ignore_not_found,
         }) => {
             let id = parse_key_id(&id)?;
-            let was_revoked = connection.admin()?.revoke_api_key(&id.to_string()).await?;
-            report_deletion(was_revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
+            change
+                .run(&connection.admin()?, Confirm::IfHarmful, async |admin| {
+                    let was_revoked = admin.revoke_api_key(&id.to_string()).await?;
+                    report_deletion(was_revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
+                })
+                .await
         }
     }
 }
@@ -88,15 +97,18 @@ async fn create_api_key(args: CreateApiKeyArgs) -> CommandOutcome {
         )));
     }
     // Create the file before the API key, so that a key is never issued without a place to save it.
-    let file = args.file.as_deref().map(private_file::create_private_file).transpose()?;
-    let created_key = admin.create_api_key(&args.principal, expires_at_ms).await;
-    let created_key = created_key.inspect_err(|_| {
-        if let Some(path) = &args.file {
+    let path = args.file.as_deref().filter(|_| !args.change.dry_run);
+    let file = path.map(private_file::create_private_file).transpose()?;
+    let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
+    let creation = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let result = admin.create_api_key(&args.principal, expires_at_ms).await;
+        suggest::with_grant_suggestions(admin, &grant, result).await
+    });
+    let created_key = creation.await.inspect_err(|_| {
+        if let Some(path) = path {
             let _ = std::fs::remove_file(path);
         }
-    });
-    let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
-    let created_key = suggest::with_grant_suggestions(&admin, &grant, created_key).await?;
+    })?;
     let id = created_key.key.map(|key| key.id).unwrap_or_default();
     match (file, &args.file) {
         (Some(mut file), Some(path)) => {

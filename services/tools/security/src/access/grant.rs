@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use meridian_access::Role;
 use meridian_sdk::v1;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use serde::Serialize;
@@ -33,6 +34,8 @@ pub struct GrantArgs {
     resource: String,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 impl GrantArgs {
@@ -64,22 +67,24 @@ pub async fn run(command: Command) -> CommandOutcome {
         Command::Create(grant) => {
             let proto_grant = grant.to_proto().await?;
             let admin = grant.connection.admin()?;
-            let was_created = admin.create_grant(proto_grant.clone()).await;
-            let was_created = suggest::with_grant_suggestions(&admin, &proto_grant, was_created).await?;
-            print_grant_status(if was_created { "now has role" } else { "already has role" }, &proto_grant);
+            let creation = grant.change.run(&admin, Confirm::IfHarmful, async |admin| {
+                let result = admin.create_grant(proto_grant.clone()).await;
+                suggest::with_grant_suggestions(admin, &proto_grant, result).await
+            });
+            let status = if creation.await? { "now has role" } else { "already has role" };
+            eprintln!("{}", describe_grant(status, &proto_grant));
         }
         Command::Delete(DeleteArgs { command_args: grant, ignore_not_found }) => {
-            let proto_grant = grant.to_proto().await?;
-            let was_deleted = grant.connection.admin()?.delete_grant(proto_grant.clone()).await?;
-            print_grant_status(
-                if was_deleted { "no longer has role" } else { "does not have role" },
-                &proto_grant,
-            );
-            return Ok(if was_deleted || ignore_not_found {
-                CommandExitCode::Ok
-            } else {
-                CommandExitCode::Rejected
+            let (proto_grant, admin) = (grant.to_proto().await?, grant.connection.admin()?);
+            let deletion = grant.change.run(&admin, Confirm::IfHarmful, async |admin| {
+                let message = describe_grant("does not have role", &proto_grant);
+                match admin.delete_grant(proto_grant.clone()).await? {
+                    true => Ok(describe_grant("no longer has role", &proto_grant)),
+                    false if ignore_not_found => Ok(message),
+                    false => Err(CommandFailure { exit_code: CommandExitCode::Rejected, message }),
+                }
             });
+            eprintln!("{}", deletion.await?);
         }
         Command::List(ListArgs { json, connection }) => {
             for row in connection.admin()?.list_grants().await?.into_iter().map(GrantRow::from) {
@@ -96,6 +101,6 @@ pub async fn run(command: Command) -> CommandOutcome {
     Ok(CommandExitCode::Ok)
 }
 
-fn print_grant_status(status: &str, grant: &v1::Grant) {
-    eprintln!("{} {status} {} on {}", grant.principal, grant.role, grant.resource);
+fn describe_grant(status: &str, grant: &v1::Grant) -> String {
+    format!("{} {status} {} on {}", grant.principal, grant.role, grant.resource)
 }

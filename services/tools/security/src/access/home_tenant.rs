@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use meridian_sdk::v1::HomeTenant;
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::output;
 
@@ -30,6 +31,8 @@ pub struct SetHomeTenantArgs {
     home: meridian_types::TenantName,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `tenant home delete`.
@@ -39,21 +42,31 @@ pub struct ClearHomeTenantArgs {
     principal: String,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Set(SetHomeTenantArgs { principal, home, connection }) => {
+        Command::Set(SetHomeTenantArgs { principal, home, connection, change }) => {
             let principal = service_principal(&principal);
             let request =
                 HomeTenant { principal: principal.clone(), tenant: home.to_string(), automatic: false };
-            connection.admin()?.set_home_tenant(request).await?;
+            change
+                .run(&connection.admin()?, Confirm::IfHarmful, async |admin| {
+                    Ok(admin.set_home_tenant(request.clone()).await?)
+                })
+                .await?;
             eprintln!("the home tenant of {principal} is {home}");
         }
-        Command::Delete(ClearHomeTenantArgs { principal, connection }) => {
+        Command::Delete(ClearHomeTenantArgs { principal, connection, change }) => {
             let principal = service_principal(&principal);
             let request = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
-            connection.admin()?.set_home_tenant(request).await?;
+            change
+                .run(&connection.admin()?, Confirm::IfHarmful, async |admin| {
+                    Ok(admin.set_home_tenant(request.clone()).await?)
+                })
+                .await?;
             eprintln!("{principal} has no home tenant");
         }
         Command::List(ListArgs { json, connection }) => {

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 use meridian_sdk::Admin;
 use meridian_sdk::v1::KafkaDefaults;
 use meridian_terminal::exit::CommandFailure;
-use meridian_terminal::regions;
+use meridian_terminal::{announce, regions};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum DefaultTopicKind {
@@ -64,13 +64,8 @@ impl KafkaDefaultsArgs {
         }
         let tenant = admin.list_tenants().await?.into_iter().find(|tenant| tenant.name == name);
         let defaults = self.apply_to(tenant.and_then(|tenant| tenant.kafka_defaults).unwrap_or_default());
-        if defaults.automatic_failover && !defaults.home_topics {
-            return Err(CommandFailure::bad_input(
-                "--kafka-automatic-failover applies only to home streams; use it with --kafka-topics home or ordered",
-            ));
-        }
         admin.set_kafka_defaults(name, defaults).await?;
-        eprintln!(
+        announce!(
             "Kafka clients of tenant {name} now create {}; existing ones do not change",
             describe_kafka_defaults(defaults)
         );

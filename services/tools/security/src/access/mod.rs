@@ -15,7 +15,7 @@ use clap::Args;
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::Admin;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
-use meridian_terminal::{human, suggest};
+use meridian_terminal::{announce, human, suggest};
 use meridian_types::TenantName;
 
 /// The resource name for the whole cluster.
@@ -92,8 +92,8 @@ fn report_deletion(
     object_description: impl std::fmt::Display,
 ) -> CommandOutcome {
     match was_deleted {
-        true => eprintln!("{verb} {object_description}"),
-        false if ignore_not_found => eprintln!("{object_description} does not exist"),
+        true => announce!("{verb} {object_description}"),
+        false if ignore_not_found => announce!("{object_description} does not exist"),
         false => {
             let message =
                 format!("{object_description} does not exist; check the name with the `list` subcommand");

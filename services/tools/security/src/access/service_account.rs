@@ -1,6 +1,7 @@
 //! Implements `meridian service-account`, which creates, lists and deletes service accounts.
 
 use clap::{Args, Subcommand};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::output;
 
@@ -28,6 +29,8 @@ pub struct CreateServiceAccountArgs {
     description: String,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Arguments for `service-account delete`.
@@ -37,13 +40,19 @@ pub struct DeleteServiceAccountArgs {
     name: String,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(CreateServiceAccountArgs { name, description, connection }) => {
+        Command::Create(CreateServiceAccountArgs { name, description, connection, change }) => {
             let name = service_principal(&name);
-            let was_created = connection.admin()?.create_service_account(&name, &description).await?;
+            let was_created = change
+                .run(&connection.admin()?, Confirm::IfHarmful, async |admin| {
+                    Ok(admin.create_service_account(&name, &description).await?)
+                })
+                .await?;
             if was_created {
                 eprintln!("created {name}");
             } else {
@@ -51,12 +60,20 @@ pub async fn run(command: Command) -> CommandOutcome {
             }
         }
         Command::Delete(DeleteArgs {
-            command_args: DeleteServiceAccountArgs { name, connection },
+            command_args: DeleteServiceAccountArgs { name, connection, change },
             ignore_not_found,
         }) => {
             let name = service_principal(&name);
-            let was_deleted = connection.admin()?.delete_service_account(&name).await?;
-            return report_deletion(was_deleted, ignore_not_found, "deleted", name);
+            return change
+                .run(&connection.admin()?, Confirm::IfHarmful, async |admin| {
+                    report_deletion(
+                        admin.delete_service_account(&name).await?,
+                        ignore_not_found,
+                        "deleted",
+                        &name,
+                    )
+                })
+                .await;
         }
         Command::List(ListArgs { json, connection }) => {
             for row in connection.admin()?.list_service_accounts().await? {

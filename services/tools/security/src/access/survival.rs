@@ -2,11 +2,10 @@
 
 use clap::{Args, ValueEnum};
 use meridian_sdk::v1::survival::Goal;
-use meridian_sdk::{Admin, SdkError, v1};
-use meridian_terminal::exit::{CommandExitCode, CommandFailure};
-use meridian_types::{RegionName, TenantName, counted, listed};
-
-use super::ConnectionArgs;
+use meridian_sdk::{Admin, v1};
+use meridian_terminal::announce;
+use meridian_terminal::exit::CommandFailure;
+use meridian_types::{RegionName, counted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum SurvivalGoal {
@@ -56,93 +55,30 @@ impl SurvivalArgs {
         Some(survival)
     }
 
-    /// Returns the names of the ordered streams that are neither excluded nor already converted.
-    fn streams_to_convert(&self, mut streams: Vec<v1::Stream>) -> Vec<String> {
-        streams.retain(|stream| stream.home.as_ref().is_some_and(|home| !home.voters.is_empty()));
-        streams
-            .into_iter()
-            .filter_map(|stream| Some(stream.name?.stream))
-            .filter(|name| !self.exclude_streams.contains(name))
-            .collect()
-    }
-
-    /// Like [`Self::update`], for `tenant create`. An error also reports that the tenant exists.
-    pub async fn update_after_create(
-        &self,
-        admin: &Admin,
-        connection: &ConnectionArgs,
-        name: &str,
-    ) -> Result<(), CommandFailure> {
-        let Err(mut failure) = Box::pin(self.update(admin, connection, name)).await else { return Ok(()) };
-        // A failed request can still have stored the setting.
-        let tenants = if failure.exit_code == CommandExitCode::Unreachable {
-            Vec::new()
-        } else {
-            admin.list_tenants().await.unwrap_or_default()
-        };
-        let state = match tenants.iter().find(|tenant| tenant.name == name) {
-            Some(tenant) if tenant.survival.is_some() => "with --survive region",
-            Some(_) => "without --survive region",
-            None => "but may not survive the loss of a region (see `meridian tenant list`)",
-        };
-        failure.message +=
-            &format!("\ntenant {name} exists {state}; fix the cause and run the command again");
-        Err(failure)
-    }
-
     /// Updates the tenant from the given command-line options. Does nothing if none was given.
-    pub async fn update(
-        &self,
-        admin: &Admin,
-        connection: &ConnectionArgs,
-        name: &str,
-    ) -> Result<(), CommandFailure> {
+    pub async fn update(&self, admin: &Admin, name: &str) -> Result<(), CommandFailure> {
         if *self == Self::default() {
             return Ok(());
         }
         let tenant = admin.list_tenants().await?.into_iter().find(|tenant| tenant.name == name);
-        if self.survive == Some(SurvivalGoal::Region)
-            && tenant.as_ref().is_some_and(|tenant| tenant.survival.is_none())
-        {
-            match Box::pin(list_streams(connection, name))
-                .await
-                .map(|streams| self.streams_to_convert(streams))
-            {
-                Ok(names) if names.is_empty() => {}
-                Ok(names) => eprintln!(
-                    "--survive region permanently converts these ordered streams to home streams: {}",
-                    listed(names)
-                ),
-                Err(failure) => eprintln!(
-                    "--survive region permanently converts ordered streams to home streams; cannot list them: {}",
-                    failure.message
-                ),
-            }
-        }
         let survival = self.apply_to(tenant.and_then(|tenant| tenant.survival).unwrap_or_default());
         let home = self.home.as_ref().map(ToString::to_string).unwrap_or_default();
         let response =
             admin.set_survival(v1::SetSurvivalRequest { tenant: name.to_owned(), survival, home }).await?;
         match response.status {
-            Some(status) if !status.in_sync => eprintln!(
+            Some(status) if !status.in_sync => announce!(
                 "the home of tenant {name} is {}, but the tenant is out of sync and cannot fail over; see `meridian check`",
                 status.home
             ),
             Some(status) => {
-                eprintln!("tenant {name} survives the loss of a region; its home is {}", status.home)
+                announce!("tenant {name} survives the loss of a region; its home is {}", status.home)
             }
-            None => eprintln!(
+            None => announce!(
                 "tenant {name} does not survive the loss of a region: a failover can lose acknowledged writes"
             ),
         }
         Ok(())
     }
-}
-
-async fn list_streams(args: &ConnectionArgs, tenant: &str) -> Result<Vec<v1::Stream>, CommandFailure> {
-    let connection = args.connection.with_tenant(TenantName::new(tenant).map_err(SdkError::from)?);
-    let admin = connection.any_region_client(args.timeout)?.admin();
-    Ok(admin.list_streams().await?)
 }
 
 /// Formats a setting such as `region (home us, in sync)`.
@@ -166,17 +102,6 @@ mod tests {
     use clap::FromArgMatches as _;
 
     use super::*;
-
-    #[test]
-    fn only_covered_ordered_streams_are_converted() {
-        let streams = [("ordered", 3), ("excluded", 3), ("home", 0)].map(|(name, voters)| v1::Stream {
-            name: Some(v1::StreamRef { stream: name.to_owned(), ..Default::default() }),
-            home: Some(v1::HomeStatus { voters: vec![String::new(); voters], ..Default::default() }),
-            ..Default::default()
-        });
-        let args = SurvivalArgs { exclude_streams: vec!["excluded".to_owned()], ..Default::default() };
-        assert_eq!(args.streams_to_convert(streams.into()), ["ordered"]);
-    }
 
     #[test]
     fn omitted_options_keep_their_values() {

@@ -1,9 +1,11 @@
 //! Implements `meridian tenant`, which creates, lists, updates and deletes tenants.
 
 use clap::{Args, Subcommand};
+use meridian_sdk::Admin;
 use meridian_sdk::v1::Tenant;
-use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
-use meridian_terminal::{output, regions};
+use meridian_terminal::change::{ChangeArgs, Confirm};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::{announce, output, regions};
 use meridian_types::RegionName;
 use serde_json::json;
 
@@ -40,6 +42,8 @@ pub struct CreateTenantArgs {
     #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
     regions: Vec<RegionName>,
     #[command(flatten)]
+    lock: RegionLockArgs,
+    #[command(flatten)]
     survival: SurvivalArgs,
 }
 
@@ -57,15 +61,24 @@ pub struct UpdateTenantArgs {
     #[arg(long, conflicts_with = "regions", group = "change")]
     all_regions: bool,
     #[command(flatten)]
+    lock: RegionLockArgs,
+    #[command(flatten)]
     survival: SurvivalArgs,
     #[command(flatten)]
     kafka_defaults: KafkaDefaultsArgs,
     /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
     #[arg(long)]
     wait: bool,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
+}
+
+#[derive(Debug, Args)]
+struct RegionLockArgs {
+    /// Refuse every change that adds a region to the restricted tenant, until you pass --unlock-regions.
+    #[arg(long, group = "change")]
+    lock_regions: bool,
+    /// Allow the tenant to gain regions again.
+    #[arg(long, group = "change", conflicts_with = "lock_regions")]
+    unlock_regions: bool,
 }
 
 /// Arguments that name one tenant.
@@ -75,35 +88,79 @@ pub struct TenantArgs {
     name: String,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 fn region_names_to_strings(regions: &[RegionName]) -> Vec<String> {
     regions.iter().map(ToString::to_string).collect()
 }
 
+async fn set_regions_lock(admin: &Admin, name: &str, is_locked: bool) -> Result<(), CommandFailure> {
+    let tenants = admin.list_tenants().await?;
+    if !tenants.iter().any(|tenant| tenant.name == name && tenant.regions_locked == is_locked) {
+        admin.set_tenant_regions_lock(name, is_locked).await?;
+    }
+    announce!("the regions of tenant {name} are {}", if is_locked { "locked" } else { "unlocked" });
+    Ok(())
+}
+
+async fn create_tenant(args: CreateTenantArgs) -> CommandOutcome {
+    let TenantArgs { name, connection, change } = &args.tenant;
+    let admin = connection.admin()?;
+    let was_created = change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let was_created = match args.regions.is_empty() {
+            true => admin.create_tenant(name).await?,
+            false => admin.create_restricted_tenant(name, &region_names_to_strings(&args.regions)).await?,
+        };
+        match was_created {
+            true => announce!("created tenant {name}"),
+            false => announce!("tenant {name} already exists"),
+        }
+        if args.lock.lock_regions || args.lock.unlock_regions {
+            set_regions_lock(admin, name, args.lock.lock_regions).await?;
+        }
+        Box::pin(args.survival.update(admin, name)).await?;
+        Ok(was_created)
+    });
+    if was_created.await? && connection.connection.region_name().is_some() && args.regions.is_empty() {
+        regions::print_stored_in_all_regions_note(&admin, "tenant", name).await;
+    }
+    Ok(CommandExitCode::Ok)
+}
+
 async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
-    if args.regions.is_empty() && !args.all_regions {
-        Box::pin(args.survival.update(&admin, &args.tenant.connection, name)).await?;
-        return Box::pin(args.kafka_defaults.update(&admin, name)).await.map(|()| CommandExitCode::Ok);
-    }
-    let requested = if args.all_regions { Vec::new() } else { region_names_to_strings(&args.regions) };
-    let current = admin.tenant_regions(name).await?;
-    // A tenant that is restricted for the first time has no data to erase.
-    regions::confirm_region_removal(
-        &format!("tenant {name}"),
-        &current,
-        &requested,
-        args.yes || current.is_empty(),
-    )?;
-    Box::pin(args.kafka_defaults.update(&admin, name)).await?;
-    // The old goal can forbid the new regions, and the new goal can need them.
-    if args.survival.removes_goal() {
-        Box::pin(args.survival.update(&admin, &args.tenant.connection, name)).await?;
-    }
-    admin.set_tenant_regions(name, &requested).await?;
-    if !args.survival.removes_goal() {
-        Box::pin(args.survival.update(&admin, &args.tenant.connection, name)).await?;
+    let sets_regions = args.all_regions || !args.regions.is_empty();
+    let confirm = if sets_regions {
+        regions::region_change_question(&format!("tenant {name}"))
+    } else {
+        Confirm::IfHarmful
+    };
+    let update = args.tenant.change.run(&admin, confirm, async |admin| {
+        if args.lock.unlock_regions {
+            set_regions_lock(admin, name, false).await?;
+        }
+        // The old goal can forbid the new regions, and the new goal can need them.
+        let sets_goal_first = args.survival.removes_goal() || !sets_regions;
+        if sets_goal_first {
+            Box::pin(args.survival.update(admin, name)).await?;
+        }
+        Box::pin(args.kafka_defaults.update(admin, name)).await?;
+        if sets_regions {
+            admin.set_tenant_regions(name, &region_names_to_strings(&args.regions)).await?;
+        }
+        if args.lock.lock_regions {
+            set_regions_lock(admin, name, true).await?;
+        }
+        if !sets_goal_first {
+            Box::pin(args.survival.update(admin, name)).await?;
+        }
+        Ok(())
+    });
+    update.await?;
+    if !sets_regions {
+        return Ok(CommandExitCode::Ok);
     }
     if args.wait {
         regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
@@ -119,6 +176,9 @@ fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
     let mut row = json!({ "name": tenant.name });
     if !tenant.regions.is_empty() {
         row["regions"] = json!(regions::region_states(&tenant.regions));
+    }
+    if tenant.regions_locked {
+        row["regions_locked"] = true.into();
     }
     if let Some(defaults) = tenant.kafka_defaults {
         row["kafka_defaults"] = json!({
@@ -149,7 +209,7 @@ fn tenant_to_text(tenant: &Tenant) -> String {
     } else {
         "all".to_owned()
     };
-    let mut settings = String::new();
+    let mut settings = String::from(if tenant.regions_locked { "\tRegions: locked" } else { "" });
     if let Some(defaults) = tenant.kafka_defaults {
         settings += &format!("\tKafka: {}", kafka_defaults::describe_kafka_defaults(defaults));
     }
@@ -162,38 +222,29 @@ fn tenant_to_text(tenant: &Tenant) -> String {
 pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Update(args) => return update_tenant(args).await,
-        Command::Create(CreateTenantArgs { tenant: TenantArgs { name, connection }, regions, survival }) => {
-            let admin = connection.admin()?;
-            let was_created = match regions.is_empty() {
-                true => admin.create_tenant(&name).await?,
-                false => admin.create_restricted_tenant(&name, &region_names_to_strings(&regions)).await?,
-            };
-            if was_created {
-                eprintln!("created tenant {name}");
-                if connection.connection.region_name().is_some() && regions.is_empty() {
-                    regions::print_stored_in_all_regions_note(&admin, "tenant", &name).await;
-                }
-            } else {
-                eprintln!("tenant {name} already exists");
-            }
-            Box::pin(survival.update_after_create(&admin, &connection, &name)).await?;
-        }
-        Command::Delete(DeleteArgs { command_args: TenantArgs { name, connection }, ignore_not_found }) => {
+        Command::Create(args) => return create_tenant(args).await,
+        Command::Delete(DeleteArgs {
+            command_args: TenantArgs { name, connection, change },
+            ignore_not_found,
+        }) => {
             let admin = connection.admin()?;
             // The organisations are needed only for a billing notice, so ignore errors: the caller may lack access,
             // and older nodes have no organisations.
             let organisations = admin.list_organisations().await.unwrap_or_default();
             let billed_organisation =
                 organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
-            let was_deleted = admin.delete_tenant(&name).await?;
-            if let Some(billed_organisation) = billed_organisation.filter(|_| was_deleted) {
-                eprintln!(
-                    "organisation {} is still billed for this tenant's past usage. If you recreate the \
+            let deletion = change.run(&admin, Confirm::IfHarmful, async |admin| {
+                let was_deleted = admin.delete_tenant(&name).await?;
+                if let Some(billed_organisation) = billed_organisation.filter(|_| was_deleted) {
+                    announce!(
+                        "organisation {} is still billed for this tenant's past usage. If you recreate the \
                      tenant, it will not belong to any organisation",
-                    billed_organisation.name
-                );
-            }
-            return report_deletion(was_deleted, ignore_not_found, "deleted", format_args!("tenant {name}"));
+                        billed_organisation.name
+                    );
+                }
+                report_deletion(was_deleted, ignore_not_found, "deleted", format_args!("tenant {name}"))
+            });
+            return deletion.await;
         }
         Command::Home(command) => return home_tenant::run(command).await,
         Command::List(ListArgs { json, connection }) => {

@@ -139,9 +139,14 @@ impl Cluster {
         }
     }
 
+    /// Returns `None` if the plan has no authentication.
+    pub fn owner_api_key(&self) -> Option<String> {
+        self.plan.authentication.then(owner_key)
+    }
+
     /// Connects to the first tenant as the cluster's owner.
     pub fn admin(&self, region: &str) -> Admin {
-        self.client(region, self.tenants()[0], self.plan.authentication.then(owner_key).as_deref()).admin()
+        self.client(region, self.tenants()[0], self.owner_api_key().as_deref()).admin()
     }
 
     fn timestamped(&self, line: impl Display) -> String {

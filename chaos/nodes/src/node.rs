@@ -151,6 +151,18 @@ impl Node {
         self.has_damaged_database.get() && (error.contains("damaged") || error.contains("corrupt"))
     }
 
+    /// Returns a file of the node that has `text` within one block. Skips files that the node deletes meanwhile.
+    pub fn find_on_disk(&self, text: &str) -> Option<PathBuf> {
+        let mut paths = files_under(self.host.to_string().as_ref()).expect("the disk is accessible");
+        paths.sort();
+        paths.into_iter().find(|path| {
+            let bytes = fs::read(path).unwrap_or_default();
+            let mut written =
+                bytes.chunks(BLOCK_BYTES).filter(|block| **block != [0_u8; BLOCK_BYTES][..block.len()]);
+            written.any(|block| String::from_utf8_lossy(block).contains(text))
+        })
+    }
+
     /// Damages the directory `store`, and returns the place. A flipped bit or unreadable range is in the last written
     /// block, or else in another. A rollback needs a snapshot, and affects the whole disk.
     pub fn corrupt(&self, store: &str, damage: Damage, in_last_block: bool) -> io::Result<String> {

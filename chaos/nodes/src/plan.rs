@@ -63,6 +63,8 @@ pub enum Workload {
     Retention,
     Backup,
     Regions,
+    DryRuns,
+    ErrorTexts,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -249,7 +251,23 @@ impl Plan {
         }
         plan.majority_lease = seed % 5 == 2 && plan.can_survive() && plan.runs(Workload::Queue);
         plan.storage = StorageOptions::pick(&plan);
+        // These come last and use no random choice, so that they do not change the rest of the plan. Mutants need
+        // the plans with one workload.
+        if plan.workloads.len() > 1 && plan.runs(Workload::Queue) && plan.can_restrict_regions() {
+            plan.workloads.extend(
+                [Workload::DryRuns, Workload::ErrorTexts].map(|workload| (workload, StreamKind::Regional)),
+            );
+        }
         plan
+    }
+
+    /// A restricted stream needs its regions to return intact, and a backup of the cluster would include it.
+    fn can_restrict_regions(&self) -> bool {
+        self.regions > 1
+            && !self.survives
+            && !self.has(Action::Corrupt)
+            && !self.runs(Workload::Backup)
+            && !self.storage.backs_up_bank
     }
 
     /// Replicas hide most faults of recovery, because one of them usually has the whole last write.
@@ -388,6 +406,12 @@ impl Plan {
         if !matches!((&changes[..], self.regions), ([], _) | ([(_, StreamKind::Regional)], 2..)) {
             return Err(
                 "the Regions workload runs once, on a Regional stream, with two or more regions".into()
+            );
+        }
+        if (self.runs(Workload::DryRuns) || self.runs(Workload::ErrorTexts)) && !self.can_restrict_regions() {
+            return Err(
+                "DryRuns and ErrorTexts need several regions, and exclude survives, Corrupt and backups"
+                    .into(),
             );
         }
         self.validate_survival()?;

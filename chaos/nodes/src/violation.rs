@@ -65,6 +65,15 @@ pub enum Invariant {
     ImportsMatchTheSource,
     /// A region's data at risk, unless it is reported as unknown, is at least what the loss of that region destroys.
     DataAtRiskIsReported,
+    /// If nothing else has changed, a change succeeds or is refused as in its dry run. A stream or tenant gains a region
+    /// only if the dry run has said so.
+    DryRunsPredictChanges,
+    DryRunsChangeNothing,
+    /// A locked tenant gains no region, a forced removal lifts no restriction, and workers' error texts are not
+    /// readable in a region that their stream excludes.
+    RestrictionsHold,
+    /// Every region of a restricted stream can read its workers' error texts.
+    ErrorTextsStayReadable,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

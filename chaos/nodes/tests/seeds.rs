@@ -40,10 +40,17 @@ fn two_processes_give_the_same_trace() {
 #[test]
 fn bank_and_queue_run_through_a_failover() {
     first_seed_reaches(
-        &["3 x 1", "authentication", "Bank on Home", "Queue", "Kill us", "ForcedFailover us"],
+        &["3 x 1", "authentication", "Bank on Home", "Queue", "DryRuns", "Kill us", "ForcedFailover us"],
         &[
             "bank: commit confirmed",
             "bank: lag checked",
+            "dry runs: gained region predicted",
+            "dry runs: lock held",
+            "dry runs: nothing changed",
+            "dry runs: refusal predicted",
+            "dry runs: success predicted",
+            "error texts: absent from the excluded region",
+            "error texts: read in the stream's regions",
             "queue: dead letter read",
             "queue: lag checked",
             "recovery: home moved",

@@ -4,6 +4,8 @@ mod at_risk;
 mod backup;
 mod bank;
 pub mod disks;
+mod dry_runs;
+mod error_texts;
 mod events;
 mod group;
 mod lag;
@@ -27,5 +29,7 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Retention => Box::pin(retention::run(context)).await,
         Workload::Backup => Box::pin(backup::run(context)).await,
         Workload::Regions => Box::pin(regions::run(context)).await,
+        Workload::DryRuns => Box::pin(dry_runs::run(context)).await,
+        Workload::ErrorTexts => Box::pin(error_texts::run(context)).await,
     }
 }

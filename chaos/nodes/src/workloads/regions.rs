@@ -190,7 +190,8 @@ impl Operator<'_> {
         if stream.lines().any(|line| line.contains("regions:") && line.contains(SPARE_REGION)) {
             return Ok(());
         }
-        Err(Invariant::Progress.violated(format!("a forced removal lifted a stream's restriction: {stream}")))
+        Err(Invariant::RestrictionsHold
+            .violated(format!("a forced removal lifted a stream's restriction: {stream}")))
     }
 
     /// Stops the node for good. Some of its links fail first, so that the other regions' mirrors differ in length.

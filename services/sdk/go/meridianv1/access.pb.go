@@ -370,8 +370,10 @@ type Tenant struct {
 	Survival *Survival `protobuf:"bytes,56,opt,name=survival,proto3" json:"survival,omitempty"`
 	// Set together with `survival`.
 	SurvivalStatus *SurvivalStatus `protobuf:"bytes,57,opt,name=survival_status,json=survivalStatus,proto3" json:"survival_status,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Whether the tenant cannot gain regions. See `SetTenantRegionsLock`.
+	RegionsLocked bool `protobuf:"varint,58,opt,name=regions_locked,json=regionsLocked,proto3" json:"regions_locked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Tenant) Reset() {
@@ -437,6 +439,13 @@ func (x *Tenant) GetSurvivalStatus() *SurvivalStatus {
 		return x.SurvivalStatus
 	}
 	return nil
+}
+
+func (x *Tenant) GetRegionsLocked() bool {
+	if x != nil {
+		return x.RegionsLocked
+	}
+	return false
 }
 
 // The failure that a tenant's acknowledged writes survive.
@@ -962,6 +971,98 @@ func (*SetTenantRegionsResponse) Descriptor() ([]byte, []int) {
 	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
+// Request message for `SetTenantRegionsLock`.
+type SetTenantRegionsLockRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the tenant.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// False to unlock.
+	RegionsLocked bool `protobuf:"varint,2,opt,name=regions_locked,json=regionsLocked,proto3" json:"regions_locked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetTenantRegionsLockRequest) Reset() {
+	*x = SetTenantRegionsLockRequest{}
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetTenantRegionsLockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetTenantRegionsLockRequest) ProtoMessage() {}
+
+func (x *SetTenantRegionsLockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetTenantRegionsLockRequest.ProtoReflect.Descriptor instead.
+func (*SetTenantRegionsLockRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *SetTenantRegionsLockRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SetTenantRegionsLockRequest) GetRegionsLocked() bool {
+	if x != nil {
+		return x.RegionsLocked
+	}
+	return false
+}
+
+// Response message for `SetTenantRegionsLock`.
+type SetTenantRegionsLockResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetTenantRegionsLockResponse) Reset() {
+	*x = SetTenantRegionsLockResponse{}
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetTenantRegionsLockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetTenantRegionsLockResponse) ProtoMessage() {}
+
+func (x *SetTenantRegionsLockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetTenantRegionsLockResponse.ProtoReflect.Descriptor instead.
+func (*SetTenantRegionsLockResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
+}
+
 // Request message for `CreateTenant`.
 type CreateTenantRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -972,7 +1073,7 @@ type CreateTenantRequest struct {
 
 func (x *CreateTenantRequest) Reset() {
 	*x = CreateTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1085,7 @@ func (x *CreateTenantRequest) String() string {
 func (*CreateTenantRequest) ProtoMessage() {}
 
 func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1098,7 @@ func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantRequest.ProtoReflect.Descriptor instead.
 func (*CreateTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CreateTenantRequest) GetName() string {
@@ -1018,7 +1119,7 @@ type CreateTenantResponse struct {
 
 func (x *CreateTenantResponse) Reset() {
 	*x = CreateTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1030,7 +1131,7 @@ func (x *CreateTenantResponse) String() string {
 func (*CreateTenantResponse) ProtoMessage() {}
 
 func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1043,7 +1144,7 @@ func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantResponse.ProtoReflect.Descriptor instead.
 func (*CreateTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateTenantResponse) GetCreated() bool {
@@ -1066,7 +1167,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1078,7 +1179,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1091,7 +1192,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListTenantsRequest) GetPageSize() uint32 {
@@ -1120,7 +1221,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1132,7 +1233,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1145,7 +1246,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -1172,7 +1273,7 @@ type DeleteTenantRequest struct {
 
 func (x *DeleteTenantRequest) Reset() {
 	*x = DeleteTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1184,7 +1285,7 @@ func (x *DeleteTenantRequest) String() string {
 func (*DeleteTenantRequest) ProtoMessage() {}
 
 func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1197,7 +1298,7 @@ func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DeleteTenantRequest) GetName() string {
@@ -1218,7 +1319,7 @@ type DeleteTenantResponse struct {
 
 func (x *DeleteTenantResponse) Reset() {
 	*x = DeleteTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +1331,7 @@ func (x *DeleteTenantResponse) String() string {
 func (*DeleteTenantResponse) ProtoMessage() {}
 
 func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +1344,7 @@ func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteTenantResponse) GetDeleted() bool {
@@ -1267,7 +1368,7 @@ type ServiceAccount struct {
 
 func (x *ServiceAccount) Reset() {
 	*x = ServiceAccount{}
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1279,7 +1380,7 @@ func (x *ServiceAccount) String() string {
 func (*ServiceAccount) ProtoMessage() {}
 
 func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1292,7 +1393,7 @@ func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServiceAccount.ProtoReflect.Descriptor instead.
 func (*ServiceAccount) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ServiceAccount) GetName() string {
@@ -1332,7 +1433,7 @@ type CreateServiceAccountRequest struct {
 
 func (x *CreateServiceAccountRequest) Reset() {
 	*x = CreateServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1344,7 +1445,7 @@ func (x *CreateServiceAccountRequest) String() string {
 func (*CreateServiceAccountRequest) ProtoMessage() {}
 
 func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1357,7 +1458,7 @@ func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CreateServiceAccountRequest) GetName() string {
@@ -1392,7 +1493,7 @@ type CreateServiceAccountResponse struct {
 
 func (x *CreateServiceAccountResponse) Reset() {
 	*x = CreateServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1404,7 +1505,7 @@ func (x *CreateServiceAccountResponse) String() string {
 func (*CreateServiceAccountResponse) ProtoMessage() {}
 
 func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1417,7 +1518,7 @@ func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CreateServiceAccountResponse) GetChanged() bool {
@@ -1440,7 +1541,7 @@ type ListServiceAccountsRequest struct {
 
 func (x *ListServiceAccountsRequest) Reset() {
 	*x = ListServiceAccountsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1452,7 +1553,7 @@ func (x *ListServiceAccountsRequest) String() string {
 func (*ListServiceAccountsRequest) ProtoMessage() {}
 
 func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1465,7 +1566,7 @@ func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsRequest.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListServiceAccountsRequest) GetPageSize() uint32 {
@@ -1494,7 +1595,7 @@ type ListServiceAccountsResponse struct {
 
 func (x *ListServiceAccountsResponse) Reset() {
 	*x = ListServiceAccountsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1506,7 +1607,7 @@ func (x *ListServiceAccountsResponse) String() string {
 func (*ListServiceAccountsResponse) ProtoMessage() {}
 
 func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1519,7 +1620,7 @@ func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsResponse.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListServiceAccountsResponse) GetServiceAccounts() []*ServiceAccount {
@@ -1547,7 +1648,7 @@ type DeleteServiceAccountRequest struct {
 
 func (x *DeleteServiceAccountRequest) Reset() {
 	*x = DeleteServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1660,7 @@ func (x *DeleteServiceAccountRequest) String() string {
 func (*DeleteServiceAccountRequest) ProtoMessage() {}
 
 func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1673,7 @@ func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteServiceAccountRequest) GetName() string {
@@ -1593,7 +1694,7 @@ type DeleteServiceAccountResponse struct {
 
 func (x *DeleteServiceAccountResponse) Reset() {
 	*x = DeleteServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1605,7 +1706,7 @@ func (x *DeleteServiceAccountResponse) String() string {
 func (*DeleteServiceAccountResponse) ProtoMessage() {}
 
 func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1618,7 +1719,7 @@ func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteServiceAccountResponse) GetDeleted() bool {
@@ -1643,7 +1744,7 @@ type HomeTenant struct {
 
 func (x *HomeTenant) Reset() {
 	*x = HomeTenant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1756,7 @@ func (x *HomeTenant) String() string {
 func (*HomeTenant) ProtoMessage() {}
 
 func (x *HomeTenant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1769,7 @@ func (x *HomeTenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeTenant.ProtoReflect.Descriptor instead.
 func (*HomeTenant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *HomeTenant) GetPrincipal() string {
@@ -1703,7 +1804,7 @@ type SetHomeTenantRequest struct {
 
 func (x *SetHomeTenantRequest) Reset() {
 	*x = SetHomeTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1715,7 +1816,7 @@ func (x *SetHomeTenantRequest) String() string {
 func (*SetHomeTenantRequest) ProtoMessage() {}
 
 func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1728,7 +1829,7 @@ func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantRequest.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SetHomeTenantRequest) GetHomeTenant() *HomeTenant {
@@ -1749,7 +1850,7 @@ type SetHomeTenantResponse struct {
 
 func (x *SetHomeTenantResponse) Reset() {
 	*x = SetHomeTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1862,7 @@ func (x *SetHomeTenantResponse) String() string {
 func (*SetHomeTenantResponse) ProtoMessage() {}
 
 func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +1875,7 @@ func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantResponse.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SetHomeTenantResponse) GetChanged() bool {
@@ -1797,7 +1898,7 @@ type ListHomeTenantsRequest struct {
 
 func (x *ListHomeTenantsRequest) Reset() {
 	*x = ListHomeTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1809,7 +1910,7 @@ func (x *ListHomeTenantsRequest) String() string {
 func (*ListHomeTenantsRequest) ProtoMessage() {}
 
 func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1822,7 +1923,7 @@ func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListHomeTenantsRequest) GetPageSize() uint32 {
@@ -1851,7 +1952,7 @@ type ListHomeTenantsResponse struct {
 
 func (x *ListHomeTenantsResponse) Reset() {
 	*x = ListHomeTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +1964,7 @@ func (x *ListHomeTenantsResponse) String() string {
 func (*ListHomeTenantsResponse) ProtoMessage() {}
 
 func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +1977,7 @@ func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListHomeTenantsResponse) GetHomeTenants() []*HomeTenant {
@@ -1912,7 +2013,7 @@ type ApiKey struct {
 
 func (x *ApiKey) Reset() {
 	*x = ApiKey{}
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1924,7 +2025,7 @@ func (x *ApiKey) String() string {
 func (*ApiKey) ProtoMessage() {}
 
 func (x *ApiKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1937,7 +2038,7 @@ func (x *ApiKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiKey.ProtoReflect.Descriptor instead.
 func (*ApiKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ApiKey) GetId() string {
@@ -1988,7 +2089,7 @@ type CreateApiKeyRequest struct {
 
 func (x *CreateApiKeyRequest) Reset() {
 	*x = CreateApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2000,7 +2101,7 @@ func (x *CreateApiKeyRequest) String() string {
 func (*CreateApiKeyRequest) ProtoMessage() {}
 
 func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2013,7 +2114,7 @@ func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CreateApiKeyRequest) GetPrincipal() string {
@@ -2042,7 +2143,7 @@ type CreateApiKeyResponse struct {
 
 func (x *CreateApiKeyResponse) Reset() {
 	*x = CreateApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2054,7 +2155,7 @@ func (x *CreateApiKeyResponse) String() string {
 func (*CreateApiKeyResponse) ProtoMessage() {}
 
 func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2067,7 +2168,7 @@ func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CreateApiKeyResponse) GetKey() *ApiKey {
@@ -2097,7 +2198,7 @@ type ListApiKeysRequest struct {
 
 func (x *ListApiKeysRequest) Reset() {
 	*x = ListApiKeysRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2109,7 +2210,7 @@ func (x *ListApiKeysRequest) String() string {
 func (*ListApiKeysRequest) ProtoMessage() {}
 
 func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2122,7 +2223,7 @@ func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListApiKeysRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListApiKeysRequest) GetPageSize() uint32 {
@@ -2151,7 +2252,7 @@ type ListApiKeysResponse struct {
 
 func (x *ListApiKeysResponse) Reset() {
 	*x = ListApiKeysResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2163,7 +2264,7 @@ func (x *ListApiKeysResponse) String() string {
 func (*ListApiKeysResponse) ProtoMessage() {}
 
 func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2176,7 +2277,7 @@ func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListApiKeysResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListApiKeysResponse) GetKeys() []*ApiKey {
@@ -2204,7 +2305,7 @@ type RevokeApiKeyRequest struct {
 
 func (x *RevokeApiKeyRequest) Reset() {
 	*x = RevokeApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[37]
+	mi := &file_meridian_v1_access_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2216,7 +2317,7 @@ func (x *RevokeApiKeyRequest) String() string {
 func (*RevokeApiKeyRequest) ProtoMessage() {}
 
 func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[37]
+	mi := &file_meridian_v1_access_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2229,7 +2330,7 @@ func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RevokeApiKeyRequest) GetId() string {
@@ -2250,7 +2351,7 @@ type RevokeApiKeyResponse struct {
 
 func (x *RevokeApiKeyResponse) Reset() {
 	*x = RevokeApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[38]
+	mi := &file_meridian_v1_access_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2363,7 @@ func (x *RevokeApiKeyResponse) String() string {
 func (*RevokeApiKeyResponse) ProtoMessage() {}
 
 func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[38]
+	mi := &file_meridian_v1_access_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2275,7 +2376,7 @@ func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RevokeApiKeyResponse) GetRevoked() bool {
@@ -2297,7 +2398,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[39]
+	mi := &file_meridian_v1_access_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2309,7 +2410,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[39]
+	mi := &file_meridian_v1_access_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2322,7 +2423,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Grant) GetPrincipal() string {
@@ -2356,7 +2457,7 @@ type CreateGrantRequest struct {
 
 func (x *CreateGrantRequest) Reset() {
 	*x = CreateGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[40]
+	mi := &file_meridian_v1_access_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2368,7 +2469,7 @@ func (x *CreateGrantRequest) String() string {
 func (*CreateGrantRequest) ProtoMessage() {}
 
 func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[40]
+	mi := &file_meridian_v1_access_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2381,7 +2482,7 @@ func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantRequest.ProtoReflect.Descriptor instead.
 func (*CreateGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CreateGrantRequest) GetGrant() *Grant {
@@ -2402,7 +2503,7 @@ type CreateGrantResponse struct {
 
 func (x *CreateGrantResponse) Reset() {
 	*x = CreateGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[41]
+	mi := &file_meridian_v1_access_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2414,7 +2515,7 @@ func (x *CreateGrantResponse) String() string {
 func (*CreateGrantResponse) ProtoMessage() {}
 
 func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[41]
+	mi := &file_meridian_v1_access_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2427,7 +2528,7 @@ func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantResponse.ProtoReflect.Descriptor instead.
 func (*CreateGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CreateGrantResponse) GetCreated() bool {
@@ -2450,7 +2551,7 @@ type ListGrantsRequest struct {
 
 func (x *ListGrantsRequest) Reset() {
 	*x = ListGrantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[42]
+	mi := &file_meridian_v1_access_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2462,7 +2563,7 @@ func (x *ListGrantsRequest) String() string {
 func (*ListGrantsRequest) ProtoMessage() {}
 
 func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[42]
+	mi := &file_meridian_v1_access_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2475,7 +2576,7 @@ func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsRequest.ProtoReflect.Descriptor instead.
 func (*ListGrantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListGrantsRequest) GetPageSize() uint32 {
@@ -2504,7 +2605,7 @@ type ListGrantsResponse struct {
 
 func (x *ListGrantsResponse) Reset() {
 	*x = ListGrantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[43]
+	mi := &file_meridian_v1_access_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2617,7 @@ func (x *ListGrantsResponse) String() string {
 func (*ListGrantsResponse) ProtoMessage() {}
 
 func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[43]
+	mi := &file_meridian_v1_access_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2630,7 @@ func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsResponse.ProtoReflect.Descriptor instead.
 func (*ListGrantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListGrantsResponse) GetGrants() []*Grant {
@@ -2556,7 +2657,7 @@ type DeleteGrantRequest struct {
 
 func (x *DeleteGrantRequest) Reset() {
 	*x = DeleteGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[44]
+	mi := &file_meridian_v1_access_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2568,7 +2669,7 @@ func (x *DeleteGrantRequest) String() string {
 func (*DeleteGrantRequest) ProtoMessage() {}
 
 func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[44]
+	mi := &file_meridian_v1_access_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2581,7 +2682,7 @@ func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DeleteGrantRequest) GetGrant() *Grant {
@@ -2602,7 +2703,7 @@ type DeleteGrantResponse struct {
 
 func (x *DeleteGrantResponse) Reset() {
 	*x = DeleteGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[45]
+	mi := &file_meridian_v1_access_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2614,7 +2715,7 @@ func (x *DeleteGrantResponse) String() string {
 func (*DeleteGrantResponse) ProtoMessage() {}
 
 func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[45]
+	mi := &file_meridian_v1_access_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2627,7 +2728,7 @@ func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteGrantResponse) GetDeleted() bool {
@@ -2663,13 +2764,14 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x13CheckAccessResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\x12#\n" +
-	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\x8d\x02\n" +
+	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\xb4\x02\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\aregions\x182 \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12A\n" +
 	"\x0ekafka_defaults\x187 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\rkafkaDefaults\x121\n" +
 	"\bsurvival\x188 \x01(\v2\x15.meridian.v1.SurvivalR\bsurvival\x12D\n" +
-	"\x0fsurvival_status\x189 \x01(\v2\x1b.meridian.v1.SurvivalStatusR\x0esurvivalStatus\"\xc1\x01\n" +
+	"\x0fsurvival_status\x189 \x01(\v2\x1b.meridian.v1.SurvivalStatusR\x0esurvivalStatus\x12%\n" +
+	"\x0eregions_locked\x18: \x01(\bR\rregionsLocked\"\xc1\x01\n" +
 	"\bSurvival\x12.\n" +
 	"\x04goal\x18\x01 \x01(\x0e2\x1a.meridian.v1.Survival.GoalR\x04goal\x12+\n" +
 	"\x11preferred_regions\x18\x02 \x03(\tR\x10preferredRegions\x12)\n" +
@@ -2703,7 +2805,11 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x17SetTenantRegionsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aregions\x18\x02 \x03(\tR\aregions\"\x1a\n" +
-	"\x18SetTenantRegionsResponse\")\n" +
+	"\x18SetTenantRegionsResponse\"X\n" +
+	"\x1bSetTenantRegionsLockRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
+	"\x0eregions_locked\x18\x02 \x01(\bR\rregionsLocked\"\x1e\n" +
+	"\x1cSetTenantRegionsLockResponse\")\n" +
 	"\x13CreateTenantRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"0\n" +
 	"\x14CreateTenantResponse\x12\x18\n" +
@@ -2799,14 +2905,16 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x12DeleteGrantRequest\x12(\n" +
 	"\x05grant\x18\x01 \x01(\v2\x12.meridian.v1.GrantR\x05grant\"/\n" +
 	"\x13DeleteGrantResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted2\x8c\x15\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted2\xbb\x16\n" +
 	"\rAccessService\x12I\n" +
 	"\x06WhoAmI\x12\x1a.meridian.v1.WhoAmIRequest\x1a\x1b.meridian.v1.WhoAmIResponse\"\x06ڑ$\x02\b\x01\x12X\n" +
 	"\vCheckAccess\x12\x1f.meridian.v1.CheckAccessRequest\x1a .meridian.v1.CheckAccessResponse\"\x06ڑ$\x02\b\x01\x12\x8d\x01\n" +
 	"\fCreateTenant\x12 .meridian.v1.CreateTenantRequest\x1a!.meridian.v1.CreateTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
 	"\rtenant {name}*\acreated\x12\x99\x01\n" +
 	"\x10SetTenantRegions\x12$.meridian.v1.SetTenantRegionsRequest\x1a%.meridian.v1.SetTenantRegionsResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
-	"\rtenant {name}\x12\aregions\x12\xa0\x01\n" +
+	"\rtenant {name}\x12\aregions\x12\xac\x01\n" +
+	"\x14SetTenantRegionsLock\x12(.meridian.v1.SetTenantRegionsLockRequest\x1a).meridian.v1.SetTenantRegionsLockResponse\"?ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x1f\n" +
+	"\rtenant {name}\x12\x0eregions_locked\x12\xa0\x01\n" +
 	"\x10SetKafkaDefaults\x12$.meridian.v1.SetKafkaDefaultsRequest\x1a%.meridian.v1.SetKafkaDefaultsResponse\"?ڑ$\x18\x12\x0emanage-streams\x1a\x06tenant\xe2\x91$\x1f\n" +
 	"\b{tenant}\x12\n" +
 	"defaults.**\achanged\x12\x97\x01\n" +
@@ -2852,7 +2960,7 @@ func file_meridian_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_meridian_v1_access_proto_goTypes = []any{
 	(Survival_Goal)(0),                   // 0: meridian.v1.Survival.Goal
 	(*WhoAmIRequest)(nil),                // 1: meridian.v1.WhoAmIRequest
@@ -2869,43 +2977,45 @@ var file_meridian_v1_access_proto_goTypes = []any{
 	(*SetKafkaDefaultsResponse)(nil),     // 12: meridian.v1.SetKafkaDefaultsResponse
 	(*SetTenantRegionsRequest)(nil),      // 13: meridian.v1.SetTenantRegionsRequest
 	(*SetTenantRegionsResponse)(nil),     // 14: meridian.v1.SetTenantRegionsResponse
-	(*CreateTenantRequest)(nil),          // 15: meridian.v1.CreateTenantRequest
-	(*CreateTenantResponse)(nil),         // 16: meridian.v1.CreateTenantResponse
-	(*ListTenantsRequest)(nil),           // 17: meridian.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),          // 18: meridian.v1.ListTenantsResponse
-	(*DeleteTenantRequest)(nil),          // 19: meridian.v1.DeleteTenantRequest
-	(*DeleteTenantResponse)(nil),         // 20: meridian.v1.DeleteTenantResponse
-	(*ServiceAccount)(nil),               // 21: meridian.v1.ServiceAccount
-	(*CreateServiceAccountRequest)(nil),  // 22: meridian.v1.CreateServiceAccountRequest
-	(*CreateServiceAccountResponse)(nil), // 23: meridian.v1.CreateServiceAccountResponse
-	(*ListServiceAccountsRequest)(nil),   // 24: meridian.v1.ListServiceAccountsRequest
-	(*ListServiceAccountsResponse)(nil),  // 25: meridian.v1.ListServiceAccountsResponse
-	(*DeleteServiceAccountRequest)(nil),  // 26: meridian.v1.DeleteServiceAccountRequest
-	(*DeleteServiceAccountResponse)(nil), // 27: meridian.v1.DeleteServiceAccountResponse
-	(*HomeTenant)(nil),                   // 28: meridian.v1.HomeTenant
-	(*SetHomeTenantRequest)(nil),         // 29: meridian.v1.SetHomeTenantRequest
-	(*SetHomeTenantResponse)(nil),        // 30: meridian.v1.SetHomeTenantResponse
-	(*ListHomeTenantsRequest)(nil),       // 31: meridian.v1.ListHomeTenantsRequest
-	(*ListHomeTenantsResponse)(nil),      // 32: meridian.v1.ListHomeTenantsResponse
-	(*ApiKey)(nil),                       // 33: meridian.v1.ApiKey
-	(*CreateApiKeyRequest)(nil),          // 34: meridian.v1.CreateApiKeyRequest
-	(*CreateApiKeyResponse)(nil),         // 35: meridian.v1.CreateApiKeyResponse
-	(*ListApiKeysRequest)(nil),           // 36: meridian.v1.ListApiKeysRequest
-	(*ListApiKeysResponse)(nil),          // 37: meridian.v1.ListApiKeysResponse
-	(*RevokeApiKeyRequest)(nil),          // 38: meridian.v1.RevokeApiKeyRequest
-	(*RevokeApiKeyResponse)(nil),         // 39: meridian.v1.RevokeApiKeyResponse
-	(*Grant)(nil),                        // 40: meridian.v1.Grant
-	(*CreateGrantRequest)(nil),           // 41: meridian.v1.CreateGrantRequest
-	(*CreateGrantResponse)(nil),          // 42: meridian.v1.CreateGrantResponse
-	(*ListGrantsRequest)(nil),            // 43: meridian.v1.ListGrantsRequest
-	(*ListGrantsResponse)(nil),           // 44: meridian.v1.ListGrantsResponse
-	(*DeleteGrantRequest)(nil),           // 45: meridian.v1.DeleteGrantRequest
-	(*DeleteGrantResponse)(nil),          // 46: meridian.v1.DeleteGrantResponse
-	(*StreamRegion)(nil),                 // 47: meridian.v1.StreamRegion
+	(*SetTenantRegionsLockRequest)(nil),  // 15: meridian.v1.SetTenantRegionsLockRequest
+	(*SetTenantRegionsLockResponse)(nil), // 16: meridian.v1.SetTenantRegionsLockResponse
+	(*CreateTenantRequest)(nil),          // 17: meridian.v1.CreateTenantRequest
+	(*CreateTenantResponse)(nil),         // 18: meridian.v1.CreateTenantResponse
+	(*ListTenantsRequest)(nil),           // 19: meridian.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),          // 20: meridian.v1.ListTenantsResponse
+	(*DeleteTenantRequest)(nil),          // 21: meridian.v1.DeleteTenantRequest
+	(*DeleteTenantResponse)(nil),         // 22: meridian.v1.DeleteTenantResponse
+	(*ServiceAccount)(nil),               // 23: meridian.v1.ServiceAccount
+	(*CreateServiceAccountRequest)(nil),  // 24: meridian.v1.CreateServiceAccountRequest
+	(*CreateServiceAccountResponse)(nil), // 25: meridian.v1.CreateServiceAccountResponse
+	(*ListServiceAccountsRequest)(nil),   // 26: meridian.v1.ListServiceAccountsRequest
+	(*ListServiceAccountsResponse)(nil),  // 27: meridian.v1.ListServiceAccountsResponse
+	(*DeleteServiceAccountRequest)(nil),  // 28: meridian.v1.DeleteServiceAccountRequest
+	(*DeleteServiceAccountResponse)(nil), // 29: meridian.v1.DeleteServiceAccountResponse
+	(*HomeTenant)(nil),                   // 30: meridian.v1.HomeTenant
+	(*SetHomeTenantRequest)(nil),         // 31: meridian.v1.SetHomeTenantRequest
+	(*SetHomeTenantResponse)(nil),        // 32: meridian.v1.SetHomeTenantResponse
+	(*ListHomeTenantsRequest)(nil),       // 33: meridian.v1.ListHomeTenantsRequest
+	(*ListHomeTenantsResponse)(nil),      // 34: meridian.v1.ListHomeTenantsResponse
+	(*ApiKey)(nil),                       // 35: meridian.v1.ApiKey
+	(*CreateApiKeyRequest)(nil),          // 36: meridian.v1.CreateApiKeyRequest
+	(*CreateApiKeyResponse)(nil),         // 37: meridian.v1.CreateApiKeyResponse
+	(*ListApiKeysRequest)(nil),           // 38: meridian.v1.ListApiKeysRequest
+	(*ListApiKeysResponse)(nil),          // 39: meridian.v1.ListApiKeysResponse
+	(*RevokeApiKeyRequest)(nil),          // 40: meridian.v1.RevokeApiKeyRequest
+	(*RevokeApiKeyResponse)(nil),         // 41: meridian.v1.RevokeApiKeyResponse
+	(*Grant)(nil),                        // 42: meridian.v1.Grant
+	(*CreateGrantRequest)(nil),           // 43: meridian.v1.CreateGrantRequest
+	(*CreateGrantResponse)(nil),          // 44: meridian.v1.CreateGrantResponse
+	(*ListGrantsRequest)(nil),            // 45: meridian.v1.ListGrantsRequest
+	(*ListGrantsResponse)(nil),           // 46: meridian.v1.ListGrantsResponse
+	(*DeleteGrantRequest)(nil),           // 47: meridian.v1.DeleteGrantRequest
+	(*DeleteGrantResponse)(nil),          // 48: meridian.v1.DeleteGrantResponse
+	(*StreamRegion)(nil),                 // 49: meridian.v1.StreamRegion
 }
 var file_meridian_v1_access_proto_depIdxs = []int32{
-	40, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
-	47, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
+	42, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
+	49, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
 	10, // 2: meridian.v1.Tenant.kafka_defaults:type_name -> meridian.v1.KafkaDefaults
 	6,  // 3: meridian.v1.Tenant.survival:type_name -> meridian.v1.Survival
 	7,  // 4: meridian.v1.Tenant.survival_status:type_name -> meridian.v1.SurvivalStatus
@@ -2914,54 +3024,56 @@ var file_meridian_v1_access_proto_depIdxs = []int32{
 	7,  // 7: meridian.v1.SetSurvivalResponse.status:type_name -> meridian.v1.SurvivalStatus
 	10, // 8: meridian.v1.SetKafkaDefaultsRequest.defaults:type_name -> meridian.v1.KafkaDefaults
 	5,  // 9: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
-	21, // 10: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
-	28, // 11: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
-	28, // 12: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
-	33, // 13: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
-	33, // 14: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
-	40, // 15: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
-	40, // 16: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
-	40, // 17: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
+	23, // 10: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
+	30, // 11: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
+	30, // 12: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
+	35, // 13: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
+	35, // 14: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
+	42, // 15: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
+	42, // 16: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
+	42, // 17: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
 	1,  // 18: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
 	3,  // 19: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
-	15, // 20: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
+	17, // 20: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
 	13, // 21: meridian.v1.AccessService.SetTenantRegions:input_type -> meridian.v1.SetTenantRegionsRequest
-	11, // 22: meridian.v1.AccessService.SetKafkaDefaults:input_type -> meridian.v1.SetKafkaDefaultsRequest
-	8,  // 23: meridian.v1.AccessService.SetSurvival:input_type -> meridian.v1.SetSurvivalRequest
-	17, // 24: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
-	19, // 25: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
-	22, // 26: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
-	24, // 27: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
-	26, // 28: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
-	29, // 29: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
-	31, // 30: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
-	34, // 31: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
-	36, // 32: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
-	38, // 33: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
-	41, // 34: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
-	43, // 35: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
-	45, // 36: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
-	2,  // 37: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
-	4,  // 38: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
-	16, // 39: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
-	14, // 40: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
-	12, // 41: meridian.v1.AccessService.SetKafkaDefaults:output_type -> meridian.v1.SetKafkaDefaultsResponse
-	9,  // 42: meridian.v1.AccessService.SetSurvival:output_type -> meridian.v1.SetSurvivalResponse
-	18, // 43: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
-	20, // 44: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
-	23, // 45: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
-	25, // 46: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
-	27, // 47: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
-	30, // 48: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
-	32, // 49: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
-	35, // 50: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
-	37, // 51: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
-	39, // 52: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
-	42, // 53: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
-	44, // 54: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
-	46, // 55: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
-	37, // [37:56] is the sub-list for method output_type
-	18, // [18:37] is the sub-list for method input_type
+	15, // 22: meridian.v1.AccessService.SetTenantRegionsLock:input_type -> meridian.v1.SetTenantRegionsLockRequest
+	11, // 23: meridian.v1.AccessService.SetKafkaDefaults:input_type -> meridian.v1.SetKafkaDefaultsRequest
+	8,  // 24: meridian.v1.AccessService.SetSurvival:input_type -> meridian.v1.SetSurvivalRequest
+	19, // 25: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
+	21, // 26: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
+	24, // 27: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
+	26, // 28: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
+	28, // 29: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
+	31, // 30: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
+	33, // 31: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
+	36, // 32: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
+	38, // 33: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
+	40, // 34: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
+	43, // 35: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
+	45, // 36: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
+	47, // 37: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
+	2,  // 38: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
+	4,  // 39: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
+	18, // 40: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
+	14, // 41: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
+	16, // 42: meridian.v1.AccessService.SetTenantRegionsLock:output_type -> meridian.v1.SetTenantRegionsLockResponse
+	12, // 43: meridian.v1.AccessService.SetKafkaDefaults:output_type -> meridian.v1.SetKafkaDefaultsResponse
+	9,  // 44: meridian.v1.AccessService.SetSurvival:output_type -> meridian.v1.SetSurvivalResponse
+	20, // 45: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
+	22, // 46: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
+	25, // 47: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
+	27, // 48: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
+	29, // 49: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
+	32, // 50: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
+	34, // 51: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
+	37, // 52: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
+	39, // 53: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
+	41, // 54: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
+	44, // 55: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
+	46, // 56: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
+	48, // 57: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
+	38, // [38:58] is the sub-list for method output_type
+	18, // [18:38] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
 	18, // [18:18] is the sub-list for extension extendee
 	0,  // [0:18] is the sub-list for field type_name
@@ -2980,7 +3092,7 @@ func file_meridian_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_access_proto_rawDesc), len(file_meridian_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   46,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

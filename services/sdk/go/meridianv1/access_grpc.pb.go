@@ -26,6 +26,7 @@ const (
 	AccessService_CheckAccess_FullMethodName          = "/meridian.v1.AccessService/CheckAccess"
 	AccessService_CreateTenant_FullMethodName         = "/meridian.v1.AccessService/CreateTenant"
 	AccessService_SetTenantRegions_FullMethodName     = "/meridian.v1.AccessService/SetTenantRegions"
+	AccessService_SetTenantRegionsLock_FullMethodName = "/meridian.v1.AccessService/SetTenantRegionsLock"
 	AccessService_SetKafkaDefaults_FullMethodName     = "/meridian.v1.AccessService/SetKafkaDefaults"
 	AccessService_SetSurvival_FullMethodName          = "/meridian.v1.AccessService/SetSurvival"
 	AccessService_ListTenants_FullMethodName          = "/meridian.v1.AccessService/ListTenants"
@@ -72,8 +73,13 @@ type AccessServiceClient interface {
 	// Restricts a tenant's streams, dead letters and group state to some regions, or changes these regions. A region
 	// that is no longer listed erases its copy, and cannot be added again. Requires feature level 13.
 	//
-	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams.
+	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams, or if a locked tenant would gain a region.
 	SetTenantRegions(ctx context.Context, in *SetTenantRegionsRequest, opts ...grpc.CallOption) (*SetTenantRegionsResponse, error)
+	// Locks or unlocks a restricted tenant's regions. A locked tenant can lose regions, but cannot gain any. No other
+	// call unlocks a tenant. Requires feature level 14.
+	//
+	// Fails with CATALOG_REFUSED if a tenant that is not restricted would be locked.
+	SetTenantRegionsLock(ctx context.Context, in *SetTenantRegionsLockRequest, opts ...grpc.CallOption) (*SetTenantRegionsLockResponse, error)
 	// Replaces the defaults for the topics and consumer groups that a tenant's Kafka clients create. Existing topics and
 	// groups do not change. Requires feature level 13.
 	//
@@ -156,6 +162,16 @@ func (c *accessServiceClient) SetTenantRegions(ctx context.Context, in *SetTenan
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetTenantRegionsResponse)
 	err := c.cc.Invoke(ctx, AccessService_SetTenantRegions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) SetTenantRegionsLock(ctx context.Context, in *SetTenantRegionsLockRequest, opts ...grpc.CallOption) (*SetTenantRegionsLockResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetTenantRegionsLockResponse)
+	err := c.cc.Invoke(ctx, AccessService_SetTenantRegionsLock_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -341,8 +357,13 @@ type AccessServiceServer interface {
 	// Restricts a tenant's streams, dead letters and group state to some regions, or changes these regions. A region
 	// that is no longer listed erases its copy, and cannot be added again. Requires feature level 13.
 	//
-	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams.
+	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams, or if a locked tenant would gain a region.
 	SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error)
+	// Locks or unlocks a restricted tenant's regions. A locked tenant can lose regions, but cannot gain any. No other
+	// call unlocks a tenant. Requires feature level 14.
+	//
+	// Fails with CATALOG_REFUSED if a tenant that is not restricted would be locked.
+	SetTenantRegionsLock(context.Context, *SetTenantRegionsLockRequest) (*SetTenantRegionsLockResponse, error)
 	// Replaces the defaults for the topics and consumer groups that a tenant's Kafka clients create. Existing topics and
 	// groups do not change. Requires feature level 13.
 	//
@@ -402,6 +423,9 @@ func (UnimplementedAccessServiceServer) CreateTenant(context.Context, *CreateTen
 }
 func (UnimplementedAccessServiceServer) SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTenantRegions not implemented")
+}
+func (UnimplementedAccessServiceServer) SetTenantRegionsLock(context.Context, *SetTenantRegionsLockRequest) (*SetTenantRegionsLockResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetTenantRegionsLock not implemented")
 }
 func (UnimplementedAccessServiceServer) SetKafkaDefaults(context.Context, *SetKafkaDefaultsRequest) (*SetKafkaDefaultsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetKafkaDefaults not implemented")
@@ -537,6 +561,24 @@ func _AccessService_SetTenantRegions_Handler(srv interface{}, ctx context.Contex
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServiceServer).SetTenantRegions(ctx, req.(*SetTenantRegionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_SetTenantRegionsLock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetTenantRegionsLockRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).SetTenantRegionsLock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AccessService_SetTenantRegionsLock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).SetTenantRegionsLock(ctx, req.(*SetTenantRegionsLockRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -833,6 +875,10 @@ var AccessService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetTenantRegions",
 			Handler:    _AccessService_SetTenantRegions_Handler,
+		},
+		{
+			MethodName: "SetTenantRegionsLock",
+			Handler:    _AccessService_SetTenantRegionsLock_Handler,
 		},
 		{
 			MethodName: "SetKafkaDefaults",

@@ -269,7 +269,7 @@ func (x WorldLink_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WorldLink_State.Descriptor instead.
 func (WorldLink_State) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{19, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{20, 0}
 }
 
 // Role of the responding node's replica.
@@ -327,7 +327,7 @@ func (x Shard_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Shard_Role.Descriptor instead.
 func (Shard_Role) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48, 0}
 }
 
 // The current step.
@@ -400,7 +400,7 @@ func (x MirrorRepair_Phase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use MirrorRepair_Phase.Descriptor instead.
 func (MirrorRepair_Phase) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60, 0}
 }
 
 // Request message for `GetTopology`.
@@ -1203,21 +1203,26 @@ func (x *Backlog) GetAgeUnknown() bool {
 	return false
 }
 
-// Data at risk (RPO): the events that would be lost if their region failed now.
+// Data at risk (RPO): the events that would be lost if their region failed now. They number `events` plus
+// `sole_copies.events`. Nothing would be lost only if `sole_copies` is set, and both counts and both `unknown_shards`
+// are 0.
 type AtRisk struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Events uint64                 `protobuf:"varint,1,opt,name=events,proto3" json:"events,omitempty"`
-	Bytes  uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The region's own events that no other region has mirrored yet.
+	Events uint64 `protobuf:"varint,1,opt,name=events,proto3" json:"events,omitempty"`
+	Bytes  uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Age of the oldest event at risk, in milliseconds. 0 if there is none or `age_unknown` is true.
 	OldestMs uint64 `protobuf:"varint,3,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	// Number of shards that are not included in these figures. Either no node that serves the shard is reachable, or some
-	// regions have not reported their progress since that node started.
+	// Number of shards for which these figures may be too low. Either the shard has no reachable leader, or some regions
+	// have not reported their progress since that node started.
 	UnknownShards uint32 `protobuf:"varint,4,opt,name=unknown_shards,json=unknownShards,proto3" json:"unknown_shards,omitempty"`
 	// True if events are at risk but their age is unknown.
 	AgeUnknown bool `protobuf:"varint,5,opt,name=age_unknown,json=ageUnknown,proto3" json:"age_unknown,omitempty"`
 	// The part of `events` that no region will mirror, because the others were added with a later start of history.
 	// `oldest_ms` does not cover these events, and their part of `bytes` is an estimate.
 	SkippedEvents uint64 `protobuf:"varint,6,opt,name=skipped_events,json=skippedEvents,proto3" json:"skipped_events,omitempty"`
+	// The events at risk that are not part of `events`. Unset before release 0.4.0, which means unknown.
+	SoleCopies    *SoleCopies `protobuf:"bytes,7,opt,name=sole_copies,json=soleCopies,proto3" json:"sole_copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1294,6 +1299,87 @@ func (x *AtRisk) GetSkippedEvents() uint64 {
 	return 0
 }
 
+func (x *AtRisk) GetSoleCopies() *SoleCopies {
+	if x != nil {
+		return x.SoleCopies
+	}
+	return nil
+}
+
+// Events that only one region stores, apart from its mirroring backlog. Their stream is restricted to that region, or
+// the other regions have deleted, skipped or lost them. They can have any origin.
+type SoleCopies struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Events uint64                 `protobuf:"varint,1,opt,name=events,proto3" json:"events,omitempty"`
+	// Estimated from each lane's mean event size.
+	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Number of shards that are not included. The shard has no reachable leader or has not been compared yet, or a region
+	// that may store its events is unreachable, has diverged or runs a release before 0.4.0.
+	UnknownShards uint32 `protobuf:"varint,3,opt,name=unknown_shards,json=unknownShards,proto3" json:"unknown_shards,omitempty"`
+	// Age of the oldest comparison with the other regions, in milliseconds.
+	AgeMs         uint64 `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SoleCopies) Reset() {
+	*x = SoleCopies{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SoleCopies) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SoleCopies) ProtoMessage() {}
+
+func (x *SoleCopies) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SoleCopies.ProtoReflect.Descriptor instead.
+func (*SoleCopies) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *SoleCopies) GetEvents() uint64 {
+	if x != nil {
+		return x.Events
+	}
+	return 0
+}
+
+func (x *SoleCopies) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *SoleCopies) GetUnknownShards() uint32 {
+	if x != nil {
+		return x.UnknownShards
+	}
+	return 0
+}
+
+func (x *SoleCopies) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
 // A fault that stops a shard from being mirrored.
 type ShardFault struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1310,7 +1396,7 @@ type ShardFault struct {
 
 func (x *ShardFault) Reset() {
 	*x = ShardFault{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[10]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1322,7 +1408,7 @@ func (x *ShardFault) String() string {
 func (*ShardFault) ProtoMessage() {}
 
 func (x *ShardFault) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[10]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1335,7 +1421,7 @@ func (x *ShardFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardFault.ProtoReflect.Descriptor instead.
 func (*ShardFault) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ShardFault) GetOrigin() *Origin {
@@ -1385,7 +1471,7 @@ type GetWorldRequest struct {
 
 func (x *GetWorldRequest) Reset() {
 	*x = GetWorldRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[11]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1397,7 +1483,7 @@ func (x *GetWorldRequest) String() string {
 func (*GetWorldRequest) ProtoMessage() {}
 
 func (x *GetWorldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[11]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1410,7 +1496,7 @@ func (x *GetWorldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetWorldRequest.ProtoReflect.Descriptor instead.
 func (*GetWorldRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetWorldRequest) GetHistoryMs() uint64 {
@@ -1448,7 +1534,7 @@ type GetWorldResponse struct {
 
 func (x *GetWorldResponse) Reset() {
 	*x = GetWorldResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[12]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1546,7 @@ func (x *GetWorldResponse) String() string {
 func (*GetWorldResponse) ProtoMessage() {}
 
 func (x *GetWorldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[12]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1559,7 @@ func (x *GetWorldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetWorldResponse.ProtoReflect.Descriptor instead.
 func (*GetWorldResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetWorldResponse) GetClusterUuid() string {
@@ -1558,7 +1644,7 @@ type Environment struct {
 
 func (x *Environment) Reset() {
 	*x = Environment{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[13]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1570,7 +1656,7 @@ func (x *Environment) String() string {
 func (*Environment) ProtoMessage() {}
 
 func (x *Environment) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[13]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1583,7 +1669,7 @@ func (x *Environment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Environment.ProtoReflect.Descriptor instead.
 func (*Environment) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Environment) GetName() string {
@@ -1613,7 +1699,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[14]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1711,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[14]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1724,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Rate) GetEvents() float64 {
@@ -1682,7 +1768,7 @@ type WorldRegion struct {
 
 func (x *WorldRegion) Reset() {
 	*x = WorldRegion{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[15]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1694,7 +1780,7 @@ func (x *WorldRegion) String() string {
 func (*WorldRegion) ProtoMessage() {}
 
 func (x *WorldRegion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[15]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1707,7 +1793,7 @@ func (x *WorldRegion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorldRegion.ProtoReflect.Descriptor instead.
 func (*WorldRegion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WorldRegion) GetId() uint32 {
@@ -1792,7 +1878,7 @@ type WorldNode struct {
 
 func (x *WorldNode) Reset() {
 	*x = WorldNode{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[16]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1804,7 +1890,7 @@ func (x *WorldNode) String() string {
 func (*WorldNode) ProtoMessage() {}
 
 func (x *WorldNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[16]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1817,7 +1903,7 @@ func (x *WorldNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorldNode.ProtoReflect.Descriptor instead.
 func (*WorldNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WorldNode) GetNode() *Node {
@@ -1857,7 +1943,7 @@ type NodeUsage struct {
 
 func (x *NodeUsage) Reset() {
 	*x = NodeUsage{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +1955,7 @@ func (x *NodeUsage) String() string {
 func (*NodeUsage) ProtoMessage() {}
 
 func (x *NodeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +1968,7 @@ func (x *NodeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeUsage.ProtoReflect.Descriptor instead.
 func (*NodeUsage) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *NodeUsage) GetVersion() string {
@@ -1940,7 +2026,7 @@ type RegionSample struct {
 	// Time of the sample, in milliseconds since the Unix epoch.
 	AtMs      uint64 `protobuf:"varint,1,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
 	Published *Rate  `protobuf:"bytes,2,opt,name=published,proto3" json:"published,omitempty"`
-	// Number of events at risk. Unset if unknown.
+	// The value of `AtRisk.events`. Unset if unknown.
 	AtRiskEvents  *uint64 `protobuf:"varint,3,opt,name=at_risk_events,json=atRiskEvents,proto3,oneof" json:"at_risk_events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1948,7 +2034,7 @@ type RegionSample struct {
 
 func (x *RegionSample) Reset() {
 	*x = RegionSample{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1960,7 +2046,7 @@ func (x *RegionSample) String() string {
 func (*RegionSample) ProtoMessage() {}
 
 func (x *RegionSample) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1973,7 +2059,7 @@ func (x *RegionSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionSample.ProtoReflect.Descriptor instead.
 func (*RegionSample) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RegionSample) GetAtMs() uint64 {
@@ -2025,7 +2111,7 @@ type WorldLink struct {
 
 func (x *WorldLink) Reset() {
 	*x = WorldLink{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2037,7 +2123,7 @@ func (x *WorldLink) String() string {
 func (*WorldLink) ProtoMessage() {}
 
 func (x *WorldLink) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2050,7 +2136,7 @@ func (x *WorldLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorldLink.ProtoReflect.Descriptor instead.
 func (*WorldLink) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WorldLink) GetOrigin() string {
@@ -2132,7 +2218,7 @@ type LinkSample struct {
 
 func (x *LinkSample) Reset() {
 	*x = LinkSample{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2144,7 +2230,7 @@ func (x *LinkSample) String() string {
 func (*LinkSample) ProtoMessage() {}
 
 func (x *LinkSample) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2157,7 +2243,7 @@ func (x *LinkSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkSample.ProtoReflect.Descriptor instead.
 func (*LinkSample) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LinkSample) GetAtMs() uint64 {
@@ -2202,7 +2288,7 @@ type GetNodeRequest struct {
 
 func (x *GetNodeRequest) Reset() {
 	*x = GetNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2300,7 @@ func (x *GetNodeRequest) String() string {
 func (*GetNodeRequest) ProtoMessage() {}
 
 func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2313,7 @@ func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetNodeRequest) GetMeasure() bool {
@@ -2262,7 +2348,7 @@ type GetNodeResponse struct {
 
 func (x *GetNodeResponse) Reset() {
 	*x = GetNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2274,7 +2360,7 @@ func (x *GetNodeResponse) String() string {
 func (*GetNodeResponse) ProtoMessage() {}
 
 func (x *GetNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2287,7 +2373,7 @@ func (x *GetNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetNodeResponse) GetNode() *Node {
@@ -2364,7 +2450,7 @@ type NodeCondition struct {
 
 func (x *NodeCondition) Reset() {
 	*x = NodeCondition{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2376,7 +2462,7 @@ func (x *NodeCondition) String() string {
 func (*NodeCondition) ProtoMessage() {}
 
 func (x *NodeCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2389,7 +2475,7 @@ func (x *NodeCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeCondition.ProtoReflect.Descriptor instead.
 func (*NodeCondition) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NodeCondition) GetAskedAtMs() uint64 {
@@ -2491,7 +2577,7 @@ type ScrubStatus struct {
 
 func (x *ScrubStatus) Reset() {
 	*x = ScrubStatus{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2589,7 @@ func (x *ScrubStatus) String() string {
 func (*ScrubStatus) ProtoMessage() {}
 
 func (x *ScrubStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2602,7 @@ func (x *ScrubStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubStatus.ProtoReflect.Descriptor instead.
 func (*ScrubStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ScrubStatus) GetCompleted() bool {
@@ -2557,7 +2643,7 @@ type DiskSyncs struct {
 
 func (x *DiskSyncs) Reset() {
 	*x = DiskSyncs{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2569,7 +2655,7 @@ func (x *DiskSyncs) String() string {
 func (*DiskSyncs) ProtoMessage() {}
 
 func (x *DiskSyncs) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2582,7 +2668,7 @@ func (x *DiskSyncs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSyncs.ProtoReflect.Descriptor instead.
 func (*DiskSyncs) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DiskSyncs) GetCount() uint64 {
@@ -2630,7 +2716,7 @@ type CertificateEnd struct {
 
 func (x *CertificateEnd) Reset() {
 	*x = CertificateEnd{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2642,7 +2728,7 @@ func (x *CertificateEnd) String() string {
 func (*CertificateEnd) ProtoMessage() {}
 
 func (x *CertificateEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2655,7 +2741,7 @@ func (x *CertificateEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateEnd.ProtoReflect.Descriptor instead.
 func (*CertificateEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CertificateEnd) GetListener() string {
@@ -2702,7 +2788,7 @@ type LogLine struct {
 
 func (x *LogLine) Reset() {
 	*x = LogLine{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2800,7 @@ func (x *LogLine) String() string {
 func (*LogLine) ProtoMessage() {}
 
 func (x *LogLine) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2813,7 @@ func (x *LogLine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogLine.ProtoReflect.Descriptor instead.
 func (*LogLine) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LogLine) GetAtMs() uint64 {
@@ -2771,7 +2857,7 @@ type ListLanesRequest struct {
 
 func (x *ListLanesRequest) Reset() {
 	*x = ListLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2783,7 +2869,7 @@ func (x *ListLanesRequest) String() string {
 func (*ListLanesRequest) ProtoMessage() {}
 
 func (x *ListLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2796,7 +2882,7 @@ func (x *ListLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLanesRequest.ProtoReflect.Descriptor instead.
 func (*ListLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListLanesRequest) GetStream() *StreamRef {
@@ -2818,15 +2904,19 @@ type ListLanesResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	StreamId uint64                 `protobuf:"varint,1,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
 	// Partition count of the stream.
-	Partitions    uint32      `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	Lanes         []*LaneEnds `protobuf:"bytes,3,rep,name=lanes,proto3" json:"lanes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Partitions uint32      `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Lanes      []*LaneEnds `protobuf:"bytes,3,rep,name=lanes,proto3" json:"lanes,omitempty"`
+	// Number of rows of group, queue and transaction state on this node that have readable error texts, key hashes or
+	// commit metadata of the stream. Set only with `this_node_only`, in a region that must not store the stream, and not by
+	// release 0.3.0.
+	UnencryptedStateRows *uint64 `protobuf:"varint,4,opt,name=unencrypted_state_rows,json=unencryptedStateRows,proto3,oneof" json:"unencrypted_state_rows,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *ListLanesResponse) Reset() {
 	*x = ListLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2838,7 +2928,7 @@ func (x *ListLanesResponse) String() string {
 func (*ListLanesResponse) ProtoMessage() {}
 
 func (x *ListLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2851,7 +2941,7 @@ func (x *ListLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLanesResponse.ProtoReflect.Descriptor instead.
 func (*ListLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListLanesResponse) GetStreamId() uint64 {
@@ -2875,6 +2965,13 @@ func (x *ListLanesResponse) GetLanes() []*LaneEnds {
 	return nil
 }
 
+func (x *ListLanesResponse) GetUnencryptedStateRows() uint64 {
+	if x != nil && x.UnencryptedStateRows != nil {
+		return *x.UnencryptedStateRows
+	}
+	return 0
+}
+
 // The range of offsets that a region stores for one lane.
 type LaneEnds struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2892,7 +2989,7 @@ type LaneEnds struct {
 
 func (x *LaneEnds) Reset() {
 	*x = LaneEnds{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2904,7 +3001,7 @@ func (x *LaneEnds) String() string {
 func (*LaneEnds) ProtoMessage() {}
 
 func (x *LaneEnds) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2917,7 +3014,7 @@ func (x *LaneEnds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneEnds.ProtoReflect.Descriptor instead.
 func (*LaneEnds) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LaneEnds) GetLane() *Lane {
@@ -2973,7 +3070,7 @@ type GetRetentionRequest struct {
 
 func (x *GetRetentionRequest) Reset() {
 	*x = GetRetentionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2985,7 +3082,7 @@ func (x *GetRetentionRequest) String() string {
 func (*GetRetentionRequest) ProtoMessage() {}
 
 func (x *GetRetentionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2998,7 +3095,7 @@ func (x *GetRetentionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRetentionRequest.ProtoReflect.Descriptor instead.
 func (*GetRetentionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetRetentionRequest) GetStream() *StreamRef {
@@ -3092,7 +3189,7 @@ type GetRetentionResponse struct {
 
 func (x *GetRetentionResponse) Reset() {
 	*x = GetRetentionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3104,7 +3201,7 @@ func (x *GetRetentionResponse) String() string {
 func (*GetRetentionResponse) ProtoMessage() {}
 
 func (x *GetRetentionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3117,7 +3214,7 @@ func (x *GetRetentionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRetentionResponse.ProtoReflect.Descriptor instead.
 func (*GetRetentionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetRetentionResponse) GetStreamId() uint64 {
@@ -3204,7 +3301,7 @@ type KeptLane struct {
 
 func (x *KeptLane) Reset() {
 	*x = KeptLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3216,7 +3313,7 @@ func (x *KeptLane) String() string {
 func (*KeptLane) ProtoMessage() {}
 
 func (x *KeptLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3229,7 +3326,7 @@ func (x *KeptLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptLane.ProtoReflect.Descriptor instead.
 func (*KeptLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *KeptLane) GetLane() *Lane {
@@ -3311,7 +3408,7 @@ type SkipTransactionsRequest struct {
 
 func (x *SkipTransactionsRequest) Reset() {
 	*x = SkipTransactionsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3323,7 +3420,7 @@ func (x *SkipTransactionsRequest) String() string {
 func (*SkipTransactionsRequest) ProtoMessage() {}
 
 func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3336,7 +3433,7 @@ func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsRequest.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SkipTransactionsRequest) GetStream() *StreamRef {
@@ -3380,7 +3477,7 @@ type SkipTransactionsResponse struct {
 
 func (x *SkipTransactionsResponse) Reset() {
 	*x = SkipTransactionsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3392,7 +3489,7 @@ func (x *SkipTransactionsResponse) String() string {
 func (*SkipTransactionsResponse) ProtoMessage() {}
 
 func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3405,7 +3502,7 @@ func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsResponse.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SkipTransactionsResponse) GetRegion() string {
@@ -3436,7 +3533,7 @@ type ListGapsRequest struct {
 
 func (x *ListGapsRequest) Reset() {
 	*x = ListGapsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3448,7 +3545,7 @@ func (x *ListGapsRequest) String() string {
 func (*ListGapsRequest) ProtoMessage() {}
 
 func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3461,7 +3558,7 @@ func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsRequest.ProtoReflect.Descriptor instead.
 func (*ListGapsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListGapsRequest) GetTenant() string {
@@ -3492,7 +3589,7 @@ type ListGapsResponse struct {
 
 func (x *ListGapsResponse) Reset() {
 	*x = ListGapsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3504,7 +3601,7 @@ func (x *ListGapsResponse) String() string {
 func (*ListGapsResponse) ProtoMessage() {}
 
 func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3517,7 +3614,7 @@ func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsResponse.ProtoReflect.Descriptor instead.
 func (*ListGapsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListGapsResponse) GetRegion() string {
@@ -3575,7 +3672,7 @@ type RegionGap struct {
 
 func (x *RegionGap) Reset() {
 	*x = RegionGap{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3587,7 +3684,7 @@ func (x *RegionGap) String() string {
 func (*RegionGap) ProtoMessage() {}
 
 func (x *RegionGap) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3600,7 +3697,7 @@ func (x *RegionGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionGap.ProtoReflect.Descriptor instead.
 func (*RegionGap) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RegionGap) GetLane() *Lane {
@@ -3702,7 +3799,7 @@ type DigestLaneRequest struct {
 
 func (x *DigestLaneRequest) Reset() {
 	*x = DigestLaneRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3714,7 +3811,7 @@ func (x *DigestLaneRequest) String() string {
 func (*DigestLaneRequest) ProtoMessage() {}
 
 func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3727,7 +3824,7 @@ func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneRequest.ProtoReflect.Descriptor instead.
 func (*DigestLaneRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DigestLaneRequest) GetStream() *StreamRef {
@@ -3780,7 +3877,7 @@ type DigestLaneResponse struct {
 
 func (x *DigestLaneResponse) Reset() {
 	*x = DigestLaneResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3792,7 +3889,7 @@ func (x *DigestLaneResponse) String() string {
 func (*DigestLaneResponse) ProtoMessage() {}
 
 func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3805,7 +3902,7 @@ func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneResponse.ProtoReflect.Descriptor instead.
 func (*DigestLaneResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DigestLaneResponse) GetBlake3() []byte {
@@ -3875,7 +3972,7 @@ type LaneRange struct {
 
 func (x *LaneRange) Reset() {
 	*x = LaneRange{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3887,7 +3984,7 @@ func (x *LaneRange) String() string {
 func (*LaneRange) ProtoMessage() {}
 
 func (x *LaneRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3900,7 +3997,7 @@ func (x *LaneRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneRange.ProtoReflect.Descriptor instead.
 func (*LaneRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LaneRange) GetLane() *Lane {
@@ -3942,7 +4039,7 @@ type DigestLanesRequest struct {
 
 func (x *DigestLanesRequest) Reset() {
 	*x = DigestLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3954,7 +4051,7 @@ func (x *DigestLanesRequest) String() string {
 func (*DigestLanesRequest) ProtoMessage() {}
 
 func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3967,7 +4064,7 @@ func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesRequest.ProtoReflect.Descriptor instead.
 func (*DigestLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DigestLanesRequest) GetStream() *StreamRef {
@@ -3999,7 +4096,7 @@ type DigestLanesResponse struct {
 
 func (x *DigestLanesResponse) Reset() {
 	*x = DigestLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4011,7 +4108,7 @@ func (x *DigestLanesResponse) String() string {
 func (*DigestLanesResponse) ProtoMessage() {}
 
 func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4024,7 +4121,7 @@ func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesResponse.ProtoReflect.Descriptor instead.
 func (*DigestLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DigestLanesResponse) GetEvents() uint64 {
@@ -4065,7 +4162,7 @@ type RangeDigest struct {
 
 func (x *RangeDigest) Reset() {
 	*x = RangeDigest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4077,7 +4174,7 @@ func (x *RangeDigest) String() string {
 func (*RangeDigest) ProtoMessage() {}
 
 func (x *RangeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4090,7 +4187,7 @@ func (x *RangeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDigest.ProtoReflect.Descriptor instead.
 func (*RangeDigest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RangeDigest) GetRange() uint32 {
@@ -4171,7 +4268,7 @@ type ListShardsRequest struct {
 
 func (x *ListShardsRequest) Reset() {
 	*x = ListShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4183,7 +4280,7 @@ func (x *ListShardsRequest) String() string {
 func (*ListShardsRequest) ProtoMessage() {}
 
 func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4196,7 +4293,7 @@ func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsRequest.ProtoReflect.Descriptor instead.
 func (*ListShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListShardsRequest) GetDurable() bool {
@@ -4220,7 +4317,7 @@ type ListShardsResponse struct {
 
 func (x *ListShardsResponse) Reset() {
 	*x = ListShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4232,7 +4329,7 @@ func (x *ListShardsResponse) String() string {
 func (*ListShardsResponse) ProtoMessage() {}
 
 func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4245,7 +4342,7 @@ func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsResponse.ProtoReflect.Descriptor instead.
 func (*ListShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListShardsResponse) GetNode() uint32 {
@@ -4307,7 +4404,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4319,7 +4416,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4332,7 +4429,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Shard) GetOrigin() *Origin {
@@ -4468,7 +4565,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4480,7 +4577,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4493,7 +4590,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *AddNodeRequest) GetClusterUuid() string {
@@ -4563,7 +4660,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4575,7 +4672,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4588,7 +4685,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *AddNodeResponse) GetAdded() bool {
@@ -4610,7 +4707,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4622,7 +4719,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4635,7 +4732,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DrainNodeRequest) GetNode() uint32 {
@@ -4661,7 +4758,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4673,7 +4770,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4686,7 +4783,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 // Request message for `RemoveNode`.
@@ -4699,7 +4796,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4711,7 +4808,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4724,7 +4821,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RemoveNodeRequest) GetNode() uint32 {
@@ -4743,7 +4840,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4755,7 +4852,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4768,7 +4865,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 // Request message for `RestoreShards`.
@@ -4786,7 +4883,7 @@ type RestoreShardsRequest struct {
 
 func (x *RestoreShardsRequest) Reset() {
 	*x = RestoreShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4798,7 +4895,7 @@ func (x *RestoreShardsRequest) String() string {
 func (*RestoreShardsRequest) ProtoMessage() {}
 
 func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4811,7 +4908,7 @@ func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShardsRequest.ProtoReflect.Descriptor instead.
 func (*RestoreShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RestoreShardsRequest) GetRegion() string {
@@ -4846,7 +4943,7 @@ type RestoreShardsResponse struct {
 
 func (x *RestoreShardsResponse) Reset() {
 	*x = RestoreShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4858,7 +4955,7 @@ func (x *RestoreShardsResponse) String() string {
 func (*RestoreShardsResponse) ProtoMessage() {}
 
 func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4871,7 +4968,7 @@ func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShardsResponse.ProtoReflect.Descriptor instead.
 func (*RestoreShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RestoreShardsResponse) GetShards() []*RestoredShard {
@@ -4904,7 +5001,7 @@ type RestoredShard struct {
 
 func (x *RestoredShard) Reset() {
 	*x = RestoredShard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4916,7 +5013,7 @@ func (x *RestoredShard) String() string {
 func (*RestoredShard) ProtoMessage() {}
 
 func (x *RestoredShard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4929,7 +5026,7 @@ func (x *RestoredShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoredShard.ProtoReflect.Descriptor instead.
 func (*RestoredShard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RestoredShard) GetOrigin() *Origin {
@@ -5003,7 +5100,7 @@ type RepairMirrorsRequest struct {
 
 func (x *RepairMirrorsRequest) Reset() {
 	*x = RepairMirrorsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5015,7 +5112,7 @@ func (x *RepairMirrorsRequest) String() string {
 func (*RepairMirrorsRequest) ProtoMessage() {}
 
 func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5028,7 +5125,7 @@ func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMirrorsRequest.ProtoReflect.Descriptor instead.
 func (*RepairMirrorsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RepairMirrorsRequest) GetRegion() string {
@@ -5065,7 +5162,7 @@ type RepairMirrorsResponse struct {
 
 func (x *RepairMirrorsResponse) Reset() {
 	*x = RepairMirrorsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5077,7 +5174,7 @@ func (x *RepairMirrorsResponse) String() string {
 func (*RepairMirrorsResponse) ProtoMessage() {}
 
 func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5090,7 +5187,7 @@ func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMirrorsResponse.ProtoReflect.Descriptor instead.
 func (*RepairMirrorsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RepairMirrorsResponse) GetShards() []*MirrorRepair {
@@ -5146,7 +5243,7 @@ type MirrorRepair struct {
 
 func (x *MirrorRepair) Reset() {
 	*x = MirrorRepair{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5158,7 +5255,7 @@ func (x *MirrorRepair) String() string {
 func (*MirrorRepair) ProtoMessage() {}
 
 func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5171,7 +5268,7 @@ func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRepair.ProtoReflect.Descriptor instead.
 func (*MirrorRepair) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *MirrorRepair) GetOrigin() *Origin {
@@ -5292,7 +5389,7 @@ type FrameIdentity struct {
 
 func (x *FrameIdentity) Reset() {
 	*x = FrameIdentity{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5304,7 +5401,7 @@ func (x *FrameIdentity) String() string {
 func (*FrameIdentity) ProtoMessage() {}
 
 func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5317,7 +5414,7 @@ func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FrameIdentity.ProtoReflect.Descriptor instead.
 func (*FrameIdentity) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *FrameIdentity) GetSeq() uint64 {
@@ -5353,7 +5450,7 @@ type DivergedCopy struct {
 
 func (x *DivergedCopy) Reset() {
 	*x = DivergedCopy{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5365,7 +5462,7 @@ func (x *DivergedCopy) String() string {
 func (*DivergedCopy) ProtoMessage() {}
 
 func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5378,7 +5475,7 @@ func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
 func (*DivergedCopy) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *DivergedCopy) GetNode() uint32 {
@@ -5443,7 +5540,7 @@ type RepairedLane struct {
 
 func (x *RepairedLane) Reset() {
 	*x = RepairedLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5455,7 +5552,7 @@ func (x *RepairedLane) String() string {
 func (*RepairedLane) ProtoMessage() {}
 
 func (x *RepairedLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5468,7 +5565,7 @@ func (x *RepairedLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairedLane.ProtoReflect.Descriptor instead.
 func (*RepairedLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RepairedLane) GetLane() *Lane {
@@ -5551,7 +5648,7 @@ type MoveShardRequest struct {
 
 func (x *MoveShardRequest) Reset() {
 	*x = MoveShardRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5563,7 +5660,7 @@ func (x *MoveShardRequest) String() string {
 func (*MoveShardRequest) ProtoMessage() {}
 
 func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5576,7 +5673,7 @@ func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardRequest.ProtoReflect.Descriptor instead.
 func (*MoveShardRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *MoveShardRequest) GetOrigin() *Origin {
@@ -5616,7 +5713,7 @@ type MoveShardResponse struct {
 
 func (x *MoveShardResponse) Reset() {
 	*x = MoveShardResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5628,7 +5725,7 @@ func (x *MoveShardResponse) String() string {
 func (*MoveShardResponse) ProtoMessage() {}
 
 func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5641,7 +5738,7 @@ func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardResponse.ProtoReflect.Descriptor instead.
 func (*MoveShardResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 // Request message for `SetReplication`.
@@ -5655,7 +5752,7 @@ type SetReplicationRequest struct {
 
 func (x *SetReplicationRequest) Reset() {
 	*x = SetReplicationRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5667,7 +5764,7 @@ func (x *SetReplicationRequest) String() string {
 func (*SetReplicationRequest) ProtoMessage() {}
 
 func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5680,7 +5777,7 @@ func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicationRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SetReplicationRequest) GetReplicas() uint32 {
@@ -5699,7 +5796,7 @@ type SetReplicationResponse struct {
 
 func (x *SetReplicationResponse) Reset() {
 	*x = SetReplicationResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5711,7 +5808,7 @@ func (x *SetReplicationResponse) String() string {
 func (*SetReplicationResponse) ProtoMessage() {}
 
 func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5724,7 +5821,7 @@ func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationResponse.ProtoReflect.Descriptor instead.
 func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 // Request message for `FinalizeUpgrade`.
@@ -5738,7 +5835,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5750,7 +5847,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5763,7 +5860,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -5788,7 +5885,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5800,7 +5897,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5813,7 +5910,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
@@ -5866,7 +5963,7 @@ type RestoreRegionRequest struct {
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5878,7 +5975,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5891,7 +5988,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -5961,7 +6058,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5973,7 +6070,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5986,7 +6083,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -6085,7 +6182,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
 	"\toldest_ms\x18\x03 \x01(\x04R\boldestMs\x12\x1f\n" +
 	"\vage_unknown\x18\x04 \x01(\bR\n" +
-	"ageUnknown\"\xc2\x01\n" +
+	"ageUnknown\"\xfc\x01\n" +
 	"\x06AtRisk\x12\x16\n" +
 	"\x06events\x18\x01 \x01(\x04R\x06events\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -6093,7 +6190,15 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0eunknown_shards\x18\x04 \x01(\rR\runknownShards\x12\x1f\n" +
 	"\vage_unknown\x18\x05 \x01(\bR\n" +
 	"ageUnknown\x12%\n" +
-	"\x0eskipped_events\x18\x06 \x01(\x04R\rskippedEvents\"\x93\x01\n" +
+	"\x0eskipped_events\x18\x06 \x01(\x04R\rskippedEvents\x128\n" +
+	"\vsole_copies\x18\a \x01(\v2\x17.meridian.v1.SoleCopiesR\n" +
+	"soleCopies\"x\n" +
+	"\n" +
+	"SoleCopies\x12\x16\n" +
+	"\x06events\x18\x01 \x01(\x04R\x06events\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12%\n" +
+	"\x0eunknown_shards\x18\x03 \x01(\rR\runknownShards\x12\x15\n" +
+	"\x06age_ms\x18\x04 \x01(\x04R\x05ageMs\"\x93\x01\n" +
 	"\n" +
 	"ShardFault\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x14\n" +
@@ -6237,13 +6342,15 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\tR\amessage\"h\n" +
 	"\x10ListLanesRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12$\n" +
-	"\x0ethis_node_only\x182 \x01(\bR\fthisNodeOnly\"}\n" +
+	"\x0ethis_node_only\x182 \x01(\bR\fthisNodeOnly\"\xd3\x01\n" +
 	"\x11ListLanesResponse\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x01(\rR\n" +
 	"partitions\x12+\n" +
-	"\x05lanes\x18\x03 \x03(\v2\x15.meridian.v1.LaneEndsR\x05lanes\"\x94\x01\n" +
+	"\x05lanes\x18\x03 \x03(\v2\x15.meridian.v1.LaneEndsR\x05lanes\x129\n" +
+	"\x16unencrypted_state_rows\x18\x04 \x01(\x04H\x00R\x14unencryptedStateRows\x88\x01\x01B\x19\n" +
+	"\x17_unencrypted_state_rows\"\x94\x01\n" +
 	"\bLaneEnds\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12#\n" +
 	"\rorigin_region\x18\x02 \x01(\tR\foriginRegion\x12\x14\n" +
@@ -6561,7 +6668,7 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
@@ -6579,74 +6686,75 @@ var file_meridian_v1_cluster_proto_goTypes = []any{
 	(*Link)(nil),                     // 13: meridian.v1.Link
 	(*Backlog)(nil),                  // 14: meridian.v1.Backlog
 	(*AtRisk)(nil),                   // 15: meridian.v1.AtRisk
-	(*ShardFault)(nil),               // 16: meridian.v1.ShardFault
-	(*GetWorldRequest)(nil),          // 17: meridian.v1.GetWorldRequest
-	(*GetWorldResponse)(nil),         // 18: meridian.v1.GetWorldResponse
-	(*Environment)(nil),              // 19: meridian.v1.Environment
-	(*Rate)(nil),                     // 20: meridian.v1.Rate
-	(*WorldRegion)(nil),              // 21: meridian.v1.WorldRegion
-	(*WorldNode)(nil),                // 22: meridian.v1.WorldNode
-	(*NodeUsage)(nil),                // 23: meridian.v1.NodeUsage
-	(*RegionSample)(nil),             // 24: meridian.v1.RegionSample
-	(*WorldLink)(nil),                // 25: meridian.v1.WorldLink
-	(*LinkSample)(nil),               // 26: meridian.v1.LinkSample
-	(*GetNodeRequest)(nil),           // 27: meridian.v1.GetNodeRequest
-	(*GetNodeResponse)(nil),          // 28: meridian.v1.GetNodeResponse
-	(*NodeCondition)(nil),            // 29: meridian.v1.NodeCondition
-	(*ScrubStatus)(nil),              // 30: meridian.v1.ScrubStatus
-	(*DiskSyncs)(nil),                // 31: meridian.v1.DiskSyncs
-	(*CertificateEnd)(nil),           // 32: meridian.v1.CertificateEnd
-	(*LogLine)(nil),                  // 33: meridian.v1.LogLine
-	(*ListLanesRequest)(nil),         // 34: meridian.v1.ListLanesRequest
-	(*ListLanesResponse)(nil),        // 35: meridian.v1.ListLanesResponse
-	(*LaneEnds)(nil),                 // 36: meridian.v1.LaneEnds
-	(*GetRetentionRequest)(nil),      // 37: meridian.v1.GetRetentionRequest
-	(*GetRetentionResponse)(nil),     // 38: meridian.v1.GetRetentionResponse
-	(*KeptLane)(nil),                 // 39: meridian.v1.KeptLane
-	(*SkipTransactionsRequest)(nil),  // 40: meridian.v1.SkipTransactionsRequest
-	(*SkipTransactionsResponse)(nil), // 41: meridian.v1.SkipTransactionsResponse
-	(*ListGapsRequest)(nil),          // 42: meridian.v1.ListGapsRequest
-	(*ListGapsResponse)(nil),         // 43: meridian.v1.ListGapsResponse
-	(*RegionGap)(nil),                // 44: meridian.v1.RegionGap
-	(*DigestLaneRequest)(nil),        // 45: meridian.v1.DigestLaneRequest
-	(*DigestLaneResponse)(nil),       // 46: meridian.v1.DigestLaneResponse
-	(*LaneRange)(nil),                // 47: meridian.v1.LaneRange
-	(*DigestLanesRequest)(nil),       // 48: meridian.v1.DigestLanesRequest
-	(*DigestLanesResponse)(nil),      // 49: meridian.v1.DigestLanesResponse
-	(*RangeDigest)(nil),              // 50: meridian.v1.RangeDigest
-	(*ListShardsRequest)(nil),        // 51: meridian.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 52: meridian.v1.ListShardsResponse
-	(*Shard)(nil),                    // 53: meridian.v1.Shard
-	(*AddNodeRequest)(nil),           // 54: meridian.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),          // 55: meridian.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),         // 56: meridian.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),        // 57: meridian.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),        // 58: meridian.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),       // 59: meridian.v1.RemoveNodeResponse
-	(*RestoreShardsRequest)(nil),     // 60: meridian.v1.RestoreShardsRequest
-	(*RestoreShardsResponse)(nil),    // 61: meridian.v1.RestoreShardsResponse
-	(*RestoredShard)(nil),            // 62: meridian.v1.RestoredShard
-	(*RepairMirrorsRequest)(nil),     // 63: meridian.v1.RepairMirrorsRequest
-	(*RepairMirrorsResponse)(nil),    // 64: meridian.v1.RepairMirrorsResponse
-	(*MirrorRepair)(nil),             // 65: meridian.v1.MirrorRepair
-	(*FrameIdentity)(nil),            // 66: meridian.v1.FrameIdentity
-	(*DivergedCopy)(nil),             // 67: meridian.v1.DivergedCopy
-	(*RepairedLane)(nil),             // 68: meridian.v1.RepairedLane
-	(*MoveShardRequest)(nil),         // 69: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 70: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 71: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 72: meridian.v1.SetReplicationResponse
-	(*FinalizeUpgradeRequest)(nil),   // 73: meridian.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),  // 74: meridian.v1.FinalizeUpgradeResponse
-	(*RestoreRegionRequest)(nil),     // 75: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 76: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 77: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 78: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 79: meridian.v1.Origin
-	(*StreamRef)(nil),                // 80: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 81: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 82: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 83: meridian.v1.PastShards
+	(*SoleCopies)(nil),               // 16: meridian.v1.SoleCopies
+	(*ShardFault)(nil),               // 17: meridian.v1.ShardFault
+	(*GetWorldRequest)(nil),          // 18: meridian.v1.GetWorldRequest
+	(*GetWorldResponse)(nil),         // 19: meridian.v1.GetWorldResponse
+	(*Environment)(nil),              // 20: meridian.v1.Environment
+	(*Rate)(nil),                     // 21: meridian.v1.Rate
+	(*WorldRegion)(nil),              // 22: meridian.v1.WorldRegion
+	(*WorldNode)(nil),                // 23: meridian.v1.WorldNode
+	(*NodeUsage)(nil),                // 24: meridian.v1.NodeUsage
+	(*RegionSample)(nil),             // 25: meridian.v1.RegionSample
+	(*WorldLink)(nil),                // 26: meridian.v1.WorldLink
+	(*LinkSample)(nil),               // 27: meridian.v1.LinkSample
+	(*GetNodeRequest)(nil),           // 28: meridian.v1.GetNodeRequest
+	(*GetNodeResponse)(nil),          // 29: meridian.v1.GetNodeResponse
+	(*NodeCondition)(nil),            // 30: meridian.v1.NodeCondition
+	(*ScrubStatus)(nil),              // 31: meridian.v1.ScrubStatus
+	(*DiskSyncs)(nil),                // 32: meridian.v1.DiskSyncs
+	(*CertificateEnd)(nil),           // 33: meridian.v1.CertificateEnd
+	(*LogLine)(nil),                  // 34: meridian.v1.LogLine
+	(*ListLanesRequest)(nil),         // 35: meridian.v1.ListLanesRequest
+	(*ListLanesResponse)(nil),        // 36: meridian.v1.ListLanesResponse
+	(*LaneEnds)(nil),                 // 37: meridian.v1.LaneEnds
+	(*GetRetentionRequest)(nil),      // 38: meridian.v1.GetRetentionRequest
+	(*GetRetentionResponse)(nil),     // 39: meridian.v1.GetRetentionResponse
+	(*KeptLane)(nil),                 // 40: meridian.v1.KeptLane
+	(*SkipTransactionsRequest)(nil),  // 41: meridian.v1.SkipTransactionsRequest
+	(*SkipTransactionsResponse)(nil), // 42: meridian.v1.SkipTransactionsResponse
+	(*ListGapsRequest)(nil),          // 43: meridian.v1.ListGapsRequest
+	(*ListGapsResponse)(nil),         // 44: meridian.v1.ListGapsResponse
+	(*RegionGap)(nil),                // 45: meridian.v1.RegionGap
+	(*DigestLaneRequest)(nil),        // 46: meridian.v1.DigestLaneRequest
+	(*DigestLaneResponse)(nil),       // 47: meridian.v1.DigestLaneResponse
+	(*LaneRange)(nil),                // 48: meridian.v1.LaneRange
+	(*DigestLanesRequest)(nil),       // 49: meridian.v1.DigestLanesRequest
+	(*DigestLanesResponse)(nil),      // 50: meridian.v1.DigestLanesResponse
+	(*RangeDigest)(nil),              // 51: meridian.v1.RangeDigest
+	(*ListShardsRequest)(nil),        // 52: meridian.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 53: meridian.v1.ListShardsResponse
+	(*Shard)(nil),                    // 54: meridian.v1.Shard
+	(*AddNodeRequest)(nil),           // 55: meridian.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),          // 56: meridian.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),         // 57: meridian.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),        // 58: meridian.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),        // 59: meridian.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),       // 60: meridian.v1.RemoveNodeResponse
+	(*RestoreShardsRequest)(nil),     // 61: meridian.v1.RestoreShardsRequest
+	(*RestoreShardsResponse)(nil),    // 62: meridian.v1.RestoreShardsResponse
+	(*RestoredShard)(nil),            // 63: meridian.v1.RestoredShard
+	(*RepairMirrorsRequest)(nil),     // 64: meridian.v1.RepairMirrorsRequest
+	(*RepairMirrorsResponse)(nil),    // 65: meridian.v1.RepairMirrorsResponse
+	(*MirrorRepair)(nil),             // 66: meridian.v1.MirrorRepair
+	(*FrameIdentity)(nil),            // 67: meridian.v1.FrameIdentity
+	(*DivergedCopy)(nil),             // 68: meridian.v1.DivergedCopy
+	(*RepairedLane)(nil),             // 69: meridian.v1.RepairedLane
+	(*MoveShardRequest)(nil),         // 70: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 71: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 72: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 73: meridian.v1.SetReplicationResponse
+	(*FinalizeUpgradeRequest)(nil),   // 74: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 75: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 76: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 77: meridian.v1.RestoreRegionResponse
+	(*UnreachedAddress)(nil),         // 78: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 79: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 80: meridian.v1.Origin
+	(*StreamRef)(nil),                // 81: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 82: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 83: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 84: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
@@ -6655,117 +6763,118 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
 	10, // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	77, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	78, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
 	13, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
 	13, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
 	15, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
 	14, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
-	16, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	78, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	17, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
+	79, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
-	79, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
-	19, // 16: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
-	21, // 17: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
-	25, // 18: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
-	10, // 19: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
-	15, // 20: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
-	20, // 21: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
-	22, // 22: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
-	24, // 23: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
-	10, // 24: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
-	23, // 25: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
-	20, // 26: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
-	3,  // 27: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
-	13, // 28: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
-	20, // 29: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
-	26, // 30: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
-	20, // 31: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
-	10, // 32: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
-	23, // 33: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
-	29, // 34: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
-	33, // 35: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
-	31, // 36: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
-	32, // 37: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
-	30, // 38: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
-	80, // 39: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	36, // 40: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	81, // 41: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	80, // 42: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	82, // 43: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
-	39, // 44: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	81, // 45: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	80, // 46: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	78, // 47: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
-	44, // 48: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	81, // 49: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	80, // 50: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	81, // 51: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	81, // 52: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	80, // 53: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	47, // 54: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
-	50, // 55: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
-	46, // 56: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
-	53, // 57: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	79, // 58: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
-	4,  // 59: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	62, // 60: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
-	79, // 61: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
-	65, // 62: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
-	65, // 63: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
-	79, // 64: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
-	67, // 65: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
-	5,  // 66: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
-	68, // 67: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
-	66, // 68: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
-	81, // 69: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
-	79, // 70: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	83, // 71: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	6,  // 72: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	11, // 73: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	17, // 74: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	27, // 75: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	34, // 76: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	37, // 77: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	42, // 78: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	40, // 79: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	45, // 80: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	48, // 81: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	51, // 82: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	54, // 83: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	56, // 84: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	58, // 85: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	69, // 86: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	71, // 87: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	75, // 88: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	60, // 89: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
-	63, // 90: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
-	73, // 91: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	7,  // 92: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	12, // 93: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	18, // 94: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	28, // 95: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	35, // 96: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	38, // 97: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	43, // 98: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	41, // 99: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	46, // 100: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	49, // 101: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	52, // 102: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	55, // 103: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	57, // 104: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	59, // 105: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	70, // 106: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	72, // 107: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	76, // 108: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	61, // 109: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
-	64, // 110: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
-	74, // 111: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	92, // [92:112] is the sub-list for method output_type
-	72, // [72:92] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	16, // 15: meridian.v1.AtRisk.sole_copies:type_name -> meridian.v1.SoleCopies
+	80, // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	20, // 17: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
+	22, // 18: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
+	26, // 19: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
+	10, // 20: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
+	15, // 21: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
+	21, // 22: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
+	23, // 23: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
+	25, // 24: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
+	10, // 25: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
+	24, // 26: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
+	21, // 27: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
+	3,  // 28: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
+	13, // 29: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
+	21, // 30: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
+	27, // 31: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
+	21, // 32: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
+	10, // 33: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
+	24, // 34: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
+	30, // 35: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
+	34, // 36: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
+	32, // 37: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
+	33, // 38: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
+	31, // 39: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
+	81, // 40: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	37, // 41: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
+	82, // 42: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	81, // 43: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	83, // 44: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	40, // 45: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
+	82, // 46: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	81, // 47: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	79, // 48: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	45, // 49: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
+	82, // 50: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	81, // 51: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	82, // 52: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	82, // 53: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	81, // 54: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	48, // 55: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
+	51, // 56: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
+	47, // 57: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
+	54, // 58: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
+	80, // 59: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	4,  // 60: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
+	63, // 61: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
+	80, // 62: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	66, // 63: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
+	66, // 64: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
+	80, // 65: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	68, // 66: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
+	5,  // 67: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
+	69, // 68: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
+	67, // 69: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
+	82, // 70: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	80, // 71: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	84, // 72: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	6,  // 73: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	11, // 74: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	18, // 75: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	28, // 76: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	35, // 77: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	38, // 78: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	43, // 79: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	41, // 80: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	46, // 81: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	49, // 82: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	52, // 83: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	55, // 84: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	57, // 85: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	59, // 86: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	70, // 87: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	72, // 88: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	76, // 89: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	61, // 90: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	64, // 91: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	74, // 92: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	7,  // 93: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	12, // 94: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	19, // 95: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	29, // 96: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	36, // 97: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	39, // 98: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	44, // 99: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	42, // 100: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	47, // 101: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	50, // 102: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	53, // 103: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	56, // 104: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	58, // 105: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	60, // 106: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	71, // 107: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	73, // 108: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	77, // 109: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	62, // 110: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	65, // 111: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	75, // 112: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	93, // [93:113] is the sub-list for method output_type
+	73, // [73:93] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -6778,34 +6887,35 @@ func file_meridian_v1_cluster_proto_init() {
 	file_meridian_v1_cluster_proto_msgTypes[1].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[7].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[15].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[17].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[16].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[18].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[20].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[23].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[31].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[21].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[24].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[30].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[32].OneofWrappers = []any{
 		(*GetRetentionRequest_Settings)(nil),
 		(*GetRetentionRequest_TrimmedBefore)(nil),
 		(*GetRetentionRequest_ReceivedBeforeMs)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[32].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[33].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[40].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[44].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[34].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[41].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[45].OneofWrappers = []any{
 		(*RangeDigest_Digest)(nil),
 		(*RangeDigest_Damaged)(nil),
 		(*RangeDigest_Unreachable)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[47].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[56].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[48].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[57].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   71,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

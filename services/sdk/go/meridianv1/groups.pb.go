@@ -282,9 +282,12 @@ type HeartbeatRequest struct {
 	// Start position, used only if this heartbeat creates the group. Defaults to the earliest event.
 	Start *GroupStart `protobuf:"bytes,11,opt,name=start,proto3" json:"start,omitempty"`
 	// Scope of the group. The request fails with INVALID_ARGUMENT if the existing group has a different scope.
-	Scope         GroupScope `protobuf:"varint,12,opt,name=scope,proto3,enum=meridian.v1.GroupScope" json:"scope,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Scope GroupScope `protobuf:"varint,12,opt,name=scope,proto3,enum=meridian.v1.GroupScope" json:"scope,omitempty"`
+	// Set by the Kafka listener: the origins of the topics to which a Kafka group subscribes, if they are known. Ignored
+	// for other members. See `Group.subscribed_origins`.
+	SubscribedOrigins []*Origin `protobuf:"bytes,13,rep,name=subscribed_origins,json=subscribedOrigins,proto3" json:"subscribed_origins,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -399,6 +402,13 @@ func (x *HeartbeatRequest) GetScope() GroupScope {
 		return x.Scope
 	}
 	return GroupScope_GROUP_SCOPE_UNSPECIFIED
+}
+
+func (x *HeartbeatRequest) GetSubscribedOrigins() []*Origin {
+	if x != nil {
+		return x.SubscribedOrigins
+	}
+	return nil
 }
 
 // A partition that is assigned to a member.
@@ -615,7 +625,9 @@ type CommitRequest struct {
 	MayGoBack bool `protobuf:"varint,6,opt,name=may_go_back,json=mayGoBack,proto3" json:"may_go_back,omitempty"`
 	// Application metadata to store with the positions. A lane that is in `cursor` but has no note here loses its
 	// previous note.
-	Notes         []*LaneNote `protobuf:"bytes,7,rep,name=notes,proto3" json:"notes,omitempty"`
+	Notes []*LaneNote `protobuf:"bytes,7,rep,name=notes,proto3" json:"notes,omitempty"`
+	// Set by the Kafka listener, whose clients read each origin as a separate topic. See `Group.subscribed_origins`.
+	ByTopic       bool `protobuf:"varint,8,opt,name=by_topic,json=byTopic,proto3" json:"by_topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -697,6 +709,13 @@ func (x *CommitRequest) GetNotes() []*LaneNote {
 		return x.Notes
 	}
 	return nil
+}
+
+func (x *CommitRequest) GetByTopic() bool {
+	if x != nil {
+		return x.ByTopic
+	}
+	return false
 }
 
 // Application metadata that is stored with a lane's committed position.
@@ -1182,6 +1201,9 @@ type Group struct {
 	// Time since a worker of a work queue last received or settled an event, or since an event last failed permanently, in
 	// milliseconds. 0 if unknown, or while dead letters are being published.
 	QueueIdleMs uint64 `protobuf:"varint,16,opt,name=queue_idle_ms,json=queueIdleMs,proto3" json:"queue_idle_ms,omitempty"`
+	// For a Kafka group, the origins of the topics that it subscribes to or has offsets for. Only their lanes, and those of
+	// later incarnations of the same regions, count as lag. Empty if all lanes count.
+	SubscribedOrigins []*Origin `protobuf:"bytes,17,rep,name=subscribed_origins,json=subscribedOrigins,proto3" json:"subscribed_origins,omitempty"`
 	// See `UpdateGroupRequest.majority_lease`.
 	MajorityLease bool `protobuf:"varint,200,opt,name=majority_lease,json=majorityLease,proto3" json:"majority_lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1328,6 +1350,13 @@ func (x *Group) GetQueueIdleMs() uint64 {
 		return x.QueueIdleMs
 	}
 	return 0
+}
+
+func (x *Group) GetSubscribedOrigins() []*Origin {
+	if x != nil {
+		return x.SubscribedOrigins
+	}
+	return nil
 }
 
 func (x *Group) GetMajorityLease() bool {
@@ -2107,7 +2136,7 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x04from\"C\n" +
 	"\rHeldPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"\xaf\x03\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"\xf3\x03\n" +
 	"\x10HeartbeatRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2123,7 +2152,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"generation\x12-\n" +
 	"\x05start\x18\v \x01(\v2\x17.meridian.v1.GroupStartR\x05start\x12-\n" +
-	"\x05scope\x18\f \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\"\xb9\x01\n" +
+	"\x05scope\x18\f \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\x12B\n" +
+	"\x12subscribed_origins\x18\r \x03(\v2\x13.meridian.v1.OriginR\x11subscribedOrigins\"\xb9\x01\n" +
 	"\x11AssignedPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
@@ -2142,7 +2172,7 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x0enext_within_ms\x18\x05 \x01(\x04R\fnextWithinMs\x12#\n" +
 	"\ractive_region\x18\x06 \x01(\tR\factiveRegion\x12+\n" +
 	"\x11stream_partitions\x18\a \x01(\rR\x10streamPartitions\x12)\n" +
-	"\x10assignment_units\x18\b \x01(\rR\x0fassignmentUnits\"\x84\x02\n" +
+	"\x10assignment_units\x18\b \x01(\rR\x0fassignmentUnits\"\x9f\x02\n" +
 	"\rCommitRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2150,7 +2180,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x05holds\x18\x04 \x03(\v2\x1a.meridian.v1.HeldPartitionR\x05holds\x12\x16\n" +
 	"\x06cursor\x18\x05 \x01(\fR\x06cursor\x12\x1e\n" +
 	"\vmay_go_back\x18\x06 \x01(\bR\tmayGoBack\x12+\n" +
-	"\x05notes\x18\a \x03(\v2\x15.meridian.v1.LaneNoteR\x05notes\"E\n" +
+	"\x05notes\x18\a \x03(\v2\x15.meridian.v1.LaneNoteR\x05notes\x12\x19\n" +
+	"\bby_topic\x18\b \x01(\bR\abyTopic\"E\n" +
 	"\bLaneNote\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x12\n" +
 	"\x04note\x18\x02 \x01(\tR\x04note\"$\n" +
@@ -2178,7 +2209,7 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"<\n" +
 	"\x10GetGroupResponse\x12(\n" +
-	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\"\xdb\x05\n" +
+	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\"\x9f\x06\n" +
 	"\x05Group\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12-\n" +
@@ -2201,7 +2232,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\fqueue_counts\x18\r \x01(\v2\x18.meridian.v1.QueueCountsR\vqueueCounts\x128\n" +
 	"\tcommitted\x18\x0e \x03(\v2\x1a.meridian.v1.CommittedLaneR\tcommitted\x12/\n" +
 	"\x13deletion_protection\x18\x0f \x01(\bR\x12deletionProtection\x12\"\n" +
-	"\rqueue_idle_ms\x18\x10 \x01(\x04R\vqueueIdleMs\x12&\n" +
+	"\rqueue_idle_ms\x18\x10 \x01(\x04R\vqueueIdleMs\x12B\n" +
+	"\x12subscribed_origins\x18\x11 \x03(\v2\x13.meridian.v1.OriginR\x11subscribedOrigins\x12&\n" +
 	"\x0emajority_lease\x18\xc8\x01 \x01(\bR\rmajorityLease\"\x81\x01\n" +
 	"\rCommittedLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x12\n" +
@@ -2326,9 +2358,10 @@ var file_meridian_v1_groups_proto_goTypes = []any{
 	(*Earliest)(nil),            // 27: meridian.v1.Earliest
 	(*Latest)(nil),              // 28: meridian.v1.Latest
 	(*StreamRef)(nil),           // 29: meridian.v1.StreamRef
-	(*Lane)(nil),                // 30: meridian.v1.Lane
-	(*QueueSettings)(nil),       // 31: meridian.v1.QueueSettings
-	(*QueueCounts)(nil),         // 32: meridian.v1.QueueCounts
+	(*Origin)(nil),              // 30: meridian.v1.Origin
+	(*Lane)(nil),                // 31: meridian.v1.Lane
+	(*QueueSettings)(nil),       // 32: meridian.v1.QueueSettings
+	(*QueueCounts)(nil),         // 33: meridian.v1.QueueCounts
 }
 var file_meridian_v1_groups_proto_depIdxs = []int32{
 	27, // 0: meridian.v1.GroupStart.earliest:type_name -> meridian.v1.Earliest
@@ -2337,57 +2370,59 @@ var file_meridian_v1_groups_proto_depIdxs = []int32{
 	2,  // 3: meridian.v1.HeartbeatRequest.holds:type_name -> meridian.v1.HeldPartition
 	1,  // 4: meridian.v1.HeartbeatRequest.start:type_name -> meridian.v1.GroupStart
 	0,  // 5: meridian.v1.HeartbeatRequest.scope:type_name -> meridian.v1.GroupScope
-	4,  // 6: meridian.v1.HeartbeatResponse.partitions:type_name -> meridian.v1.AssignedPartition
-	29, // 7: meridian.v1.CommitRequest.stream:type_name -> meridian.v1.StreamRef
-	2,  // 8: meridian.v1.CommitRequest.holds:type_name -> meridian.v1.HeldPartition
-	7,  // 9: meridian.v1.CommitRequest.notes:type_name -> meridian.v1.LaneNote
-	30, // 10: meridian.v1.LaneNote.lane:type_name -> meridian.v1.Lane
-	29, // 11: meridian.v1.CreateGroupRequest.stream:type_name -> meridian.v1.StreamRef
-	1,  // 12: meridian.v1.CreateGroupRequest.start:type_name -> meridian.v1.GroupStart
-	0,  // 13: meridian.v1.CreateGroupRequest.scope:type_name -> meridian.v1.GroupScope
-	15, // 14: meridian.v1.CreateGroupResponse.group:type_name -> meridian.v1.Group
-	29, // 15: meridian.v1.UpdateGroupRequest.stream:type_name -> meridian.v1.StreamRef
-	0,  // 16: meridian.v1.UpdateGroupRequest.scope:type_name -> meridian.v1.GroupScope
-	29, // 17: meridian.v1.GetGroupRequest.stream:type_name -> meridian.v1.StreamRef
-	15, // 18: meridian.v1.GetGroupResponse.group:type_name -> meridian.v1.Group
-	29, // 19: meridian.v1.Group.stream:type_name -> meridian.v1.StreamRef
-	0,  // 20: meridian.v1.Group.scope:type_name -> meridian.v1.GroupScope
-	17, // 21: meridian.v1.Group.members:type_name -> meridian.v1.GroupMember
-	18, // 22: meridian.v1.Group.partitions:type_name -> meridian.v1.GroupPartition
-	19, // 23: meridian.v1.Group.lag:type_name -> meridian.v1.GroupLag
-	31, // 24: meridian.v1.Group.queue:type_name -> meridian.v1.QueueSettings
-	32, // 25: meridian.v1.Group.queue_counts:type_name -> meridian.v1.QueueCounts
-	16, // 26: meridian.v1.Group.committed:type_name -> meridian.v1.CommittedLane
-	30, // 27: meridian.v1.CommittedLane.lane:type_name -> meridian.v1.Lane
-	19, // 28: meridian.v1.GroupPartition.lag:type_name -> meridian.v1.GroupLag
-	29, // 29: meridian.v1.ListGroupsRequest.stream:type_name -> meridian.v1.StreamRef
-	22, // 30: meridian.v1.ListGroupsResponse.groups:type_name -> meridian.v1.GroupSummary
-	29, // 31: meridian.v1.GroupSummary.stream:type_name -> meridian.v1.StreamRef
-	0,  // 32: meridian.v1.GroupSummary.scope:type_name -> meridian.v1.GroupScope
-	29, // 33: meridian.v1.ResetGroupRequest.stream:type_name -> meridian.v1.StreamRef
-	1,  // 34: meridian.v1.ResetGroupRequest.to:type_name -> meridian.v1.GroupStart
-	29, // 35: meridian.v1.DeleteGroupRequest.stream:type_name -> meridian.v1.StreamRef
-	3,  // 36: meridian.v1.GroupService.Heartbeat:input_type -> meridian.v1.HeartbeatRequest
-	6,  // 37: meridian.v1.GroupService.Commit:input_type -> meridian.v1.CommitRequest
-	9,  // 38: meridian.v1.GroupService.CreateGroup:input_type -> meridian.v1.CreateGroupRequest
-	11, // 39: meridian.v1.GroupService.UpdateGroup:input_type -> meridian.v1.UpdateGroupRequest
-	13, // 40: meridian.v1.GroupService.GetGroup:input_type -> meridian.v1.GetGroupRequest
-	20, // 41: meridian.v1.GroupService.ListGroups:input_type -> meridian.v1.ListGroupsRequest
-	23, // 42: meridian.v1.GroupService.ResetGroup:input_type -> meridian.v1.ResetGroupRequest
-	25, // 43: meridian.v1.GroupService.DeleteGroup:input_type -> meridian.v1.DeleteGroupRequest
-	5,  // 44: meridian.v1.GroupService.Heartbeat:output_type -> meridian.v1.HeartbeatResponse
-	8,  // 45: meridian.v1.GroupService.Commit:output_type -> meridian.v1.CommitResponse
-	10, // 46: meridian.v1.GroupService.CreateGroup:output_type -> meridian.v1.CreateGroupResponse
-	12, // 47: meridian.v1.GroupService.UpdateGroup:output_type -> meridian.v1.UpdateGroupResponse
-	14, // 48: meridian.v1.GroupService.GetGroup:output_type -> meridian.v1.GetGroupResponse
-	21, // 49: meridian.v1.GroupService.ListGroups:output_type -> meridian.v1.ListGroupsResponse
-	24, // 50: meridian.v1.GroupService.ResetGroup:output_type -> meridian.v1.ResetGroupResponse
-	26, // 51: meridian.v1.GroupService.DeleteGroup:output_type -> meridian.v1.DeleteGroupResponse
-	44, // [44:52] is the sub-list for method output_type
-	36, // [36:44] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	30, // 6: meridian.v1.HeartbeatRequest.subscribed_origins:type_name -> meridian.v1.Origin
+	4,  // 7: meridian.v1.HeartbeatResponse.partitions:type_name -> meridian.v1.AssignedPartition
+	29, // 8: meridian.v1.CommitRequest.stream:type_name -> meridian.v1.StreamRef
+	2,  // 9: meridian.v1.CommitRequest.holds:type_name -> meridian.v1.HeldPartition
+	7,  // 10: meridian.v1.CommitRequest.notes:type_name -> meridian.v1.LaneNote
+	31, // 11: meridian.v1.LaneNote.lane:type_name -> meridian.v1.Lane
+	29, // 12: meridian.v1.CreateGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	1,  // 13: meridian.v1.CreateGroupRequest.start:type_name -> meridian.v1.GroupStart
+	0,  // 14: meridian.v1.CreateGroupRequest.scope:type_name -> meridian.v1.GroupScope
+	15, // 15: meridian.v1.CreateGroupResponse.group:type_name -> meridian.v1.Group
+	29, // 16: meridian.v1.UpdateGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	0,  // 17: meridian.v1.UpdateGroupRequest.scope:type_name -> meridian.v1.GroupScope
+	29, // 18: meridian.v1.GetGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	15, // 19: meridian.v1.GetGroupResponse.group:type_name -> meridian.v1.Group
+	29, // 20: meridian.v1.Group.stream:type_name -> meridian.v1.StreamRef
+	0,  // 21: meridian.v1.Group.scope:type_name -> meridian.v1.GroupScope
+	17, // 22: meridian.v1.Group.members:type_name -> meridian.v1.GroupMember
+	18, // 23: meridian.v1.Group.partitions:type_name -> meridian.v1.GroupPartition
+	19, // 24: meridian.v1.Group.lag:type_name -> meridian.v1.GroupLag
+	32, // 25: meridian.v1.Group.queue:type_name -> meridian.v1.QueueSettings
+	33, // 26: meridian.v1.Group.queue_counts:type_name -> meridian.v1.QueueCounts
+	16, // 27: meridian.v1.Group.committed:type_name -> meridian.v1.CommittedLane
+	30, // 28: meridian.v1.Group.subscribed_origins:type_name -> meridian.v1.Origin
+	31, // 29: meridian.v1.CommittedLane.lane:type_name -> meridian.v1.Lane
+	19, // 30: meridian.v1.GroupPartition.lag:type_name -> meridian.v1.GroupLag
+	29, // 31: meridian.v1.ListGroupsRequest.stream:type_name -> meridian.v1.StreamRef
+	22, // 32: meridian.v1.ListGroupsResponse.groups:type_name -> meridian.v1.GroupSummary
+	29, // 33: meridian.v1.GroupSummary.stream:type_name -> meridian.v1.StreamRef
+	0,  // 34: meridian.v1.GroupSummary.scope:type_name -> meridian.v1.GroupScope
+	29, // 35: meridian.v1.ResetGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	1,  // 36: meridian.v1.ResetGroupRequest.to:type_name -> meridian.v1.GroupStart
+	29, // 37: meridian.v1.DeleteGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	3,  // 38: meridian.v1.GroupService.Heartbeat:input_type -> meridian.v1.HeartbeatRequest
+	6,  // 39: meridian.v1.GroupService.Commit:input_type -> meridian.v1.CommitRequest
+	9,  // 40: meridian.v1.GroupService.CreateGroup:input_type -> meridian.v1.CreateGroupRequest
+	11, // 41: meridian.v1.GroupService.UpdateGroup:input_type -> meridian.v1.UpdateGroupRequest
+	13, // 42: meridian.v1.GroupService.GetGroup:input_type -> meridian.v1.GetGroupRequest
+	20, // 43: meridian.v1.GroupService.ListGroups:input_type -> meridian.v1.ListGroupsRequest
+	23, // 44: meridian.v1.GroupService.ResetGroup:input_type -> meridian.v1.ResetGroupRequest
+	25, // 45: meridian.v1.GroupService.DeleteGroup:input_type -> meridian.v1.DeleteGroupRequest
+	5,  // 46: meridian.v1.GroupService.Heartbeat:output_type -> meridian.v1.HeartbeatResponse
+	8,  // 47: meridian.v1.GroupService.Commit:output_type -> meridian.v1.CommitResponse
+	10, // 48: meridian.v1.GroupService.CreateGroup:output_type -> meridian.v1.CreateGroupResponse
+	12, // 49: meridian.v1.GroupService.UpdateGroup:output_type -> meridian.v1.UpdateGroupResponse
+	14, // 50: meridian.v1.GroupService.GetGroup:output_type -> meridian.v1.GetGroupResponse
+	21, // 51: meridian.v1.GroupService.ListGroups:output_type -> meridian.v1.ListGroupsResponse
+	24, // 52: meridian.v1.GroupService.ResetGroup:output_type -> meridian.v1.ResetGroupResponse
+	26, // 53: meridian.v1.GroupService.DeleteGroup:output_type -> meridian.v1.DeleteGroupResponse
+	46, // [46:54] is the sub-list for method output_type
+	38, // [38:46] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_groups_proto_init() }

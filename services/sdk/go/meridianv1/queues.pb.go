@@ -358,7 +358,10 @@ type ReceiveRequest struct {
 	Region string `protobuf:"bytes,9,opt,name=region,proto3" json:"region,omitempty"`
 	// Set to true if the worker has failed over from its first endpoint. If `region` is empty, such a request fails with
 	// NOT_LEADER instead of creating a queue that already exists in another region.
-	FailedOver    bool `protobuf:"varint,10,opt,name=failed_over,json=failedOver,proto3" json:"failed_over,omitempty"`
+	FailedOver bool `protobuf:"varint,10,opt,name=failed_over,json=failedOver,proto3" json:"failed_over,omitempty"`
+	// Set by the Kafka listener, whose clients read each origin as a separate topic. While only such workers use the queue,
+	// an origin that none of them has requested in `lanes` does not count as lag.
+	ByTopic       bool `protobuf:"varint,11,opt,name=by_topic,json=byTopic,proto3" json:"by_topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -459,6 +462,13 @@ func (x *ReceiveRequest) GetRegion() string {
 func (x *ReceiveRequest) GetFailedOver() bool {
 	if x != nil {
 		return x.FailedOver
+	}
+	return false
+}
+
+func (x *ReceiveRequest) GetByTopic() bool {
+	if x != nil {
+		return x.ByTopic
 	}
 	return false
 }
@@ -1661,7 +1671,7 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\r_start_cursor\"d\n" +
 	"\x10PutQueueResponse\x126\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1a.meridian.v1.QueueSettingsR\bsettings\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"\xc0\x02\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\"\xdb\x02\n" +
 	"\x0eReceiveRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -1675,7 +1685,8 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x06region\x18\t \x01(\tR\x06region\x12\x1f\n" +
 	"\vfailed_over\x18\n" +
 	" \x01(\bR\n" +
-	"failedOver\"\x96\x01\n" +
+	"failedOver\x12\x19\n" +
+	"\bby_topic\x18\v \x01(\bR\abyTopic\"\x96\x01\n" +
 	"\x0fReceiveResponse\x120\n" +
 	"\x06events\x18\x01 \x03(\v2\x18.meridian.v1.LeasedEventR\x06events\x129\n" +
 	"\astalled\x18\x02 \x03(\v2\x1f.meridian.v1.StalledTransactionR\astalled\x12\x16\n" +

@@ -41,7 +41,7 @@ const (
 // deletes it. Queues do not assign partitions, so `Heartbeat` on a queue and `Receive` on a consumer group both fail
 // with INVALID_ARGUMENT. A new queue is regional; `GroupService.UpdateGroup` makes it global.
 type QueueServiceClient interface {
-	// Creates a queue or updates its settings.
+	// Creates a queue or replaces all its settings. Unset fields, including `ordered_by_key`, revert to their defaults.
 	PutQueue(ctx context.Context, in *PutQueueRequest, opts ...grpc.CallOption) (*PutQueueResponse, error)
 	// Leases events to a worker. Creates the queue with default settings if it does not exist.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
@@ -149,7 +149,7 @@ func (c *queueServiceClient) ListShareGroupSettings(ctx context.Context, in *Lis
 // deletes it. Queues do not assign partitions, so `Heartbeat` on a queue and `Receive` on a consumer group both fail
 // with INVALID_ARGUMENT. A new queue is regional; `GroupService.UpdateGroup` makes it global.
 type QueueServiceServer interface {
-	// Creates a queue or updates its settings.
+	// Creates a queue or replaces all its settings. Unset fields, including `ordered_by_key`, revert to their defaults.
 	PutQueue(context.Context, *PutQueueRequest) (*PutQueueResponse, error)
 	// Leases events to a worker. Creates the queue with default settings if it does not exist.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)

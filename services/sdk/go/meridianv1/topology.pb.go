@@ -324,7 +324,8 @@ type RemoveRegionRequest struct {
 	DiscardHistory bool `protobuf:"varint,2,opt,name=discard_history,json=discardHistory,proto3" json:"discard_history,omitempty"`
 	// If true, cancels the removal instead. Possible until the region is closed.
 	Cancel bool `protobuf:"varint,3,opt,name=cancel,proto3" json:"cancel,omitempty"`
-	// If true, removes the region at once. Events that no other region has are lost.
+	// If true, removes the region at once. Events that no other region has are lost, and a `min_regions` that can no longer
+	// be met is lowered. A stream or tenant that has no other region stays restricted to the removed one.
 	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -532,7 +533,7 @@ func (x *RegionRemoval) GetLosses() *RemovalLosses {
 	return nil
 }
 
-// The events that only a region stores.
+// The events that only a region stores, and the other effects of its forced removal.
 type RemovalLosses struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of lost events. A lower bound if `unreachable_nodes` is not empty.
@@ -546,8 +547,10 @@ type RemovalLosses struct {
 	UnreachableNodes []uint32 `protobuf:"varint,4,rep,packed,name=unreachable_nodes,json=unreachableNodes,proto3" json:"unreachable_nodes,omitempty"`
 	// IDs of other regions' nodes that did not respond. They may have some of the events.
 	UnreachableOtherNodes []uint32 `protobuf:"varint,5,rep,packed,name=unreachable_other_nodes,json=unreachableOtherNodes,proto3" json:"unreachable_other_nodes,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// The effects on streams, tenants and the cluster, erased data first. Empty before release 0.4.0.
+	Consequences  []*Consequence `protobuf:"bytes,6,rep,name=consequences,proto3" json:"consequences,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RemovalLosses) Reset() {
@@ -611,6 +614,13 @@ func (x *RemovalLosses) GetUnreachableNodes() []uint32 {
 func (x *RemovalLosses) GetUnreachableOtherNodes() []uint32 {
 	if x != nil {
 		return x.UnreachableOtherNodes
+	}
+	return nil
+}
+
+func (x *RemovalLosses) GetConsequences() []*Consequence {
+	if x != nil {
+		return x.Consequences
 	}
 	return nil
 }
@@ -1896,7 +1906,7 @@ var File_meridian_v1_topology_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\n" +
-	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x19meridian/v1/cluster.proto\x1a\x18meridian/v1/common.proto\x1a\x18meridian/v1/events.proto\x1a\x19meridian/v1/streams.proto\"\xb6\x01\n" +
+	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x19meridian/v1/cluster.proto\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/dry_run.proto\x1a\x18meridian/v1/events.proto\x1a\x19meridian/v1/streams.proto\"\xb6\x01\n" +
 	"\x10AddRegionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bfounders\x18\x02 \x03(\rR\bfounders\x12\x16\n" +
@@ -1926,13 +1936,14 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x06forced\x18\x04 \x01(\bR\x06forced\x12\x1f\n" +
 	"\vwaiting_for\x18\x05 \x01(\tR\n" +
 	"waitingFor\x122\n" +
-	"\x06losses\x18\x06 \x01(\v2\x1a.meridian.v1.RemovalLossesR\x06losses\"\xde\x01\n" +
+	"\x06losses\x18\x06 \x01(\v2\x1a.meridian.v1.RemovalLossesR\x06losses\"\x9c\x02\n" +
 	"\rRemovalLosses\x12\x16\n" +
 	"\x06events\x18\x01 \x01(\x04R\x06events\x12+\n" +
 	"\x05lanes\x18\x02 \x03(\v2\x15.meridian.v1.LaneLossR\x05lanes\x12#\n" +
 	"\romitted_lanes\x18\x03 \x01(\x04R\fomittedLanes\x12+\n" +
 	"\x11unreachable_nodes\x18\x04 \x03(\rR\x10unreachableNodes\x126\n" +
-	"\x17unreachable_other_nodes\x18\x05 \x03(\rR\x15unreachableOtherNodes\"\x8a\x02\n" +
+	"\x17unreachable_other_nodes\x18\x05 \x03(\rR\x15unreachableOtherNodes\x12<\n" +
+	"\fconsequences\x18\x06 \x03(\v2\x18.meridian.v1.ConsequenceR\fconsequences\"\x8a\x02\n" +
 	"\bLaneLoss\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x1c\n" +
@@ -2102,63 +2113,65 @@ var file_meridian_v1_topology_proto_goTypes = []any{
 	(*RegionTransfer)(nil),              // 25: meridian.v1.RegionTransfer
 	(*HomeMove)(nil),                    // 26: meridian.v1.HomeMove
 	(*Region)(nil),                      // 27: meridian.v1.Region
-	(*Backlog)(nil),                     // 28: meridian.v1.Backlog
-	(*Lane)(nil),                        // 29: meridian.v1.Lane
-	(*StreamRef)(nil),                   // 30: meridian.v1.StreamRef
-	(*Origin)(nil),                      // 31: meridian.v1.Origin
-	(*Batch)(nil),                       // 32: meridian.v1.Batch
-	(*Stream)(nil),                      // 33: meridian.v1.Stream
+	(*Consequence)(nil),                 // 28: meridian.v1.Consequence
+	(*Backlog)(nil),                     // 29: meridian.v1.Backlog
+	(*Lane)(nil),                        // 30: meridian.v1.Lane
+	(*StreamRef)(nil),                   // 31: meridian.v1.StreamRef
+	(*Origin)(nil),                      // 32: meridian.v1.Origin
+	(*Batch)(nil),                       // 33: meridian.v1.Batch
+	(*Stream)(nil),                      // 34: meridian.v1.Stream
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
 	27, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
 	27, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
 	8,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
 	9,  // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
-	12, // 4: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
-	27, // 5: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
-	28, // 6: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
-	29, // 7: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
-	30, // 8: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
-	13, // 9: meridian.v1.ListExcludedCommitsResponse.parts:type_name -> meridian.v1.ExcludedCommitPart
-	31, // 10: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
-	30, // 11: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
-	13, // 12: meridian.v1.ReadExcludedCommitRequest.part:type_name -> meridian.v1.ExcludedCommitPart
-	32, // 13: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
-	30, // 14: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
-	33, // 15: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
-	26, // 16: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
-	26, // 17: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
-	22, // 18: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
-	26, // 19: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
-	0,  // 20: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
-	25, // 21: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
-	21, // 22: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
-	30, // 23: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
-	1,  // 24: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
-	3,  // 25: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
-	5,  // 26: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
-	6,  // 27: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
-	18, // 28: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
-	20, // 29: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
-	23, // 30: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
-	14, // 31: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
-	16, // 32: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
-	10, // 33: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
-	2,  // 34: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
-	4,  // 35: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
-	7,  // 36: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
-	7,  // 37: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
-	19, // 38: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
-	21, // 39: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
-	24, // 40: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
-	15, // 41: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
-	17, // 42: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
-	11, // 43: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
-	34, // [34:44] is the sub-list for method output_type
-	24, // [24:34] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	28, // 4: meridian.v1.RemovalLosses.consequences:type_name -> meridian.v1.Consequence
+	12, // 5: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
+	27, // 6: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
+	29, // 7: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
+	30, // 8: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
+	31, // 9: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
+	13, // 10: meridian.v1.ListExcludedCommitsResponse.parts:type_name -> meridian.v1.ExcludedCommitPart
+	32, // 11: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
+	31, // 12: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
+	13, // 13: meridian.v1.ReadExcludedCommitRequest.part:type_name -> meridian.v1.ExcludedCommitPart
+	33, // 14: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
+	31, // 15: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
+	34, // 16: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
+	26, // 17: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
+	26, // 18: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
+	22, // 19: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
+	26, // 20: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
+	0,  // 21: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
+	25, // 22: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
+	21, // 23: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
+	31, // 24: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
+	1,  // 25: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
+	3,  // 26: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
+	5,  // 27: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
+	6,  // 28: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
+	18, // 29: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
+	20, // 30: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
+	23, // 31: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
+	14, // 32: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
+	16, // 33: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
+	10, // 34: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
+	2,  // 35: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
+	4,  // 36: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
+	7,  // 37: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
+	7,  // 38: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
+	19, // 39: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
+	21, // 40: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
+	24, // 41: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
+	15, // 42: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
+	17, // 43: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
+	11, // 44: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
+	35, // [35:45] is the sub-list for method output_type
+	25, // [25:35] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -2168,6 +2181,7 @@ func file_meridian_v1_topology_proto_init() {
 	}
 	file_meridian_v1_cluster_proto_init()
 	file_meridian_v1_common_proto_init()
+	file_meridian_v1_dry_run_proto_init()
 	file_meridian_v1_events_proto_init()
 	file_meridian_v1_streams_proto_init()
 	file_meridian_v1_topology_proto_msgTypes[8].OneofWrappers = []any{}

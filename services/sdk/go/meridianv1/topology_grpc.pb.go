@@ -57,7 +57,8 @@ type TopologyServiceClient interface {
 	// is removed at once. Idempotent.
 	//
 	// Fails with CATALOG_REFUSED if the region is the last active one of the cluster, a stream or a tenant, if a stream's
-	// `min_regions` needs it, if only it retains some events, or if a node runs an older release.
+	// `min_regions` needs it, if only it retains some events, or if a node runs an older release. From feature level 14,
+	// `force` is rejected only if no other region is active.
 	RemoveRegion(ctx context.Context, in *RemoveRegionRequest, opts ...grpc.CallOption) (*RegionRemoval, error)
 	// Reports what a region's removal is waiting for, or what a forced removal would lose. Queries every node.
 	GetRegionRemoval(ctx context.Context, in *GetRegionRemovalRequest, opts ...grpc.CallOption) (*RegionRemoval, error)
@@ -225,7 +226,8 @@ type TopologyServiceServer interface {
 	// is removed at once. Idempotent.
 	//
 	// Fails with CATALOG_REFUSED if the region is the last active one of the cluster, a stream or a tenant, if a stream's
-	// `min_regions` needs it, if only it retains some events, or if a node runs an older release.
+	// `min_regions` needs it, if only it retains some events, or if a node runs an older release. From feature level 14,
+	// `force` is rejected only if no other region is active.
 	RemoveRegion(context.Context, *RemoveRegionRequest) (*RegionRemoval, error)
 	// Reports what a region's removal is waiting for, or what a forced removal would lose. Queries every node.
 	GetRegionRemoval(context.Context, *GetRegionRemovalRequest) (*RegionRemoval, error)

@@ -366,7 +366,8 @@ class Tenant(Message):
     kafka_defaults: KafkaDefaults
     survival: Survival
     survival_status: SurvivalStatus
-    def __init__(self, *, name: str | None = ..., regions: Iterable[StreamRegion] | None = ..., kafka_defaults: KafkaDefaults | None = ..., survival: Survival | None = ..., survival_status: SurvivalStatus | None = ...) -> None: ...
+    regions_locked: bool
+    def __init__(self, *, name: str | None = ..., regions: Iterable[StreamRegion] | None = ..., kafka_defaults: KafkaDefaults | None = ..., survival: Survival | None = ..., survival_status: SurvivalStatus | None = ..., regions_locked: bool | None = ...) -> None: ...
 
 class Survival(Message):
     GOAL_UNSPECIFIED: int
@@ -690,7 +691,8 @@ class ReceiveRequest(_Request[ReceiveResponse]):
     worker_id: str
     region: str
     failed_over: bool
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., worker: str | None = ..., max_events: int | None = ..., wait_ms: int | None = ..., lease_ms: int | None = ..., lanes: Iterable[Lane] | None = ..., worker_id: str | None = ..., region: str | None = ..., failed_over: bool | None = ...) -> None: ...
+    by_topic: bool
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., worker: str | None = ..., max_events: int | None = ..., wait_ms: int | None = ..., lease_ms: int | None = ..., lanes: Iterable[Lane] | None = ..., worker_id: str | None = ..., region: str | None = ..., failed_over: bool | None = ..., by_topic: bool | None = ...) -> None: ...
 
 class ReceiveResponse(Message):
     events: RepeatedCompositeFieldContainer[LeasedEvent]
@@ -834,7 +836,8 @@ class HeartbeatRequest(_Request[HeartbeatResponse]):
     generation: int
     start: GroupStart
     scope: int
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., member: str | None = ..., instance: str | None = ..., host: str | None = ..., holds: Iterable[HeldPartition] | None = ..., leaves: bool | None = ..., session_timeout_ms: int | None = ..., wait_ms: int | None = ..., generation: int | None = ..., start: GroupStart | None = ..., scope: int | None = ...) -> None: ...
+    subscribed_origins: RepeatedCompositeFieldContainer[Origin]
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., member: str | None = ..., instance: str | None = ..., host: str | None = ..., holds: Iterable[HeldPartition] | None = ..., leaves: bool | None = ..., session_timeout_ms: int | None = ..., wait_ms: int | None = ..., generation: int | None = ..., start: GroupStart | None = ..., scope: int | None = ..., subscribed_origins: Iterable[Origin] | None = ...) -> None: ...
 
 class AssignedPartition(Message):
     partition: int
@@ -863,7 +866,8 @@ class CommitRequest(_Request[CommitResponse]):
     cursor: bytes
     may_go_back: bool
     notes: RepeatedCompositeFieldContainer[LaneNote]
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., member: str | None = ..., holds: Iterable[HeldPartition] | None = ..., cursor: bytes | None = ..., may_go_back: bool | None = ..., notes: Iterable[LaneNote] | None = ...) -> None: ...
+    by_topic: bool
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., member: str | None = ..., holds: Iterable[HeldPartition] | None = ..., cursor: bytes | None = ..., may_go_back: bool | None = ..., notes: Iterable[LaneNote] | None = ..., by_topic: bool | None = ...) -> None: ...
 
 class LaneNote(Message):
     lane: Lane
@@ -924,8 +928,9 @@ class Group(Message):
     committed: RepeatedCompositeFieldContainer[CommittedLane]
     deletion_protection: bool
     queue_idle_ms: int
+    subscribed_origins: RepeatedCompositeFieldContainer[Origin]
     majority_lease: bool
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., active_region: str | None = ..., members: Iterable[GroupMember] | None = ..., partitions: Iterable[GroupPartition] | None = ..., cursor: bytes | None = ..., lag: GroupLag | None = ..., generation: int | None = ..., created_ms: int | None = ..., committed_ms: int | None = ..., queue: QueueSettings | None = ..., queue_counts: QueueCounts | None = ..., committed: Iterable[CommittedLane] | None = ..., deletion_protection: bool | None = ..., queue_idle_ms: int | None = ..., majority_lease: bool | None = ...) -> None: ...
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., active_region: str | None = ..., members: Iterable[GroupMember] | None = ..., partitions: Iterable[GroupPartition] | None = ..., cursor: bytes | None = ..., lag: GroupLag | None = ..., generation: int | None = ..., created_ms: int | None = ..., committed_ms: int | None = ..., queue: QueueSettings | None = ..., queue_counts: QueueCounts | None = ..., committed: Iterable[CommittedLane] | None = ..., deletion_protection: bool | None = ..., queue_idle_ms: int | None = ..., subscribed_origins: Iterable[Origin] | None = ..., majority_lease: bool | None = ...) -> None: ...
 
 class CommittedLane(Message):
     lane: Lane

@@ -54,7 +54,7 @@ impl LazyTlsConfig {
 
 /// The known cause, if any, of failing connections to a node.
 #[derive(Clone, Default)]
-pub(super) struct SharedConnectError(Arc<Mutex<Option<ConnectError>>>);
+pub(crate) struct SharedConnectError(Arc<Mutex<Option<ConnectError>>>);
 
 impl SharedConnectError {
     /// Records why connecting failed. The error is cleared when a connection succeeds, or when a later TCP connect

@@ -255,7 +255,7 @@ async fn check_permissions(node: &TestNode, owner: &Admin) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dry_runs_span_regions() {
     simulate!();
-    let nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |_| {}).await;
     let endpoints = vec![format!("http://{}", nodes[0].config.listen.client)];
     let admin = Client::connect(endpoints, ClientOptions::default()).unwrap().admin();
 
@@ -304,6 +304,49 @@ async fn dry_runs_span_regions() {
     let undrain = async |admin: Admin| admin.drain_node(NodeId(2), true).await;
     assert!(admin.dry_run(undrain).await.is_err());
     assert!(in_eu.dry_run(undrain).await.unwrap().is_some());
+
+    Box::pin(check_region_lock(&admin)).await;
+    for node in &mut nodes[1..] {
+        node.request_stop();
+        node.wait_stopped().await;
+    }
+    Box::pin(check_catalog_outage(&admin)).await;
+}
+
+async fn check_region_lock(admin: &Admin) {
+    let restrict = |regions: &[&str]| {
+        let regions = regions.iter().map(|region| (*region).to_owned()).collect();
+        ProposedChange::new(&v1::SetTenantRegionsRequest { name: "ghost".into(), regions })
+    };
+    let lock = |regions_locked: bool| {
+        ProposedChange::new(&v1::SetTenantRegionsLockRequest { name: "ghost".into(), regions_locked })
+    };
+    let widen = restrict(&["eu", "us"]);
+    let changes = [create_tenant("ghost"), restrict(&["eu"]), lock(true), widen.clone(), lock(false), widen];
+    let results = validate(admin, &changes).await;
+    for (index, result) in results.iter().enumerate() {
+        assert_eq!(
+            (result.refusal.is_some(), result.inconclusive),
+            (index == 3, false),
+            "{index}: {result:?}"
+        );
+    }
+    assert_consequence(&results[4], Kind::GuaranteeWeakened, "tenant ghost");
+    assert_consequence(&results[5], Kind::DataLeavesRegion, "tenant ghost");
+}
+
+async fn check_catalog_outage(admin: &Admin) {
+    let undrain = ProposedChange::new(&v1::DrainNodeRequest { node: 1, undo: true });
+    let changes = vec![create("missing/orders", 1), create_tenant("ghost"), undrain];
+    let expected =
+        [(Some(Reason::TenantNotFound), true), (Some(Reason::CatalogUnavailable), true), (None, false)];
+    wait_until("a dry run reports the outage at once, and still checks the placement", async || {
+        let start = std::time::Instant::now();
+        let results = admin.validate_changes(changes.clone()).await.unwrap().unwrap();
+        let verdicts: Vec<_> = results.iter().map(|result| (reason(result), result.inconclusive)).collect();
+        verdicts == expected && start.elapsed() < std::time::Duration::from_secs(2)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -145,6 +145,9 @@ impl SchemaUseScan<'_> {
 
     async fn search_stream(&self, stream: &Arc<StreamRow>) -> Result<Option<EventUsingSchema>, ApiError> {
         self.gateway.check_stores_stream(stream)?;
+        if self.gateway.is_proposed_stream(stream.id) {
+            return Ok(None);
+        }
         let local_region = self.gateway.shard_host().local_origin().region;
         let mut regions: Vec<RegionId> =
             self.catalog.event_storing_regions().map(|region| region.id).collect();

@@ -6,16 +6,19 @@ use std::time::Duration;
 use http::uri::PathAndQuery;
 use meridian_access::{Permission, Resource};
 use meridian_gateway::Gateway;
-use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::gateway::caller::Caller;
 use meridian_gateway::gateway::dry_run::DryRun;
 use meridian_metadata::catalog::Catalog;
+use meridian_metadata::{ProposeError, RaftGroupHandle, StateMachine};
 use meridian_transport::call_limits::CallKind;
 use meridian_wire::dry_run::{DRY_RUN_CHANGES, DRY_RUN_READS};
-use meridian_wire::{ApiError, EncodedCodec, Message as _, REQUEST_ID_KEY, Reason, v1};
-use tokio::time::Instant;
+use meridian_wire::{
+    ApiError, EncodedCodec, FALLBACK_METADATA_KEY, Message as _, REQUEST_ID_KEY, Reason, v1,
+};
+use tokio::time::{Instant, timeout_at};
 use tonic::client::Grpc;
 use tonic::codegen::Bytes;
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
@@ -27,6 +30,8 @@ const MAX_DURATION: Duration = Duration::from_secs(60);
 const MAX_RESULT_BYTES: usize = 16 << 20;
 /// A node runs longer lists one at a time, which bounds their memory and CPU use.
 const MAX_CHANGES_IN_SHORT_LIST: usize = 32;
+/// Time that a Raft group without a known leader gets to respond.
+const LEADERLESS_BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct DryRunApi {
     pub admin: Admin,
@@ -40,7 +45,8 @@ impl v1::dry_run_service_server::DryRunService for DryRunApi {
         &self,
         request: Request<v1::ValidateChangesRequest>,
     ) -> Result<Response<v1::ValidateChangesResponse>, Status> {
-        self.admin.gateway().to_grpc_response(self.validate(request.into_inner().changes).await)
+        let (metadata, _, request) = request.into_parts();
+        self.admin.gateway().to_grpc_response(self.validate(request.changes, &metadata).await)
     }
 }
 
@@ -48,26 +54,38 @@ impl DryRunApi {
     async fn validate(
         &self,
         changes: Vec<v1::ProposedChange>,
+        metadata: &MetadataMap,
     ) -> Result<v1::ValidateChangesResponse, ApiError> {
         self.admin.check_serves_reads()?;
-        let is_long = changes.len() > MAX_CHANGES_IN_SHORT_LIST;
-        let _turn = if is_long { Some(self.admin.long_dry_run_lock().lock().await) } else { None };
+        let limit = Instant::now() + MAX_DURATION;
+        let deadline = self.admin.gateway().call_deadline().map_or(limit, |deadline| deadline.min(limit));
+        let _turn = if changes.len() > MAX_CHANGES_IN_SHORT_LIST {
+            let turn = timeout_at(deadline, self.admin.long_dry_run_lock().lock()).await;
+            Some(turn.map_err(|_| limit_error())?)
+        } else {
+            None
+        };
+        let catalog_barrier = Box::pin(catch_up(self.admin.catalog())).await;
         let uses_placement = changes.iter().any(v1::ProposedChange::is_cluster_call);
-        let gateway = Box::pin(self.fork(uses_placement)).await;
+        let placement_barrier =
+            if uses_placement { Box::pin(catch_up(self.admin.placement_group())).await } else { Ok(()) };
+        // A catalog that may be stale cannot show that a change is invalid.
+        let mut lacks_earlier_change = catalog_barrier.is_err();
+        let gateway =
+            self.admin.gateway().with_dry_run(DryRun::new(&self.admin, catalog_barrier, placement_barrier));
         let routes = (self.build_routes)(&self.admin.with_gateway(gateway.clone())).prepare();
 
-        let deadline = Instant::now() + MAX_DURATION;
-        let (mut results, mut result_bytes, mut lacks_earlier_change) = (Vec::new(), 0, false);
+        let (mut results, mut result_bytes) = (Vec::new(), 0);
         for change in changes {
             let before = gateway.catalog().state();
             let path =
                 DRY_RUN_CHANGES.iter().chain(DRY_RUN_READS).copied().find(|path| *path == change.method);
             let outcome = match path {
-                _ if result_bytes > MAX_RESULT_BYTES || Instant::now() > deadline => {
-                    let message = "the dry run reached its limit of time or size; send fewer changes at once";
-                    Err(ApiError::new(Reason::Overloaded, message))
+                _ if result_bytes > MAX_RESULT_BYTES || Instant::now() >= deadline => Err(limit_error()),
+                Some(path) => {
+                    let response = Box::pin(call(routes.clone(), &gateway, path, change.request, metadata));
+                    timeout_at(deadline, response).await.unwrap_or_else(|_| Err(limit_error()))
                 }
-                Some(path) => Box::pin(call(routes.clone(), &gateway, path, change.request)).await,
                 None => {
                     let message = format!("method {:.100} has no dry run; leave it out", change.method);
                     Err(ApiError::new(Reason::InvalidArgument, message))
@@ -91,18 +109,22 @@ impl DryRunApi {
         }
         Ok(v1::ValidateChangesResponse { results })
     }
+}
 
-    /// A failed barrier affects only the changes that need its Raft group.
-    async fn fork(&self, uses_placement: bool) -> Gateway {
-        let admin = &self.admin;
-        let catalog_barrier = admin.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await;
-        let placement_barrier = if uses_placement {
-            admin.placement_group().read_barrier(CATALOG_PROPOSE_TIMEOUT).await
-        } else {
-            Ok(())
-        };
-        admin.gateway().with_dry_run(DryRun::new(admin, catalog_barrier, placement_barrier))
+/// A read barrier that does not wait out an outage, because clients make a dry run before each emergency change too.
+async fn catch_up<M: StateMachine>(group: &RaftGroupHandle<M>) -> Result<(), ProposeError> {
+    if group.read_barrier_failing_on_outage().await.is_ok() {
+        return Ok(());
     }
+    // A busy leader may only have been late with its heartbeats.
+    group.read_barrier(LEADERLESS_BARRIER_TIMEOUT).await
+}
+
+fn limit_error() -> ApiError {
+    ApiError::new(
+        Reason::Overloaded,
+        "the dry run reached its limit of time or size; send fewer changes at once",
+    )
 }
 
 /// Makes one call with the credentials of the gateway's caller.
@@ -111,9 +133,14 @@ async fn call(
     gateway: &Gateway,
     path: &'static str,
     request: Bytes,
+    metadata: &MetadataMap,
 ) -> Result<Bytes, ApiError> {
     CallKind::from_path(path).required_permit_bytes(request.len() as u64)?;
     let mut request = Request::new(request);
+    // Never copy `meridian-node`: the other node would make the change.
+    if let Some(endpoint) = metadata.get(FALLBACK_METADATA_KEY) {
+        request.metadata_mut().insert(FALLBACK_METADATA_KEY, endpoint.clone());
+    }
     if let Caller::Authenticated(caller) = gateway.caller() {
         request.extensions_mut().insert(caller.authentication.clone());
     }
@@ -134,7 +161,10 @@ async fn call(
 
 /// Whether the same change may succeed for another principal, in another region or at another time.
 fn is_inconclusive(error: &ApiError) -> bool {
-    error.reason == Reason::PermissionDenied || error.reason.is_passing() || error.allowed_regions().is_some()
+    error.reason == Reason::PermissionDenied
+        || error.reason.is_passing()
+        || error.allowed_regions().is_some()
+        || (error.reason == Reason::GroupInUse && error.metadata.contains_key("region"))
 }
 
 /// Returns the consequences of the last call. A refused call has those of the commands that it had already applied.

@@ -163,6 +163,9 @@ impl Admin {
         let ends = self.check_cursor_in_range(&row, &drop_before).await?;
         let drop_before = Box::pin(self.rewind_lost_offsets(drop_before, &ends)).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
+        if self.gateway().is_proposed_stream(row.id) {
+            return Ok(v1::TrimStreamResponse {});
+        }
         Box::pin(record_newest_trimmed_hlcs(self.gateway(), &row, &drop_before)).await?;
         let trim_offsets: Vec<(Lane, Offset)> = drop_before.lanes().collect();
         let mut chunks = trim_offsets.chunks(MAX_LANES_PER_TRIM_COMMAND).peekable();

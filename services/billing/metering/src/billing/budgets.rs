@@ -48,7 +48,8 @@ impl BillingManager {
             (request.page_size, MAX_PAGE_SIZE),
             page_token_of,
         );
-        let budgets = if request.without_spend {
+        // The ledger does not know the organisations of a dry run.
+        let budgets = if request.without_spend || self.gateway().dry_run().is_some() {
             let month = self.current_month();
             let status_without_spend = |budget| v1::BudgetStanding {
                 budget: Some(budget),

@@ -7,7 +7,7 @@ use meridian_connect::target::ClusterConnectionFlags;
 use meridian_resources::{API_VERSION, ClusterReconciler, Export, ExportFormat, ObjectId, Resource, Spec};
 use meridian_sdk::ClientOptions;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
-use meridian_terminal::{human, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::{TenantName, listed};
 use serde::Serialize;
 
@@ -51,7 +51,15 @@ pub async fn export(
     let topology = client.admin().topology().await?;
     let has_region = match (&region, regional_client) {
         // An endpoint serves only the groups of its own region.
-        (Some(region), Err(failure)) if *region != topology.region => return Err(failure),
+        (Some(region), Err(failure)) if *region != topology.region => {
+            let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
+            if !names.contains(&region.as_str()) {
+                return Err(suggest::unknown_region_error(region, &names));
+            } else if format == ExportFormat::Yaml {
+                return Err(failure);
+            }
+            false
+        }
         (Some(_), _) => true,
         (None, client) => topology.regions.len() == 1 || (format == ExportFormat::Yaml && client.is_ok()),
     };
@@ -63,7 +71,8 @@ pub async fn export(
         eprintln!("meridian: skipped {what}: {}", human::escape_control_chars(&listed(objects)));
     }
     if !has_region {
-        eprintln!("meridian: skipped regional consumer groups and work queues; to export them, set --region");
+        let remedy = if region.is_some() { "use an endpoint of their region" } else { "set --region" };
+        eprintln!("meridian: skipped regional consumer groups and work queues; to export them, {remedy}");
     } else if topology.regions.len() > 1 {
         eprintln!(
             "meridian: skipped any consumer groups and work queues that region {} does not have",

@@ -80,7 +80,9 @@ impl Export {
         let mut export = Self { format, yaml, terraform, schema_versions, omissions };
         let mut tenants = cluster.tenants().await?;
         tenants.retain(|tenant| only.is_none_or(|only| only == tenant));
-        if let Some(tenant) = only.filter(|_| tenants.is_empty()) {
+        // Terraform manages the grants on the system tenant, but not its other objects.
+        let is_system = format == ExportFormat::Terraform && only == Some(&TenantName::system());
+        if let Some(tenant) = only.filter(|_| tenants.is_empty() && !is_system) {
             return Err(Error::InvalidSpec(format!(
                 "tenant {tenant} does not exist, or you have no permissions in it"
             )));

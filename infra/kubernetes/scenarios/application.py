@@ -58,9 +58,19 @@ def application_resources(namespace: Namespace) -> None:
     shop.patch(STREAM, "orders", {"retention": "soon"})
     shop.wait_not_ready(STREAM, "orders", "spec.retention")
     shop.patch(STREAM, "orders", {"retention": "7d", "partitions": 3})
-    shop.wait_ready(STREAM, "orders")
+    consequences = shop.wait_ready(STREAM, "orders")["status"]["consequences"]
+    check("grow from 2 to 3 partitions" in consequences[0], f"the status has the consequences {consequences}")
+    wait("an event has the consequences", lambda: "orders" in subjects_of_events(shop, "Consequences"))
     shop.patch(SCHEMA, "orders-value", {"text": '"int"'})
     shop.wait_not_ready(SCHEMA, "orders-value", "IncompatibleSchema")
+
+    bank.create(STREAM, "restricted", {"partitions": 1, "regions": [region.name]})
+    bank.wait_ready(STREAM, "restricted")
+    bank.patch(STREAM, "restricted", {"regions": None})
+    bank.wait_not_ready(STREAM, "restricted", "RegionsOmitted")
+    bank.patch(STREAM, "restricted", {"regions": ["*"]})
+    consequences = bank.wait_ready(STREAM, "restricted")["status"]["consequences"]
+    check("no longer be restricted" in consequences[0], f"the status has the consequences {consequences}")
 
     bank.create(STREAM, "theirs", {"tenant": tenant})
     bank.wait_not_ready(STREAM, "theirs", "TenantNotAllowed")

@@ -35,6 +35,9 @@ pub struct ResourceStatus {
     /// ID of the API key in the Secret of a service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
+    /// The consequences of the operator's last change to the object, such as erased events.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub consequences: Vec<String>,
 }
 
 /// Identifies a Kubernetes resource. Keys are ordered by namespace first.

@@ -8,7 +8,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::events::EventType;
-use meridian_resources::{ChangeAction, Resource, Spec};
+use meridian_resources::{Change, ChangeAction, Resource, Spec};
 use serde_json::json;
 
 use super::connection::RegionConnectionCache;
@@ -108,7 +108,16 @@ impl Reconciler {
         status: &mut ResourceStatus,
     ) -> Result<NextReconcile, ReconcileFailure> {
         let connection = self.connections.get(&target.region).await?;
-        let change = connection.cluster.reconcile(resource).await?;
+        let change = connection.cluster.plan_unattended(resource).await?;
+        if let Some(change) = &change {
+            // Record the consequences first, because a change that fails partway can still have them.
+            status.consequences = change.warnings();
+            if !status.consequences.is_empty() && status.consequences != item.status.consequences {
+                let (object, note) = (item.object_reference(), status.consequences.join("; "));
+                self.context.publish_event(&object, EventType::Warning, "Consequences", &note).await;
+            }
+            connection.cluster.apply(change).await?;
+        }
         status.object = Some(target.id.clone());
         status.cluster_uuid = Some(target.cluster_uuid.clone());
         match change {
@@ -172,7 +181,8 @@ impl Reconciler {
 
     async fn delete_object(&self, target: &TargetObject) -> Result<(), ReconcileFailure> {
         let connection = self.connections.get(&target.region).await?;
-        connection.cluster.delete(&target.id).await.map_err(ReconcileFailure::from)
+        let deletion = Change::deletion(&target.id);
+        connection.cluster.apply(&deletion).await.map_err(ReconcileFailure::from)
     }
 
     /// Whether to give up deleting the resource's object, because the failure would otherwise keep its namespace from

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meridian_connect::target::ConnectionFlags;
-use meridian_resources::{ClusterReconciler, Kind};
+use meridian_resources::{Change, ClusterReconciler, Kind};
 use meridian_sdk::ClientOptions;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, prompt};
 use meridian_types::TenantName;
 
-use crate::manifest::{NOTHING_CHANGED_MESSAGE, ParsedDocuments};
+use crate::manifest::{Manifest, NOTHING_CHANGED_MESSAGE, ParsedDocuments};
 use crate::plan::ApplyPlan;
 use crate::{files, prune};
 
@@ -21,8 +21,9 @@ pub struct ApplyArgs {
     /// Print the changes without making them.
     #[arg(long)]
     dry_run: bool,
-    /// Skip the confirmation prompt that appears if a change deletes an object or can delete events. Without a
-    /// terminal, the command proceeds unless standard input is "no".
+    /// Skip the confirmation prompt that appears if a change has consequences, such as deleted events. Without a
+    /// terminal, the command proceeds, unless standard input is "no" or a file omits the regions of a restricted tenant
+    /// or stream.
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -36,9 +37,13 @@ pub struct DiffArgs {
     #[arg(long, short, value_name = "PATH", required = true)]
     filename: Vec<PathBuf>,
     /// Include the deletion of objects that the files do not declare. This affects a kind of object only in the tenants
-    /// for which the files declare that kind.
+    /// for which the files declare that kind. Add --previous to spare the objects that clients created.
     #[arg(long)]
     prune: bool,
+    /// The files as they were last applied. A stream, group or schema is then pruned only if they declare it, which
+    /// spares everything that clients created. Can be repeated.
+    #[arg(long, value_name = "PATH", requires = "prune")]
+    previous: Vec<PathBuf>,
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -55,24 +60,35 @@ pub async fn apply(args: ApplyArgs) -> CommandOutcome {
     if args.dry_run {
         return print_plan(&plan).map(|()| CommandExitCode::Ok);
     }
-    let destructive_changes = plan.destructive_changes();
-    if !destructive_changes.is_empty() {
-        eprintln!("these changes cannot be undone:\n  {}", destructive_changes.join("\n  "));
-        if !args.yes && prompt::is_interactive() {
-            prompt::confirm("apply them?")?;
-        } else if !args.yes && stderr().is_terminal() && args.diff_args.filename.contains(&PathBuf::from("-"))
-        {
-            return Err(CommandFailure::bad_input(format!(
-                "cannot ask for confirmation, because the resources come from standard input; pass --yes\n\
-                 {NOTHING_CHANGED_MESSAGE}"
-            )));
-        } else if !args.yes {
-            prompt::abort_if_stdin_says_no()?;
-        }
-    }
+    warn_and_confirm(&args, &plan)?;
     plan.execute(&cluster).await?;
     eprintln!("{}", plan.format_change_counts(["created", "updated", "deleted"]));
     Ok(CommandExitCode::Ok)
+}
+
+fn warn_and_confirm(args: &ApplyArgs, plan: &ApplyPlan) -> Result<(), CommandFailure> {
+    let warnings: Vec<String> = plan.changes().flat_map(Change::warnings).collect();
+    for warning in &warnings {
+        print_notice(&format!("warning: {warning}"));
+    }
+    let destructive = plan.changes().filter(|change| change.is_destructive());
+    let destructive: Vec<String> =
+        destructive.map(|change| human::escape_control_chars(&change.to_string())).collect();
+    if !destructive.is_empty() {
+        eprintln!("these changes cannot be undone:\n  {}", destructive.join("\n  "));
+    }
+    let refuse = |fault: &str| CommandFailure::bad_input(format!("{fault}\n{NOTHING_CHANGED_MESSAGE}"));
+    if args.yes || (destructive.is_empty() && (warnings.is_empty() || !prompt::is_interactive())) {
+        Ok(())
+    } else if prompt::is_interactive() {
+        prompt::confirm("apply the changes?")
+    } else if !plan.omissions.is_empty() {
+        Err(refuse("lifting a restriction by omission needs confirmation; set spec.regions, or pass --yes"))
+    } else if stderr().is_terminal() && args.diff_args.filename.contains(&PathBuf::from("-")) {
+        Err(refuse("cannot ask for confirmation, because the resources come from standard input; pass --yes"))
+    } else {
+        prompt::abort_if_stdin_says_no()
+    }
 }
 
 /// Prints the differences between the cluster and the files.
@@ -98,8 +114,8 @@ fn print_notice(notice: &str) {
     eprintln!("meridian: {}", human::escape_control_chars(notice));
 }
 
-async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPlan), CommandFailure> {
-    let documents = ParsedDocuments::parse(&files::read_source_files(&args.filename)?);
+async fn read_manifest(args: &DiffArgs, paths: &[PathBuf]) -> Result<Manifest, CommandFailure> {
+    let documents = ParsedDocuments::parse(&files::read_source_files(paths)?);
     if let Some(notice) = documents.ignored_documents_notice() {
         print_notice(&notice);
     }
@@ -108,6 +124,16 @@ async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPl
     if documents.needs_default_tenant() {
         let tenant = args.connection.any_region_client(args.timeout)?.tenant().await?;
         manifest = documents.resolve(Some(&tenant))?;
+    }
+    Ok(manifest)
+}
+
+async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPlan), CommandFailure> {
+    let manifest = Box::pin(read_manifest(args, &args.filename)).await?;
+    let mut previous = None;
+    if !args.previous.is_empty() {
+        let result = Box::pin(read_manifest(args, &args.previous)).await;
+        previous = Some(result.inspect_err(|_| print_notice("cannot use the files of --previous"))?);
     }
     let target = args.connection.with_tenant(TenantName::default());
     // Each region has its own consumer groups, so files that declare a group need a specific region.
@@ -118,14 +144,13 @@ async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPl
     // This call reports an unreachable cluster once, instead of once for each resource.
     let identity = client.admin().who_am_i().await?;
     let callers = [vec![identity.principal], identity.groups].concat();
-    let regions: Vec<String> =
-        client.admin().topology().await?.regions.into_iter().map(|row| row.name).collect();
     let cluster =
         ClusterReconciler::new(client, ClientOptions { retry_for: args.timeout, ..ClientOptions::default() });
     let mut selection = prune::PruneSelection::default();
     if args.prune {
         selection = prune::select_objects_to_prune(
             &manifest,
+            previous.as_ref(),
             prune::existing_objects(&cluster, &manifest).await?,
             &callers,
         );
@@ -133,6 +158,9 @@ async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPl
     for notice in &selection.notices {
         print_notice(notice);
     }
-    let plan = ApplyPlan::new(&cluster, &regions, &manifest, &selection.deletions).await?;
+    let plan = ApplyPlan::new(&cluster, &manifest, &selection.deletions).await?;
+    for warning in plan.unchecked_notice().iter().chain(&plan.omissions) {
+        print_notice(&format!("warning: {warning}"));
+    }
     Ok((cluster, plan))
 }

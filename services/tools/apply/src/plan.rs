@@ -1,13 +1,13 @@
 //! Plans the changes that make a cluster match the YAML files, prints them as a diff and applies them in dependency
 //! order.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::fmt::Write as _;
 
 use meridian_resources::{
-    Change, ChangeAction, ClusterReconciler, Error, FieldChange, Kind, ObjectId, Resource, Spec,
-    run_concurrently,
+    Change, ChangeAction, ClusterReconciler, Error, FieldChange, Kind, ObjectId, Resource, run_concurrently,
 };
+use meridian_sdk::SdkError;
 use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::human::{escape_control_chars, format_count, format_count_with_noun};
 use meridian_terminal::output;
@@ -21,8 +21,9 @@ use crate::prune::has_deletion_protection;
 /// Steps that run one after the other. The changes within a step are independent.
 pub(crate) struct ApplyPlan {
     changes_by_stage: Vec<Vec<Change>>,
-    deletions_by_stage: Vec<Vec<ObjectId>>,
     unchanged_count: usize,
+    /// Describes each restriction that is lifted only because a file omits `regions`.
+    pub omissions: Vec<String>,
 }
 
 /// Splits the items into steps, ordered so that dependencies come first. All resources in a step have the same kind.
@@ -42,85 +43,79 @@ fn group_in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>>
     steps
 }
 
-/// Describes why a stream does not fit a cluster that has these regions.
-fn stream_region_error(resource: &Resource, regions: &[String]) -> Option<String> {
-    let Spec::Stream(stream) = resource.spec() else { return None };
-    let mut named = stream.regions.iter().chain(stream.region_retention.keys());
-    let fault = match (named.find(|name| !regions.contains(name)), stream.min_regions) {
-        (Some(name), _) => format!("region {name} does not exist"),
-        (None, Some(count)) if count as usize > regions.len() => {
-            format!("spec.minRegions of {count} is too high")
-        }
-        _ => return None,
-    };
-    Some(format!("{fault}; the cluster has the regions {}", regions.join(", ")))
+/// Names an object, after its position in the files.
+fn locate(manifest: &Manifest, id: &ObjectId) -> String {
+    format!("{}: {id}", manifest.source_locations.get(&id.to_string()).map_or("--prune", String::as_str))
+}
+
+/// Whether a resource was refused because it names something that does not exist, which is a mistake in the files.
+fn names_missing_object(id: &ObjectId, error: &Error) -> bool {
+    let Error::Client(SdkError::Refused(refusal)) = error else { return false };
+    id.kind != Kind::Tenant
+        && (error.reason() == "DependencyNotFound" || refusal.metadata.contains_key("missing"))
 }
 
 impl ApplyPlan {
-    /// Compares the files with the cluster. Fails if any change is known to be impossible.
+    /// Compares the files with the cluster, and fails if the server's dry run refuses a change.
     pub(crate) async fn new(
         cluster: &ClusterReconciler,
-        regions: &[String],
         manifest: &Manifest,
         deletions: &[Resource],
     ) -> Result<Self, CommandFailure> {
-        let context = |id: &ObjectId| format!("{}: {id}", manifest.source_locations[&id.to_string()]);
         let (mut changes, mut problems) = (Vec::new(), FailureList::default());
-        // Maps each object that is needed, but not declared in the files, to the first resource that needs it.
-        let mut required: BTreeMap<ObjectId, &ObjectId> = BTreeMap::new();
         for (resource, result) in manifest.resources.iter().zip(cluster.plan(&manifest.resources).await) {
             match result {
-                Ok(None) => {}
-                Ok(Some(change)) => {
-                    for id in resource.dependencies() {
-                        if change.action == ChangeAction::Create
-                            && !manifest.source_locations.contains_key(&id.to_string())
-                        {
-                            required.entry(id).or_insert(resource.id());
-                        }
-                    }
-                    if let Some(fault) = stream_region_error(resource, regions) {
-                        problems.add_invalid(context(resource.id()), fault);
-                    }
-                    changes.push((resource, change));
-                }
-                Err(error) => problems.add(context(resource.id()), error),
+                Ok(change) => changes.extend(change.map(|change| (resource, change))),
+                Err(error) => problems.add(locate(manifest, resource.id()), error),
             }
         }
-        for id in cluster.missing_objects(required.keys().cloned().collect()).await {
-            let fault =
-                format!("{id} does not exist; correct its name, or add a {} for it", id.kind.as_str());
-            problems.add_invalid(context(required[&id]), fault);
-        }
+        // Without a dry run, a protected stream would be refused only after its groups had been deleted.
         for resource in deletions.iter().filter(|resource| has_deletion_protection(resource)) {
             let fault = "cannot be pruned because it has deletion protection; declare it again, or turn that off first";
             problems.add(resource.id(), Error::OwnershipConflict(fault.to_owned()));
         }
         problems.fail_if_any(NOTHING_CHANGED_MESSAGE)?;
-        let mut deletions =
-            group_in_dependency_order(deletions.iter().map(|row| (row, row.id().clone())).collect());
-        deletions.reverse();
+
         let unchanged_count = manifest.resources.len() - changes.len();
-        Ok(Self {
-            changes_by_stage: group_in_dependency_order(changes),
-            deletions_by_stage: deletions,
-            unchanged_count,
-        })
+        let mut changes_by_stage = group_in_dependency_order(changes);
+        let deletions: Vec<_> = deletions.iter().map(|row| (row, Change::deletion(row.id()))).collect();
+        changes_by_stage.extend(group_in_dependency_order(deletions).into_iter().rev());
+        let changes: Vec<&mut Change> = changes_by_stage.iter_mut().flatten().collect();
+        let mut refusals = FailureList::default();
+        for (id, error) in cluster.validate(changes).await {
+            match names_missing_object(&id, &error) {
+                true => refusals.add_invalid(locate(manifest, &id), error),
+                false => refusals.add(locate(manifest, &id), error),
+            }
+        }
+        refusals.fail_if_any(NOTHING_CHANGED_MESSAGE)?;
+        let mut omissions = Vec::new();
+        for change in changes_by_stage.iter().flatten() {
+            let fault = change.omitted_regions.clone().map(Error::RegionsOmitted);
+            omissions.extend(fault.map(|fault| format!("{}: {fault}", locate(manifest, &change.id))));
+        }
+        Ok(Self { changes_by_stage, unchanged_count, omissions })
+    }
+
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.changes_by_stage.iter().flatten()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.changes_by_stage.is_empty() && self.deletions_by_stage.is_empty()
+        self.changes_by_stage.is_empty()
+    }
+
+    /// Says how many changes the dry run could not check, and why it could not check the first.
+    pub(crate) fn unchecked_notice(&self) -> Option<String> {
+        let reasons: Vec<&String> = self.changes().filter_map(|row| row.unchecked_reason.as_ref()).collect();
+        let count = format_count_with_noun(reasons.len() as u64, "change");
+        Some(format!("{count} could not be checked: {}", reasons.first()?))
     }
 
     /// Counts the changes, with the given words for creations, updates and deletions.
     pub(crate) fn format_change_counts(&self, words: [&str; 3]) -> String {
-        let count =
-            |action| self.changes_by_stage.iter().flatten().filter(|change| change.action == action).count();
-        let counts = [
-            count(ChangeAction::Create),
-            count(ChangeAction::Update),
-            self.deletions_by_stage.iter().flatten().count(),
-        ];
+        let counts = [ChangeAction::Create, ChangeAction::Update, ChangeAction::Delete]
+            .map(|action| self.changes().filter(|change| change.action == action).count());
         let parts = counts.into_iter().zip(words).chain([(self.unchanged_count, "unchanged")]);
         parts
             .map(|(count, word)| format!("{} {word}", format_count(count as u64)))
@@ -128,29 +123,22 @@ impl ApplyPlan {
             .join(", ")
     }
 
-    /// Describes each deletion, and each change that can delete events.
-    pub(crate) fn destructive_changes(&self) -> Vec<String> {
-        let changes = self.changes_by_stage.iter().flatten();
-        let updates = changes.filter_map(|change| Some(format!("{change} ({})", change.data_loss_warning?)));
-        let lines = updates.chain(self.deletions_by_stage.iter().flatten().map(describe_deletion));
-        lines.map(|line| escape_control_chars(&line)).collect()
-    }
-
     /// Describes every change, field by field.
     pub(crate) fn diff(&self) -> String {
         let mut lines = Vec::new();
-        for change in self.changes_by_stage.iter().flatten() {
+        for change in self.changes() {
             let is_new = change.action == ChangeAction::Create;
-            lines.push(format!("{} {}", if is_new { "+ create" } else { "~ update" }, change.id));
+            lines.push(match change.action {
+                ChangeAction::Create => format!("+ {change}"),
+                ChangeAction::Update => format!("~ update {}", change.id),
+                ChangeAction::Delete => format!("- {change}"),
+            });
             // Omit a grant's fields, because its name already shows them.
             for field in change.field_changes.iter().filter(|_| change.id.kind != Kind::Grant) {
                 lines.extend(describe_field_change(field, is_new));
             }
-            lines.extend(change.data_loss_warning.map(|warning| format!("    warning: {warning}")));
+            lines.extend(change.warnings().iter().map(|warning| format!("    warning: {warning}")));
         }
-        lines.extend(
-            self.deletions_by_stage.iter().flatten().map(|id| format!("- {}", describe_deletion(id))),
-        );
         lines.iter().fold(String::new(), |mut text, line| {
             let _ = writeln!(text, "{}", escape_control_chars(&line.replace('\t', "    ")));
             text
@@ -159,55 +147,29 @@ impl ApplyPlan {
 
     /// Applies the changes, and prints each. Stops after the first step in which one fails.
     pub(crate) async fn execute(&self, cluster: &ClusterReconciler) -> Result<(), CommandFailure> {
-        let mut applied = 0;
+        let mut applied: u64 = 0;
         for step in &self.changes_by_stage {
             let results = run_concurrently(step.iter().map(|change| cluster.apply(change))).await;
-            let verb =
-                |change: &Change| if change.action == ChangeAction::Create { "created" } else { "updated" };
-            report_applied_changes(
-                step.iter().map(|change| (verb(change), &change.id)).zip(results),
-                &mut applied,
-            )?;
-        }
-        for step in &self.deletions_by_stage {
-            let results = run_concurrently(step.iter().map(|id| cluster.delete(id))).await;
-            report_applied_changes(step.iter().map(|id| ("deleted", id)).zip(results), &mut applied)?;
+            let mut problems = FailureList::default();
+            for (Change { id, action, .. }, result) in step.iter().zip(results) {
+                let verb = match action {
+                    ChangeAction::Create => "created",
+                    ChangeAction::Update => "updated",
+                    ChangeAction::Delete => "deleted",
+                };
+                applied += u64::from(result.is_ok());
+                match result {
+                    // Ignore output errors. Otherwise a closed pipe would end the command successfully with only some
+                    // changes applied.
+                    Ok(()) => _ = output::print_line(escape_control_chars(&format!("{verb} {id}"))),
+                    Err(error) => problems.add(id, error),
+                }
+            }
+            let count = format_count_with_noun(applied, "change");
+            problems.fail_if_any(&format!("stopped after {count}; fix the problem and apply again"))?;
         }
         Ok(())
     }
-}
-
-fn report_applied_changes<'a>(
-    results: impl Iterator<Item = ((&'static str, &'a ObjectId), Result<(), Error>)>,
-    applied: &mut u64,
-) -> Result<(), CommandFailure> {
-    let mut problems = FailureList::default();
-    for ((verb, id), result) in results {
-        match result {
-            Ok(()) => {
-                *applied += 1;
-                // Ignore output errors. Otherwise a closed pipe would end the command successfully with only some
-                // changes applied.
-                let _ = output::print_line(escape_control_chars(&format!("{verb} {id}")));
-            }
-            Err(error) => problems.add(id, error),
-        }
-    }
-    problems.fail_if_any(&format!(
-        "stopped after {}; fix the problem and apply again",
-        format_count_with_noun(*applied, "change")
-    ))
-}
-
-fn describe_deletion(id: &ObjectId) -> String {
-    let contents = match id.kind {
-        Kind::Stream => ", with its events and groups",
-        Kind::Group => ", with its committed positions",
-        Kind::Schema => ", with all its versions",
-        Kind::ServiceAccount => ", with its API keys and grants",
-        Kind::Tenant | Kind::Grant => "",
-    };
-    format!("delete {id}{contents}")
 }
 
 fn describe_field_change(field: &FieldChange, is_new: bool) -> Vec<String> {

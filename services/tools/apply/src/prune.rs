@@ -2,6 +2,9 @@
 //!
 //! An object is deleted only if the files declare another object of its kind in its tenant. For example, files that
 //! declare only streams do not prune the tenant's consumer groups or service accounts.
+//!
+//! The cluster does not record who created an object, and a client's topic can have any name and settings. Only the
+//! previous files prove that an object came from the files, so appearances decide a warning, but never a deletion.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -15,7 +18,7 @@ use crate::manifest::Manifest;
 #[derive(Debug, Default)]
 pub(crate) struct PruneSelection {
     pub deletions: Vec<Resource>,
-    /// Says which undeclared objects are kept, and why.
+    /// Says which undeclared objects are kept and why, and which deleted ones clients may have created.
     pub notices: Vec<String>,
 }
 
@@ -73,6 +76,21 @@ fn is_dead_letter_stream(resource: &Resource) -> bool {
         || resource.id().name.rsplit_once('.').is_some_and(|(_, end)| end == "dead")
 }
 
+/// Names the clients that can have created an object, if any can.
+fn possible_creator(resource: &Resource) -> Option<&'static str> {
+    let name = &resource.id().name;
+    Some(match resource.spec() {
+        Spec::Stream(_) if name.ends_with("-changelog") || name.ends_with("-repartition") => "Kafka Streams",
+        Spec::Stream(stream) if stream.cleanup_policy.as_deref() == Some("compact") => {
+            "a client that stores its state, such as Kafka Connect,"
+        }
+        Spec::Stream(_) => "a client",
+        Spec::Group(_) => "a consumer",
+        Spec::Schema(_) => "a serializer",
+        Spec::Tenant(_) | Spec::ServiceAccount(_) | Spec::Grant(_) => return None,
+    })
+}
+
 fn declared_kinds(manifest: &Manifest) -> HashSet<(&TenantName, Kind)> {
     manifest.resources.iter().map(|row| (&row.id().tenant, row.id().kind)).collect()
 }
@@ -107,6 +125,7 @@ fn non_blocking_dependencies(resource: &Resource) -> Vec<ObjectId> {
 /// principal's groups.
 pub(crate) fn select_objects_to_prune(
     manifest: &Manifest,
+    previous: Option<&Manifest>,
     existing: ExistingObjects,
     callers: &[String],
 ) -> PruneSelection {
@@ -137,6 +156,11 @@ pub(crate) fn select_objects_to_prune(
             Spec::Grant(_) if name.rsplitn(3, ' ').nth(2).is_some_and(is_caller) => {
                 Some("this command runs as their principal".to_owned())
             }
+            _ if possible_creator(&resource).is_some()
+                && previous.is_some_and(|files| !is_declared_in_manifest(files, &resource)) =>
+            {
+                Some("the previous files do not declare them either".to_owned())
+            }
             _ => {
                 deletions.push(resource);
                 continue;
@@ -146,7 +170,8 @@ pub(crate) fn select_objects_to_prune(
     }
     let deleted_owners = deletions.iter().map(Resource::id).filter(|id| id.kind != Kind::Schema);
     let deleted_owners: HashSet<String> = deleted_owners.map(ToString::to_string).collect();
-    let mut kept: BTreeMap<(Kind, String), BTreeSet<String>> = BTreeMap::new();
+    // The names of the objects in each notice, by its opening words, kind and reason.
+    let mut notices: BTreeMap<(&str, Kind, String), BTreeSet<String>> = BTreeMap::new();
     while let Some((resource, reason)) = retained.pop() {
         let (kind, dependencies) = (resource.id().kind, resource.dependencies());
         // Deleting a stream also deletes its groups, and deleting a service account also deletes its grants.
@@ -167,13 +192,19 @@ pub(crate) fn select_objects_to_prune(
             }
         }
         if let Some(reason) = reason {
-            kept.entry((kind, reason)).or_default().insert(resource.id().name.clone());
+            notices.entry(("--prune keeps", kind, reason)).or_default().insert(resource.id().name.clone());
         }
     }
-    let notices = kept.into_iter().map(|((kind, reason), names)| {
+    for resource in deletions.iter().filter(|_| previous.is_none()) {
+        let Some(creator) = possible_creator(resource) else { continue };
+        let ObjectId { kind, name, .. } = resource.id().clone();
+        let reason = format!("{creator} may have created them; to spare such objects, add --previous");
+        notices.entry(("warning: --prune deletes", kind, reason)).or_default().insert(name);
+    }
+    let notices = notices.into_iter().map(|((opening, kind, reason), names)| {
         let more = if names.len() > 3 { ", …" } else { "" };
         let count = counted(names.len(), &format!("undeclared {}", kind.noun()));
-        format!("--prune keeps {count} ({}{more}): {reason}", listed(names.iter().take(3)))
+        format!("{opening} {count} ({}{more}): {reason}", listed(names.iter().take(3)))
     });
     PruneSelection { deletions, notices: notices.collect() }
 }
@@ -197,6 +228,7 @@ mod tests {
         let dead_letter_streams = queues.flat_map(non_blocking_dependencies).collect();
         select_objects_to_prune(
             &test_manifest(declared).unwrap(),
+            None,
             ExistingObjects { objects, dead_letter_streams },
             &["service:ci".to_owned(), "group:CI jobs".to_owned()],
         )
@@ -219,6 +251,36 @@ mod tests {
     }
 
     #[test]
+    fn objects_of_clients_get_a_warning_or_are_spared() {
+        let declared = [
+            "Stream {name: a}",
+            "Group {name: g}; {stream: a}",
+            "Schema {name: s}; {format: json, text: '{}'}",
+            "ServiceAccount {name: app}",
+        ];
+        let existing = [
+            "Stream {name: old}",
+            "Stream {name: auto-created}",
+            "Stream {name: offsets}; {cleanupPolicy: compact}",
+            "Stream {name: app-counts-changelog}",
+            "Group {name: readers}; {stream: a}",
+            "Schema {name: a-value}; {format: json, text: '{}'}",
+            "ServiceAccount {name: stray}",
+        ];
+        let warnings = selection(&declared, &existing).notices.concat();
+        for expected in ["auto-created", "Kafka Connect", "Kafka Streams", "a@readers", "a-value"] {
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+        let [manifest, previous, all] =
+            [&declared[..], &existing[..1], &existing[..]].map(|lines| test_manifest(lines).unwrap());
+        let existing = ExistingObjects { objects: all.resources, dead_letter_streams: Vec::new() };
+        let spared = select_objects_to_prune(&manifest, Some(&previous), existing, &[]);
+        let names: Vec<&str> = spared.deletions.iter().map(|row| row.id().name.as_str()).collect();
+        assert_eq!(names, ["old", "stray"]);
+        assert!(!spared.notices.concat().contains("warning"));
+    }
+
+    #[test]
     fn keeps_the_internal_topics_of_kafka_tools() {
         let existing = ["Stream {name: old}", "Stream {name: schemas}; {name: _schemas}"];
         assert_eq!(deleted(&["Stream {name: a}"], &existing), ["stream default/old"]);
@@ -233,7 +295,7 @@ mod tests {
             "Group {name: protected}; {stream: old, deletionProtection: true}",
         ];
         assert_eq!(deleted(&declared, &existing), ["stream default/old", "group default/old@protected"]);
-        assert!(selection(&declared, &existing).notices.is_empty());
+        assert!(!selection(&declared, &existing).notices.concat().contains("keeps"));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::calls::Calls;
 use crate::error::{Error, empty_if_unsupported};
 use crate::object::DeletionPolicy;
 use crate::units::{DurationText, none_if_default};
@@ -76,11 +77,7 @@ impl ServiceAccountSpec {
         PrincipalName::new(service_account_principal(name))
             .map_err(|error| Error::invalid_field("name", error))?;
         self.rotation_interval()?;
-        let description = self.description.unwrap_or_default();
-        if description.len() > MAX_DESCRIPTION_BYTES {
-            return Err(Error::invalid_field("description", "expected at most 256 bytes"));
-        }
-        Ok(Self::new(name, tenant, description))
+        Ok(Self::new(name, tenant, self.description.unwrap_or_default()))
     }
 
     fn new(name: &str, tenant: &TenantName, description: String) -> Self {
@@ -89,19 +86,24 @@ impl ServiceAccountSpec {
         Self { name: Some(name.to_owned()), description, ..Self::default() }
     }
 
-    pub(crate) async fn apply(&self, admin: &Admin, tenant: &TenantName, is_new: bool) -> Result<(), Error> {
+    pub(crate) fn calls(&self, tenant: &TenantName, is_new: bool) -> Calls {
         let principal = service_account_principal(self.name.as_deref().unwrap_or_default());
+        let put = |description: Option<String>| v1::CreateServiceAccountRequest {
+            name: principal.clone(),
+            description: description.unwrap_or_else(|| default_account_description(tenant)),
+            has_description: false,
+        };
+        let mut calls = Calls::default();
         if is_new {
-            admin.create_service_account(&principal, &default_account_description(tenant)).await?;
+            calls.add(&put(None));
             let home =
                 v1::HomeTenant { principal: principal.clone(), tenant: tenant.to_string(), automatic: false };
-            admin.set_home_tenant(home).await?;
+            calls.add(&v1::SetHomeTenantRequest { home_tenant: Some(home) });
         }
         if !is_new || self.description.is_some() {
-            let description = self.description.clone().unwrap_or_else(|| default_account_description(tenant));
-            admin.create_service_account(&principal, &description).await?;
+            calls.add(&put(self.description.clone()));
         }
-        Ok(())
+        calls
     }
 }
 

@@ -4,12 +4,24 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use meridian_sdk::v1::consequence::Kind::{DataErased, DataLeavesRegion};
+use meridian_sdk::{Reason, SdkError, v1};
+use meridian_types::TenantName;
 use serde_json::Value;
 
-use crate::error::Error;
-use crate::object::ObjectId;
+use crate::account::service_account_principal;
+use crate::calls::Calls;
+use crate::error::{Error, none_if_not_found};
+use crate::grant::parse_grant_name;
+use crate::object::{Kind, ObjectId};
 use crate::resource::{Resource, Spec};
-use crate::stream::StreamMetadata;
+use crate::stream::{StreamMetadata, StreamSpec};
+use crate::tenant::TenantSpec;
+
+/// The registry's error code for a schema that violates its subject's compatibility mode.
+const INCOMPATIBLE_SCHEMA_CODE: u32 = 409;
+/// The registry's error code for a schema that does not parse, or that references a missing version.
+const INVALID_SCHEMA_CODE: u32 = 42201;
 
 /// An existing object.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +41,7 @@ impl ExistingObject {
 pub enum ChangeAction {
     Create,
     Update,
+    Delete,
 }
 
 /// A field that differs. `None` means that the field has its default.
@@ -40,78 +53,175 @@ pub struct FieldChange {
     pub new_value: Option<String>,
 }
 
-/// The creation or update of one object.
+/// The creation, update or deletion of one object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub id: ObjectId,
     pub action: ChangeAction,
     pub field_changes: Vec<FieldChange>,
-    /// Describes how the change can delete events, if it can.
-    pub data_loss_warning: Option<&'static str>,
-    pub(crate) desired_spec: Spec,
-    pub(crate) current_object: Option<ExistingObject>,
+    /// The regions whose restriction the change lifts only because the spec omits `regions`.
+    pub omitted_regions: Option<String>,
+    /// The reason why the dry run could not check the change.
+    pub unchecked_reason: Option<String>,
+    consequences: Vec<v1::Consequence>,
+    pub(crate) calls: Calls,
+    pub(crate) desired_spec: Option<Spec>,
 }
 
 impl Change {
+    fn new(id: &ObjectId, action: ChangeAction) -> Self {
+        let (field_changes, omitted_regions, unchecked_reason, consequences, calls, desired_spec) =
+            Default::default();
+        let id = id.clone();
+        Self {
+            id,
+            action,
+            field_changes,
+            omitted_regions,
+            unchecked_reason,
+            consequences,
+            calls,
+            desired_spec,
+        }
+    }
+
     /// Returns the change from `current` to `resource`, or `None` if they match.
     pub(crate) fn plan(resource: &Resource, current: Option<ExistingObject>) -> Result<Option<Self>, Error> {
-        const REGION_REMOVAL_WARNING: &str = "a removed region erases its copy, and cannot be added again";
-        let mut desired_spec = resource.spec.clone();
-        let mut data_loss_warning = None;
-        match (&mut desired_spec, current.as_ref().map(|current| (&current.spec, current.stream_metadata))) {
-            (Spec::Stream(new), Some((Spec::Stream(old), revision))) => {
-                new.dead_letters_of.clone_from(&old.dead_letters_of);
-                new.keep_current_home(old, revision);
-                if *new == *old {
-                    return Ok(None);
-                }
-                new.check_update(old, revision)?;
-                data_loss_warning =
-                    removes_region(&old.regions, &new.regions).then_some(REGION_REMOVAL_WARNING).or_else(
-                        || new.shortens_retention(old).then_some("the shorter retention may delete events"),
-                    );
+        let (id, mut spec, mut omits_regions) = (&resource.id, resource.spec.clone(), false);
+        if let Spec::Tenant(TenantSpec { regions, .. }) | Spec::Stream(StreamSpec { regions, .. }) = &mut spec
+        {
+            omits_regions = regions.is_empty();
+            if *regions == ["*"] {
+                regions.clear();
             }
-            (Spec::Group(new), Some((Spec::Group(old), stream))) => {
+        }
+        let stream = current.as_ref().map(|current| current.stream_metadata).unwrap_or_default();
+        let current = current.as_ref().map(|current| &current.spec);
+        match (&mut spec, current) {
+            (Spec::Stream(new), Some(Spec::Stream(old))) => {
+                new.dead_letters_of.clone_from(&old.dead_letters_of);
+                new.keep_current_home(old, stream);
+            }
+            (Spec::Group(new), Some(Spec::Group(old))) => {
                 if stream.fails_over_with_tenant {
                     new.scope = old.scope;
                 }
                 new.start = None;
-                new.check_update(old)?;
             }
-            (Spec::Tenant(new), Some((Spec::Tenant(old), _))) => {
-                new.keep_omitted_settings(old);
-                // A tenant's first region restriction loses no data, because it is allowed only if the tenant has no
-                // streams.
-                let loses_region = !old.regions.is_empty() && removes_region(&old.regions, &new.regions);
-                data_loss_warning = loses_region.then_some(REGION_REMOVAL_WARNING);
-            }
+            (Spec::Tenant(new), Some(Spec::Tenant(old))) => new.keep_omitted_settings(old),
             // An existing grant never needs an update, because its ID includes all its fields.
             (Spec::Grant(_), Some(_)) => return Ok(None),
             _ => {}
         }
-        if current.as_ref().is_some_and(|current| current.spec == desired_spec) {
+        if current == Some(&spec) {
             return Ok(None);
         }
-        let to_json = |spec: &Spec| serde_json::to_value(spec).unwrap_or_default();
-        let old = current.as_ref().map(|current| to_json(&current.spec)).unwrap_or_default();
-        let mut field_changes = Vec::new();
-        collect_field_changes("", &old, &to_json(&desired_spec), &mut field_changes);
-        field_changes.retain(|field| field.path != "name" && field.path != "subject");
         let action = if current.is_some() { ChangeAction::Update } else { ChangeAction::Create };
-        Ok(Some(Self {
-            id: resource.id.clone(),
-            action,
-            field_changes,
-            data_loss_warning,
-            desired_spec,
-            current_object: current,
-        }))
+        let mut change = Self::new(id, action);
+        let [old, new] = [current, Some(&spec)].map(|spec| serde_json::to_value(spec).unwrap_or_default());
+        collect_field_changes("", &old, &new, &mut change.field_changes);
+        change.field_changes.retain(|field| field.path != "name" && field.path != "subject");
+        change.omitted_regions = old.get("regions").filter(|_| omits_regions).map(Value::to_string);
+        /// Returns the current spec, which has the same kind as the desired one.
+        macro_rules! current {
+            ($kind:ident) => {
+                if let Some(Spec::$kind(spec)) = current { Some(spec) } else { None }
+            };
+        }
+        match &spec {
+            Spec::Tenant(spec) => change.calls = spec.calls(&id.name, current!(Tenant))?,
+            Spec::Schema(spec) => change.calls = spec.calls(&id.tenant, current!(Schema))?,
+            Spec::Stream(spec) => change.calls = spec.calls(id, current!(Stream), stream.version)?,
+            Spec::Group(spec) => change.calls = spec.calls(id, current!(Group))?,
+            Spec::ServiceAccount(spec) => change.calls = spec.calls(&id.tenant, current.is_none()),
+            Spec::Grant(_) => {
+                change.calls.add(&v1::CreateGrantRequest { grant: Some(parse_grant_name(&id.name)) })
+            }
+        }
+        Ok(Some(Self { desired_spec: Some(spec), ..change }))
     }
-}
 
-/// Returns whether `new` drops a region of `old`. An empty list means all regions.
-fn removes_region(old: &[String], new: &[String]) -> bool {
-    !new.is_empty() && (old.is_empty() || old.iter().any(|region| !new.contains(region)))
+    /// Plans the deletion of an object, which need not exist. The tenant `default` is never deleted.
+    pub fn deletion(id: &ObjectId) -> Self {
+        let (mut calls, name, stream) = (Calls::default(), id.name.clone(), id.stream_ref());
+        let (tenant, group) = (id.tenant.to_string(), id.stream_and_group().1.to_owned());
+        match id.kind {
+            Kind::Tenant if id.tenant == TenantName::default() => {}
+            Kind::Tenant => calls.add(&v1::DeleteTenantRequest { name }),
+            Kind::Schema => {
+                calls.add(&v1::DeleteSchemaVersionsRequest { tenant, subject: name, ..Default::default() })
+            }
+            Kind::Stream => calls.add(&v1::DeleteStreamRequest { stream, ..Default::default() }),
+            Kind::Group => calls.add(&v1::DeleteGroupRequest { stream, group }),
+            Kind::ServiceAccount => {
+                calls.add(&v1::DeleteServiceAccountRequest { name: service_account_principal(&name) })
+            }
+            Kind::Grant => calls.add(&v1::DeleteGrantRequest { grant: Some(parse_grant_name(&name)) }),
+        }
+        Self { calls, ..Self::new(id, ChangeAction::Delete) }
+    }
+
+    /// Interprets the result of the change's calls, in a dry run or a real one.
+    pub(crate) fn interpret(&self, mut result: Result<(), SdkError>) -> Result<(), Error> {
+        if self.action == ChangeAction::Delete {
+            result = none_if_not_found(result).map(drop);
+        }
+        result.map_err(|error| match (error.registry_code(), error, &self.desired_spec) {
+            (Some(INCOMPATIBLE_SCHEMA_CODE), SdkError::Refused(error), _) => {
+                Error::IncompatibleSchema(error.message)
+            }
+            (Some(INVALID_SCHEMA_CODE), error, Some(Spec::Schema(spec))) if spec.references.is_empty() => {
+                Error::invalid_field("text", error)
+            }
+            // The count is within the model's range, so it is lower than the current one.
+            (_, SdkError::Refused(error), _) if error.reason == Reason::BadPartitionCount => {
+                Error::UnsupportedChange(error.message)
+            }
+            (_, error, _) => Error::Client(error),
+        })
+    }
+
+    /// Records the dry run of the change's calls. Fails if one is certain to be refused.
+    pub(crate) fn record_dry_run(&mut self, results: Vec<v1::ChangeResult>) -> Result<(), Error> {
+        for result in results {
+            match result.outcome() {
+                Err(error) if result.inconclusive => _ = self.unchecked_reason.get_or_insert(error.message),
+                outcome => self.interpret(outcome.map(drop).map_err(SdkError::Refused))?,
+            }
+            self.consequences.extend(result.consequences);
+        }
+        Ok(())
+    }
+
+    /// Whether the change updates `regions`, `regionRetention` or a retention limit, with unknown consequences.
+    fn may_affect_events(&self) -> bool {
+        let affects_events = |field: &FieldChange| {
+            field.path.starts_with("region") && field.path != "regionsLocked"
+                || field.path.starts_with("retention")
+        };
+        self.unchecked_reason.is_some()
+            && self.action == ChangeAction::Update
+            && self.field_changes.iter().any(affects_events)
+    }
+
+    /// Whether the change deletes an object, or may erase data or copy it to another region.
+    pub fn is_destructive(&self) -> bool {
+        self.action == ChangeAction::Delete
+            || self.omitted_regions.is_some()
+            || self.may_affect_events()
+            || self.consequences.iter().any(|row| matches!(row.kind(), DataErased | DataLeavesRegion))
+    }
+
+    /// Describes each consequence in a sentence that names its object.
+    pub fn warnings(&self) -> Vec<String> {
+        let unknown = self.may_affect_events().then(|| {
+            format!(
+                "the change of {} is unchecked, and may erase events or copy them to other regions",
+                self.id
+            )
+        });
+        self.consequences.iter().map(|row| row.message.clone()).chain(unknown).collect()
+    }
 }
 
 /// Appends the differences between two values. `Null` is an omitted field.
@@ -135,10 +245,18 @@ fn collect_field_changes(path: &str, old: &Value, new: &Value, fields: &mut Vec<
 /// Summarises the change in one line. Long values are left out.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.action == ChangeAction::Create {
-            return write!(f, "create {}", self.id);
+        let contents = match self.id.kind {
+            Kind::Stream => ", with its events and groups",
+            Kind::Group => ", with its committed positions",
+            Kind::Schema => ", with all its versions",
+            Kind::ServiceAccount => ", with its API keys and grants",
+            Kind::Tenant | Kind::Grant => "",
+        };
+        match self.action {
+            ChangeAction::Create => return write!(f, "create {}", self.id),
+            ChangeAction::Update => write!(f, "update {}", self.id)?,
+            ChangeAction::Delete => write!(f, "delete {}{contents}", self.id)?,
         }
-        write!(f, "update {}", self.id)?;
         for (index, field) in self.field_changes.iter().enumerate() {
             write!(f, "{} {}", if index == 0 { ":" } else { "," }, field.path)?;
             let [old, new] =

@@ -1,10 +1,10 @@
 //! Tests of validation and planning, for every kind.
 
-use meridian_types::TenantName;
+use meridian_sdk::ApiError;
 use serde_json::json;
 
 use super::*;
-use crate::object::{DeletionPolicy, Kind};
+use crate::object::DeletionPolicy;
 
 fn tenant(name: &str) -> TenantName {
     TenantName::new(name).unwrap()
@@ -15,9 +15,7 @@ fn resource(kind: Kind, spec: Value) -> Result<Resource, Error> {
 }
 
 fn plan(kind: Kind, old: Value, new: Value) -> Result<Option<Change>, Error> {
-    let has_own_shards = old.get("regions").is_some();
-    let stream_metadata = StreamMetadata { version: 1, has_own_shards, fails_over_with_tenant: false };
-    let current = ExistingObject { spec: resource(kind, old).unwrap().spec, stream_metadata };
+    let current = ExistingObject::new(resource(kind, old).unwrap().spec);
     Change::plan(&resource(kind, new).unwrap(), Some(current))
 }
 
@@ -130,11 +128,9 @@ fn ordered_stream_ignores_automatic_failover() {
 }
 
 #[test]
-fn rejects_changes_that_the_object_cannot_make() {
+fn rejects_changes_that_no_request_carries() {
     for (kind, old, new) in [
-        (Kind::Stream, json!({"partitions": 8}), json!({})),
-        (Kind::Stream, json!({}), json!({"regions": ["eu"]})),
-        (Kind::Stream, json!({}), json!({"priority": "high"})),
+        (Kind::Stream, json!({"deadLettersOf": "a"}), json!({"regions": ["eu"]})),
         (Kind::Stream, json!({}), json!({"home": {}})),
         (Kind::Stream, json!({"home": {}}), json!({"home": {"globalOrder": true}})),
         (Kind::Stream, json!({"home": {"globalOrder": true}}), json!({"home": {}})),
@@ -147,14 +143,55 @@ fn rejects_changes_that_the_object_cannot_make() {
 }
 
 #[test]
-fn flags_changes_that_can_delete_events() {
-    let loses_data = |old, new| plan(Kind::Stream, old, new).unwrap().unwrap().data_loss_warning.is_some();
-    let archive = json!({"retention": "1d", "regionRetention": {"eu": {"retention": "unlimited"}}});
-    assert!(loses_data(json!({}), json!({"retentionBytes": "1GiB"})));
-    assert!(loses_data(archive.clone(), json!({"retention": "1d"})));
-    assert!(loses_data(json!({"regions": ["eu", "us"]}), json!({"regions": ["eu"]})));
-    assert!(!loses_data(json!({"retention": "1d"}), archive));
-    assert!(!loses_data(json!({"regions": ["eu"]}), json!({})));
+fn unchecked_changes_of_regions_and_retention_are_destructive() {
+    let denial = v1::ChangeResult {
+        refusal: Some(ApiError::new(Reason::PermissionDenied, "denied").into()),
+        inconclusive: true,
+        ..Default::default()
+    };
+    for (kind, old, new, is_destructive) in [
+        (Kind::Stream, json!({}), json!({"retentionBytes": "1GiB"}), true),
+        (Kind::Stream, json!({}), json!({"regionRetention": {"eu": {"retention": "1d"}}}), true),
+        (Kind::Stream, json!({"regions": ["eu", "us"]}), json!({"regions": ["eu"]}), true),
+        (Kind::Tenant, json!({"regions": ["eu"]}), json!({"regions": ["eu", "us"]}), true),
+        (Kind::Tenant, json!({"regions": ["eu"]}), json!({"regions": ["*"]}), true),
+        (Kind::Stream, json!({}), json!({"labels": {"region": "eu"}}), false),
+    ] {
+        let mut change = plan(kind, old, new).unwrap().unwrap();
+        change.record_dry_run(vec![v1::ChangeResult::default()]).unwrap();
+        assert!(!change.is_destructive(), "{change}");
+        change.record_dry_run(vec![denial.clone()]).unwrap();
+        assert_eq!([change.is_destructive(), !change.warnings().is_empty()], [is_destructive; 2], "{change}");
+    }
+}
+
+#[test]
+fn omitted_regions_differ_from_all_regions() {
+    for kind in [Kind::Tenant, Kind::Stream] {
+        let [omitted, empty, all] = [json!({}), json!({"regions": []}), json!({"regions": ["*"]})]
+            .map(|new| plan(kind, json!({"regions": ["eu"]}), new).unwrap().unwrap());
+        assert_eq!(omitted, empty);
+        assert_eq!(omitted.omitted_regions.as_deref(), Some(r#"["eu"]"#));
+        assert_eq!((all.omitted_regions, all.calls), (None, omitted.calls));
+        assert_eq!(plan(kind, json!({}), json!({"regions": ["*"]})), Ok(None));
+    }
+}
+
+#[test]
+fn refusals_have_the_reasons_of_the_operator() {
+    let schema = resource(Kind::Schema, json!({"format": "avro", "text": " "})).unwrap();
+    let change = Change::plan(&schema, None).unwrap().unwrap();
+    let refused = || ApiError::new(Reason::CatalogRefused, "");
+    for (error, reason) in [
+        (ApiError::new(Reason::BadPartitionCount, ""), "ImmutableField"),
+        (refused().with("registry_code", "409"), "IncompatibleSchema"),
+        (refused().with("registry_code", "42201"), "InvalidSpec"),
+        (refused().with("missing", "account"), "DependencyNotFound"),
+    ] {
+        assert_eq!(change.interpret(Err(error.into())).unwrap_err().reason(), reason);
+    }
+    let not_found = refused().with("registry_code", "40401");
+    assert_eq!(Change::deletion(schema.id()).interpret(Err(not_found.into())), Ok(()));
 }
 
 #[test]
@@ -170,13 +207,11 @@ fn invalid_specs_name_the_field() {
         (Kind::Stream, json!({"maxMessageBytes": "9MiB"}), "maxMessageBytes"),
         (Kind::Stream, json!({"tenant": "bank"}), "tenant"),
         (Kind::Group, json!({"stream": "a", "queue": {"lease": "1d"}}), "queue.lease"),
-        (Kind::Schema, json!({"format": "avro", "text": " "}), "text"),
         (Kind::ServiceAccount, json!({"rotationPeriod": "1s"}), "rotationPeriod"),
         (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "bank/*"}), "stream"),
         (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "b", "group": "c"}), "role"),
         (Kind::Tenant, json!({"quota": {"storedBytes": "much"}}), "quota.storedBytes"),
         (Kind::Tenant, json!({"preferredRegions": ["us"]}), "survive"),
-        (Kind::Tenant, json!({"survive": "region", "preferredRegions": ["us", "us"]}), "preferredRegions"),
     ] {
         let message = resource(kind, spec).unwrap_err().to_string();
         assert!(message.starts_with(&format!("spec.{field}: ")), "{message}");

@@ -1,4 +1,4 @@
-//! Plans, applies, deletes and exports resources of any kind in one cluster.
+//! Plans, validates, applies and exports resources of any kind in one cluster.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -8,16 +8,15 @@ use meridian_sdk::{Admin, Client, ClientOptions, v1};
 use meridian_types::TenantName;
 use parking_lot::Mutex;
 
-use crate::account::{ServiceAccounts, service_account_principal};
-use crate::change::{Change, ExistingObject};
+use crate::account::ServiceAccounts;
+use crate::change::{Change, ChangeAction, ExistingObject};
 use crate::concurrency::run_concurrently;
 use crate::error::{Error, empty_if_unsupported, none_if_not_found};
-use crate::grant::parse_grant_name;
 use crate::listing::Listing;
 use crate::object::{Kind, ObjectId};
 use crate::object_reader::ObjectReader;
 use crate::resource::{Resource, Spec};
-use crate::stream::{StreamMetadata, forget_regions};
+use crate::stream::forget_regions;
 
 /// The reconcilers for one cluster. Regional groups belong to the region that the client connects to.
 #[derive(Clone)]
@@ -54,17 +53,43 @@ impl ClusterReconciler {
         Ok(admin)
     }
 
-    /// Makes one object match its resource. Returns the change, or `None` if none was needed.
+    /// Plans and validates the change of one object, for a caller that cannot ask for confirmation.
     ///
     /// # Errors
     /// See [`Error::reason`].
-    pub async fn reconcile(&self, resource: &Resource) -> Result<Option<Change>, Error> {
+    pub async fn plan_unattended(&self, resource: &Resource) -> Result<Option<Change>, Error> {
         let observer = ObjectReader::default();
-        let change = self.plan_one(&observer, resource).await?;
-        if let Some(change) = &change {
-            self.apply(change).await?;
+        let Some(mut change) = self.plan_one(&observer, resource).await? else { return Ok(None) };
+        if let Some(regions) = change.omitted_regions.take() {
+            return Err(Error::RegionsOmitted(regions));
         }
-        Ok(change)
+        let refusal = self.validate(vec![&mut change]).await.pop();
+        refusal.map_or(Ok(Some(change)), |(_, error)| Err(error))
+    }
+
+    /// Checks the changes, in order, with one dry run. Records the consequences in them, and returns the refusals.
+    pub async fn validate(&self, changes: Vec<&mut Change>) -> Vec<(ObjectId, Error)> {
+        let calls: Vec<v1::ProposedChange> =
+            changes.iter().flat_map(|change| change.calls.0.clone()).collect();
+        let (admin, mut refusals) = (self.0.client.admin(), Vec::new());
+        if calls.is_empty() {
+            return refusals;
+        }
+        let mut results = match admin.validate_changes(calls).await {
+            Ok(Some(results)) => Ok(results.into_iter()),
+            Ok(None) => Err("dry runs need a node of release 0.4.0 or later".to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        for change in changes {
+            match &mut results {
+                Ok(results) => {
+                    let own = results.by_ref().take(change.calls.0.len()).collect();
+                    refusals.extend(change.record_dry_run(own).err().map(|error| (change.id.clone(), error)));
+                }
+                Err(reason) => change.unchecked_reason = Some(reason.clone()),
+            }
+        }
+        refusals
     }
 
     /// Returns the change that each resource needs, in order. Groups, schemas and contracts need one API call each;
@@ -83,13 +108,10 @@ impl ClusterReconciler {
         Box::pin(async move {
             let admin = self.admin(resource.id.kind, &resource.id.tenant)?;
             let mut current = observer.read(&admin, &resource.id).await?;
-            if let Spec::Schema(desired) = &resource.spec {
-                let latest = match current {
-                    Some(ExistingObject { spec: Spec::Schema(latest), .. }) => Some(latest),
-                    _ => None,
-                };
-                current =
-                    Box::pin(desired.compare_with_registry(&admin, latest)).await?.map(ExistingObject::new);
+            if let (Spec::Schema(new), Some(ExistingObject { spec: Spec::Schema(old), .. })) =
+                (&resource.spec, &mut current)
+            {
+                Box::pin(new.adopt_if_registered(&admin, old)).await?;
             }
             if let (Spec::Stream(new), Some(ExistingObject { spec: Spec::Stream(old), .. })) =
                 (&resource.spec, &mut current)
@@ -123,94 +145,34 @@ impl ClusterReconciler {
     /// # Errors
     /// See [`Error::reason`].
     pub fn apply<'a>(&'a self, change: &'a Change) -> BoxFuture<'a, Result<(), Error>> {
-        /// Returns the current spec, which has the same kind as the desired one.
-        macro_rules! current {
-            ($kind:ident) => {
-                match &change.current_object {
-                    Some(ExistingObject { spec: Spec::$kind(spec), .. }) => Some(spec),
-                    _ => None,
-                }
-            };
-        }
         Box::pin(async move {
             let id = &change.id;
             let admin = self.admin(id.kind, &id.tenant)?;
-            match &change.desired_spec {
-                Spec::Tenant(spec) => Box::pin(spec.apply(&admin, current!(Tenant))).await,
-                Spec::Schema(spec) => Box::pin(spec.apply(&admin, current!(Schema))).await,
-                Spec::Stream(spec) => {
-                    let revision = change
-                        .current_object
-                        .as_ref()
-                        .map_or(StreamMetadata::default(), |row| row.stream_metadata);
-                    Box::pin(spec.apply(&admin, current!(Stream), revision)).await
-                }
-                Spec::Group(spec) => Box::pin(spec.apply(&admin, current!(Group))).await,
-                Spec::ServiceAccount(spec) => {
-                    let _guard = self.0.service_account_lock.lock().await;
-                    let is_new = ServiceAccounts::read(&admin).await?.get(&id.tenant, &id.name)?.is_none();
-                    Box::pin(spec.apply(&admin, &id.tenant, is_new)).await
-                }
-                Spec::Grant(spec) => {
-                    // Check the service account again, because it may have been created since planning, possibly by
-                    // another tenant.
-                    let observer = ObjectReader::default();
-                    if let Some(name) = &spec.service_account
-                        && let Some(accounts) = observer.visible_accounts(&admin).await?
-                        && !spec.own_service_account_exists(&id.tenant, accounts)?
-                    {
-                        return Err(Error::DependencyNotFound(format!(
-                            "service account {name} does not exist; create it"
-                        )));
-                    }
-                    admin.create_grant(parse_grant_name(&id.name)).await?;
-                    Ok(())
-                }
-            }
-        })
-    }
-
-    /// Deletes an object, if it exists. Never deletes the tenant `default`, or a service account that the object's
-    /// tenant does not own.
-    ///
-    /// # Errors
-    /// The cluster refuses, for example because of deletion protection.
-    pub fn delete<'a>(&'a self, id: &'a ObjectId) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(async move {
-            let admin = self.admin(id.kind, &id.tenant)?;
-            let result = match id.kind {
-                Kind::Tenant if id.tenant == TenantName::default() => Ok(()),
-                Kind::Tenant => admin.delete_tenant(&id.name).await.map(drop),
-                Kind::Schema => {
-                    let request =
-                        v1::DeleteSchemaVersionsRequest { subject: id.name.clone(), ..Default::default() };
-                    admin.delete_schema_versions(request).await.map(drop)
-                }
-                Kind::Stream => admin.delete_stream(&id.name).await,
-                Kind::Group => {
-                    let (stream, group) = id.stream_and_group();
-                    admin.delete_group(stream, group).await
-                }
-                Kind::ServiceAccount => {
-                    let _guard = self.0.service_account_lock.lock().await;
-                    if ServiceAccounts::read(&admin).await?.get(&id.tenant, &id.name).is_err() {
-                        return Ok(());
-                    }
-                    admin.delete_service_account(&service_account_principal(&id.name)).await.map(drop)
-                }
-                Kind::Grant => admin.delete_grant(parse_grant_name(&id.name)).await.map(drop),
+            let missing = |name: &str| {
+                Error::DependencyNotFound(format!("service account {name} does not exist; create it"))
             };
-            none_if_not_found(result)?;
-            Ok(())
+            // Check a service account again, because another tenant may have taken its name since planning.
+            let _guard = if id.kind == Kind::ServiceAccount {
+                let guard = self.0.service_account_lock.lock().await;
+                match (ServiceAccounts::read(&admin).await?.get(&id.tenant, &id.name), change.action) {
+                    (Err(_), ChangeAction::Delete) => return Ok(()),
+                    (Err(error), _) => return Err(error),
+                    (Ok(None), ChangeAction::Update) => return Err(missing(&id.name)),
+                    _ => Some(guard),
+                }
+            } else {
+                None
+            };
+            let observer = ObjectReader::default();
+            if let Some(Spec::Grant(spec)) = &change.desired_spec
+                && let Some(name) = &spec.service_account
+                && let Some(accounts) = observer.visible_accounts(&admin).await?
+                && !spec.own_service_account_exists(&id.tenant, accounts)?
+            {
+                return Err(missing(name));
+            }
+            change.interpret(Box::pin(change.calls.execute(&admin, id)).await)
         })
-    }
-
-    /// Returns the objects that certainly do not exist. An object that cannot be read is not among them.
-    pub async fn missing_objects(&self, ids: Vec<ObjectId>) -> Vec<ObjectId> {
-        let observer = ObjectReader::for_objects(ids.iter());
-        let lookups = run_concurrently(ids.iter().map(|id| self.read(&observer, id)));
-        let objects = lookups.await;
-        ids.into_iter().zip(objects).filter(|(_, object)| *object == Ok(None)).map(|(id, _)| id).collect()
     }
 
     /// Returns the tenants that the client can see, except the system tenant.
@@ -252,16 +214,5 @@ impl ClusterReconciler {
             streams.extend(settings.map(|queue| ObjectId::new(Kind::Stream, tenant, &queue.dead_letters)));
         }
         Ok(streams)
-    }
-
-    fn read<'a>(
-        &'a self,
-        observer: &'a ObjectReader,
-        id: &'a ObjectId,
-    ) -> BoxFuture<'a, Result<Option<Resource>, Error>> {
-        Box::pin(async move {
-            let admin = self.admin(id.kind, &id.tenant)?;
-            Ok(observer.read(&admin, id).await?.map(|object| Resource { id: id.clone(), spec: object.spec }))
-        })
     }
 }

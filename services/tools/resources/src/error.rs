@@ -23,6 +23,11 @@ pub enum Error {
     /// The resource's namespace may not use the tenant.
     #[error("{0}")]
     TenantNotAllowed(String),
+    /// The object is restricted to these regions, and its spec has none.
+    #[error(
+        "spec.regions is omitted, which would lift the restriction to {0}; list the regions, or write [\"*\"] for all"
+    )]
+    RegionsOmitted(String),
     #[error(transparent)]
     Client(#[from] SdkError),
 }
@@ -30,6 +35,12 @@ pub enum Error {
 impl Error {
     pub(crate) fn invalid_field(field: &str, fault: impl std::fmt::Display) -> Self {
         Self::InvalidSpec(format!("spec.{field}: {fault}"))
+    }
+
+    pub(crate) fn immutable_field(field: &str, object: &str) -> Self {
+        Self::UnsupportedChange(format!(
+            "spec.{field} of {object} cannot change; restore it, or choose another name"
+        ))
     }
 
     /// Returns the `reason` for a Kubernetes condition.
@@ -41,6 +52,7 @@ impl Error {
             Self::DependencyNotFound(_) => return "DependencyNotFound",
             Self::IncompatibleSchema(_) => return "IncompatibleSchema",
             Self::TenantNotAllowed(_) => return "TenantNotAllowed",
+            Self::RegionsOmitted(_) => return "RegionsOmitted",
             Self::Client(SdkError::Refused(refusal)) => refusal,
             Self::Client(_) => return "ClusterUnavailable",
         };
@@ -54,6 +66,9 @@ impl Error {
             Reason::Unauthenticated | Reason::PermissionDenied => "PermissionDenied",
             Reason::GroupExists => "Conflict",
             Reason::GroupInUse => "InUse",
+            _ if refusal.metadata.get("missing").is_some_and(|kind| kind == "account") => {
+                "DependencyNotFound"
+            }
             _ => "Rejected",
         }
     }

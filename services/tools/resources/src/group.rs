@@ -1,12 +1,13 @@
 //! The spec of a consumer group or work queue.
 
-use meridian_sdk::{Admin, GroupScope, StartFrom, v1};
+use meridian_sdk::v1::{self, GroupScope, group_start};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::calls::Calls;
 use crate::error::Error;
 use crate::model::{to_message, to_spec};
-use crate::object::DeletionPolicy;
+use crate::object::{DeletionPolicy, ObjectId};
 use crate::units::{DurationText, check_stream_or_group_name, is_default};
 
 /// A consumer group or a work queue.
@@ -90,15 +91,6 @@ impl GroupSpec {
     pub(crate) fn into_canonical(self, name: &str) -> Result<Self, Error> {
         check_stream_or_group_name("name", name)?;
         check_stream_or_group_name("stream", &self.stream)?;
-        if let Some(stream) = self.queue.as_ref().and_then(|queue| queue.dead_letters.as_ref()) {
-            check_stream_or_group_name("queue.deadLetters", stream)?;
-            if *stream == self.stream {
-                return Err(Error::invalid_field("queue.deadLetters", "must not be the queue's own stream"));
-            }
-        }
-        if self.majority_lease && self.scope != Some(GroupScopeSpec::Global) {
-            return Err(Error::invalid_field("majorityLease", "requires `scope: global`"));
-        }
         let group = v1::Group { group: name.to_owned(), ..to_message::<v1::Group>("", &self)? };
         Ok(Self { start: self.start, ..Self::from_wire(&self.stream, &group)? })
     }
@@ -113,46 +105,46 @@ impl GroupSpec {
         Ok(spec)
     }
 
-    /// Fails if the existing group cannot be changed to this spec.
-    pub(crate) fn check_update(&self, current: &Self) -> Result<(), Error> {
-        let remedy = match (&current.queue, &self.queue) {
-            (Some(_), None) => "a work queue cannot become a consumer group; add `queue: {}` to the spec",
-            (None, Some(_)) => "a consumer group cannot become a work queue; remove spec.queue",
-            _ if current.scope.is_some() && self.scope.is_none() => {
-                "a global group cannot become regional; set spec.scope to global"
-            }
-            _ => return Ok(()),
-        };
-        Err(Error::UnsupportedChange(format!("{remedy}, or choose another name")))
-    }
-
-    pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
-        let (stream, name) = (self.stream.as_str(), self.name.as_deref().unwrap_or_default());
-        let start = if self.start == Some(StartPosition::Latest) { StartFrom::End } else { StartFrom::Start };
-        let mut must_become_global =
-            self.scope.is_some() && current.is_none_or(|group| group.scope.is_none());
+    pub(crate) fn calls(&self, id: &ObjectId, current: Option<&Self>) -> Result<Calls, Error> {
+        if current.is_some_and(|group| group.queue.is_some() != self.queue.is_some()) {
+            let fault = "spec.queue cannot be added or removed; restore it, or choose another name";
+            return Err(Error::UnsupportedChange(fault.to_owned()));
+        }
+        let mut is_global = current.is_some_and(|group| group.scope.is_some());
+        if is_global && self.scope.is_none() {
+            return Err(Error::immutable_field("scope", "a global group"));
+        }
+        let (stream, group) = (id.stream_ref(), self.name.clone().unwrap_or_default());
+        let update =
+            v1::UpdateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+        let scope = i32::from(if self.scope.is_some() { GroupScope::Global } else { GroupScope::Region });
+        let (mut calls, start_latest) = (Calls::default(), self.start == Some(StartPosition::Latest));
         match &self.queue {
             Some(queue) if current.is_none_or(|group| group.queue != self.queue) => {
-                admin
-                    .put_queue(stream, name, to_message::<v1::QueueSettings>("queue.", queue)?, start)
-                    .await?;
+                let settings = Some(to_message::<v1::QueueSettings>("queue.", queue)?);
+                calls.add(&v1::PutQueueRequest { stream, group, settings, start_cursor: None, start_latest });
             }
             None if current.is_none() => {
-                let scope = if must_become_global { GroupScope::Global } else { GroupScope::Region };
-                admin.create_group(stream, name, start, Some(scope)).await?;
-                must_become_global = false;
+                let from = Some(group_start::From::Latest(v1::Latest {}));
+                let start = start_latest.then_some(v1::GroupStart { from });
+                calls.add(&v1::CreateGroupRequest { stream, group, start, scope });
+                is_global = self.scope.is_some();
             }
             _ => {}
         }
-        if must_become_global {
-            admin.set_group_scope(stream, name, GroupScope::Global).await?;
+        if self.scope.is_some() && !is_global {
+            calls.add(&v1::UpdateGroupRequest { scope, ..update.clone() });
         }
         if self.majority_lease != current.is_some_and(|group| group.majority_lease) {
-            Box::pin(admin.set_group_majority_lease(stream, name, self.majority_lease)).await?;
+            calls
+                .add(&v1::UpdateGroupRequest { majority_lease: Some(self.majority_lease), ..update.clone() });
         }
         if self.deletion_protection != current.is_some_and(|group| group.deletion_protection) {
-            admin.set_group_deletion_protection(stream, name, self.deletion_protection).await?;
+            calls.add(&v1::UpdateGroupRequest {
+                deletion_protection: Some(self.deletion_protection),
+                ..update
+            });
         }
-        Ok(())
+        Ok(calls)
     }
 }

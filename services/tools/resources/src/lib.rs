@@ -6,8 +6,11 @@
 //! spelling. The cluster's objects are read into the same form. A [`Change`] is the difference between the two, so an
 //! exported resource never differs from its object, and a setting that is removed from a spec returns to its default.
 //! `model.txt` maps the fields of the API to those of the specs and of Terraform.
+//!
+//! The server's dry run validates each change. This crate checks only names, notation, and what a request cannot carry.
 
 mod account;
+mod calls;
 mod change;
 mod cluster;
 mod concurrency;

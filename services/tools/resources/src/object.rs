@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use meridian_sdk::v1;
 use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -74,6 +75,12 @@ impl ObjectId {
 
     pub fn of_tenant(tenant: &TenantName) -> Self {
         Self::new(Kind::Tenant, tenant, tenant.as_str())
+    }
+
+    /// Returns the reference to a stream, or to the stream of a group.
+    pub(crate) fn stream_ref(&self) -> Option<v1::StreamRef> {
+        let stream = self.name.split('@').next()?.to_owned();
+        Some(v1::StreamRef { tenant: self.tenant.to_string(), stream })
     }
 
     /// Returns the stream and the name of a group.

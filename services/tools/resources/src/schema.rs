@@ -1,18 +1,15 @@
 //! The spec of a subject in the schema registry.
 
-use meridian_sdk::Admin;
-use meridian_sdk::v1::{self, SchemaCompatibility};
+use meridian_sdk::{Admin, v1};
 use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::calls::Calls;
 use crate::error::{Error, none_if_not_found};
 use crate::model::{to_message, to_spec};
 use crate::object::DeletionPolicy;
 use crate::units::is_default;
-
-/// The registry's error code for a schema that does not parse, or that references a missing version.
-const INVALID_SCHEMA_CODE: u32 = 42201;
 
 /// A subject of the schema registry, with its current schema.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -92,9 +89,6 @@ impl SchemaSpec {
         if subject.is_empty() || subject.ends_with(':') || subject.contains(char::is_control) {
             return Err(Error::invalid_field("subject", format!("invalid subject {subject:?}")));
         }
-        if self.text.trim().is_empty() {
-            return Err(Error::invalid_field("text", "expected the source of the schema"));
-        }
         self.definition()?;
         Ok(Self { subject: Some(subject.to_owned()), tenant: None, deletion_policy: None, ..self })
     }
@@ -130,89 +124,39 @@ impl SchemaSpec {
         to_message("", self)
     }
 
-    /// Checks this spec's schema against the registry. If any version of the subject is equivalent to it, returns
-    /// `current` with this spec's schema, so that no schema change is planned. Otherwise fails if the registry would
-    /// reject the schema.
-    pub(crate) async fn compare_with_registry(
-        &self,
-        admin: &Admin,
-        current: Option<Self>,
-    ) -> Result<Option<Self>, Error> {
-        let Some(current) = current else {
-            self.check_compatibility(admin, SchemaCompatibility::None).await?;
-            return Ok(None);
-        };
+    /// Gives `current` this spec's schema if any version of the subject is equivalent to it, so that none is registered.
+    pub(crate) async fn adopt_if_registered(&self, admin: &Admin, current: &mut Self) -> Result<(), Error> {
         if current.definition() == self.definition() {
-            return Ok(Some(current));
+            return Ok(());
         }
         let (subject, schema) = (self.subject(), Some(self.definition()?));
         match admin.lookup_schema(v1::LookupSchemaRequest { subject, schema, ..Default::default() }).await {
             Ok(_) => {
                 let Self { format, references, text, .. } = self.clone();
-                return Ok(Some(Self { format, references, text, ..current }));
+                (current.format, current.references, current.text) = (format, references, text);
             }
             Err(error) if error.registry_code().is_none() => return Err(error.into()),
             Err(_) => {}
         }
-        // A check can override only the compatibility mode, and only with an explicit value. If the spec changes the
-        // policy or unsets the mode, leave the compatibility check to the registration.
-        let can_check = self.compatibility_policy == current.compatibility_policy
-            && (self.compatibility.is_some() || current.compatibility.is_none());
-        let mode = if can_check { self.settings()?.compatibility() } else { SchemaCompatibility::None };
-        self.check_compatibility(admin, mode).await?;
-        Ok(Some(current))
+        Ok(())
     }
 
-    async fn check_compatibility(&self, admin: &Admin, mode: SchemaCompatibility) -> Result<(), Error> {
-        let request = v1::CheckSchemaRequest {
-            subject: self.subject(),
-            schema: Some(self.definition()?),
-            compatibility: mode.into(),
-            ..Default::default()
-        };
-        let mut result = none_if_not_found(admin.check_schema(request.clone()).await);
-        if matches!(result, Ok(None)) {
-            // The tenant does not exist yet, so check the schema's syntax in the default tenant.
-            let tenant = TenantName::default().into();
-            result =
-                none_if_not_found(admin.check_schema(v1::CheckSchemaRequest { tenant, ..request }).await);
-        }
-        match result {
-            Ok(Some(response)) if !response.incompatibilities.is_empty() => {
-                let faults: Vec<&str> =
-                    response.incompatibilities.iter().map(|row| row.message.as_str()).collect();
-                Err(Error::IncompatibleSchema(format!(
-                    "the schema is incompatible: {}. Correct spec.text, or relax spec.compatibility",
-                    faults.join("; ")
-                )))
-            }
-            Ok(_) => Ok(()),
-            // Accept this error if the schema has references, because a referenced version may not be registered until
-            // the plan is applied.
-            Err(error) if error.registry_code() == Some(INVALID_SCHEMA_CODE) => {
-                if self.references.is_empty() { Err(Error::invalid_field("text", error)) } else { Ok(()) }
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
+    pub(crate) fn calls(&self, tenant: &TenantName, current: Option<&Self>) -> Result<Calls, Error> {
+        let mut calls = Calls::default();
         // Apply the settings first, because they determine whether the schema is accepted.
         if self.settings()? != current.map(Self::settings).transpose()?.unwrap_or_default() {
-            let request = v1::UpdateSchemaSettingsRequest {
+            calls.add(&v1::UpdateSchemaSettingsRequest {
+                tenant: tenant.to_string(),
                 subject: self.subject(),
                 settings: Some(self.settings()?),
                 clear_config: true,
                 ..Default::default()
-            };
-            admin.update_schema_settings(request).await?;
+            });
         }
         if current.is_none_or(|current| current.definition() != self.definition()) {
-            let (subject, schema) = (self.subject(), Some(self.definition()?));
-            admin
-                .register_schema(v1::RegisterSchemaRequest { subject, schema, ..Default::default() })
-                .await?;
+            let (tenant, subject, schema) = (tenant.to_string(), self.subject(), Some(self.definition()?));
+            calls.add(&v1::RegisterSchemaRequest { tenant, subject, schema, ..Default::default() });
         }
-        Ok(())
+        Ok(calls)
     }
 }

@@ -2,19 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use meridian_sdk::Admin;
 use meridian_sdk::v1::{self, StreamPriority};
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{CleanupPolicy, Labels, MaxMessageBytes, Setting};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::calls::Calls;
 use crate::error::Error;
 use crate::model::{ExportFormat, to_message, to_spec};
-use crate::object::DeletionPolicy;
-use crate::units::{
-    ByteSizeText, DurationText, check_region_names, check_stream_or_group_name, is_default, none_if_default,
-};
+use crate::object::{DeletionPolicy, ObjectId};
+use crate::units::{ByteSizeText, DurationText, check_stream_or_group_name, is_default, none_if_default};
 
 /// The default partition count, which matches `meridian stream create`.
 const DEFAULT_PARTITIONS: u32 = 4;
@@ -50,7 +48,7 @@ pub struct StreamSpec {
     #[schemars(range(max = 1024))]
     pub min_regions: Option<u32>,
     /// Regions that store the stream. Defaults to all regions of the tenant. A region that is removed from the list
-    /// erases its copy, and cannot be added again.
+    /// erases its copy, and cannot be added again. To lift a restriction, write `["*"]`.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
     /// The stream's share of a saturated link between regions. Defaults to `normal`.
@@ -163,8 +161,6 @@ pub enum Enforcement {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamMetadata {
     pub version: u64,
-    /// Only a stream with its own shards can change its regions and priority.
-    pub has_own_shards: bool,
     /// Whether the tenant's `survive` overrides the stream's automatic failover and the scope of its groups.
     pub fails_over_with_tenant: bool,
 }
@@ -210,8 +206,12 @@ pub(crate) fn forget_regions<T>(
 impl StreamSpec {
     pub(crate) fn into_canonical(self, name: &str) -> Result<Self, Error> {
         check_stream_or_group_name("name", name)?;
-        if let Some(source) = &self.dead_letters_of {
-            check_stream_or_group_name("deadLettersOf", source)?;
+        // The canonical form would drop these fields.
+        if self.dead_letters_of.is_some() && self.has_placement() {
+            return Err(Error::invalid_field(
+                "deadLettersOf",
+                "cannot be combined with regions, priority or home",
+            ));
         }
         Self::from_wire(name, self.settings()?, &self.wire_contract()?)
     }
@@ -237,15 +237,12 @@ impl StreamSpec {
         to_message("contract.", &self.contract)
     }
 
-    /// Validates the spec, and returns the settings of a new stream.
+    fn has_placement(&self) -> bool {
+        !self.regions.is_empty() || self.priority.is_some() || self.home.is_some()
+    }
+
+    /// Returns the settings of a new stream.
     fn settings(&self) -> Result<v1::StreamSettings, Error> {
-        check_region_names(&self.regions)?;
-        if self.dead_letters_of.is_some() && (!self.regions.is_empty() || self.priority.is_some()) {
-            return Err(Error::invalid_field("deadLettersOf", "cannot be combined with regions or priority"));
-        }
-        if self.dead_letters_of.is_some() && self.home.is_some() {
-            return Err(Error::invalid_field("home", "cannot be combined with deadLettersOf"));
-        }
         let mut settings: v1::StreamSettings = to_message("", self)?;
         settings.partitions = self.partitions.unwrap_or(DEFAULT_PARTITIONS);
         settings.region_retention.retain(|_, limits| !is_default(&*limits));
@@ -259,7 +256,6 @@ impl StreamSpec {
                 |fault: &str| Error::invalid_field("cleanupPolicy", format!("{fault}, not {policy:?}"));
             policy.parse::<CleanupPolicy>().map_err(invalid)?.set(&mut settings.labels);
         }
-        MaxMessageBytes::validate(&settings.labels).map_err(|fault| Error::invalid_field("labels", fault))?;
         Ok(settings)
     }
 
@@ -273,21 +269,17 @@ impl StreamSpec {
         }
     }
 
-    /// Fails if the existing stream cannot be changed to this spec.
-    pub(crate) fn check_update(&self, current: &Self, revision: StreamMetadata) -> Result<(), Error> {
-        if self.home.is_some() && current.home.is_none() {
-            return Err(Error::UnsupportedChange(
-                "cannot add a home to a stream that was created without one; remove spec.home, or create a new stream"
-                    .to_owned(),
-            ));
-        }
-        if let (Some(new), Some(old)) = (&self.home, &current.home)
-            && new.global_order != old.global_order
-        {
-            return Err(Error::UnsupportedChange(format!(
-                "cannot change the kind of a stream; set spec.home.globalOrder to {}, or create a new stream",
-                old.global_order
-            )));
+    /// Fails for an update that the server would accept, but ignore or make at the wrong time.
+    fn check_update(&self, current: &Self) -> Result<(), Error> {
+        match (&self.home, &current.home) {
+            (Some(_), None) => return Err(Error::immutable_field("home", "a stream without a home")),
+            (Some(new), Some(old)) if new.global_order != old.global_order => {
+                return Err(Error::immutable_field("home.globalOrder", "a stream"));
+            }
+            _ if current.dead_letters_of.is_some() && self.has_placement() => {
+                return Err(Error::immutable_field("regions or spec.priority", "a dead-letter stream"));
+            }
+            _ => {}
         }
         if let Some(contract) = &current.contract
             && contract.report_only
@@ -299,59 +291,14 @@ impl StreamSpec {
                     .to_owned(),
             ));
         }
-        let (old, new) = (current.partitions.unwrap_or_default(), self.partitions.unwrap_or_default());
-        if new < old {
-            return Err(Error::UnsupportedChange(format!(
-                "cannot reduce the partitions from {old} to {new}; set spec.partitions to {old} or more"
-            )));
-        }
-        let can_move = revision.has_own_shards && current.dead_letters_of.is_none();
-        if !can_move && (&self.regions, self.priority) != (&current.regions, current.priority) {
-            return Err(Error::UnsupportedChange(
-                "cannot change the regions or priority of a stream that was created without them; remove \
-                 spec.regions and spec.priority, or create a new stream"
-                    .to_owned(),
-            ));
-        }
         Ok(())
     }
 
-    /// Whether some region would retain less than it does with the `current` spec.
-    pub(crate) fn shortens_retention(&self, current: &Self) -> bool {
-        let (Ok(new), Ok(old)) = (self.settings(), current.settings()) else { return true };
-        let limits = |settings: &v1::StreamSettings, region: Option<&String>| {
-            let own = region.and_then(|region| settings.region_retention.get(region));
-            let time = own.and_then(|own| own.retention_ms).or(settings.retention_ms);
-            let size = own.and_then(|own| own.retention_bytes).or(settings.retention_bytes);
-            (time.unwrap_or(u64::MAX), size.unwrap_or(u64::MAX))
-        };
-        let mut regions =
-            new.region_retention.keys().chain(old.region_retention.keys()).map(Some).chain([None]);
-        regions.any(|region| {
-            let (new, old) = (limits(&new, region), limits(&old, region));
-            new.0 < old.0 || new.1 < old.1
-        })
-    }
-
-    pub(crate) async fn apply(
-        &self,
-        admin: &Admin,
-        current: Option<&Self>,
-        revision: StreamMetadata,
-    ) -> Result<(), Error> {
-        let name = self.name.as_deref().unwrap_or_default();
-        let mut settings = self.settings()?;
-        match current {
-            None => {
-                admin.create(name, settings).await?;
-            }
-            Some(current)
-                if *self
-                    != (Self {
-                        contract: self.contract.clone(),
-                        home: self.home.clone(),
-                        ..current.clone()
-                    }) =>
+    pub(crate) fn calls(&self, id: &ObjectId, current: Option<&Self>, version: u64) -> Result<Calls, Error> {
+        let (mut calls, mut settings, stream) = (Calls::default(), self.settings()?, id.stream_ref());
+        if let Some(current) = current {
+            self.check_update(current)?;
+            if *self != (Self { contract: self.contract.clone(), home: self.home.clone(), ..current.clone() })
             {
                 // The server leaves deletion protection, regions and priority unchanged if they are unset, so a reset
                 // to the default must be explicit.
@@ -363,18 +310,26 @@ impl StreamSpec {
                 }
                 settings.dead_letters_of.clear();
                 settings.home = None;
-                admin.update_stream(name, settings, revision.version).await?;
+                calls.add(&v1::UpdateStreamRequest {
+                    stream,
+                    settings: Some(settings),
+                    expected_version: version,
+                    has_region_retention: true,
+                    has_min_regions: true,
+                });
             }
-            Some(_) => {}
-        }
-        if let Some(home) = &self.home
-            && current.is_some_and(|current| current.home != self.home)
-        {
-            admin.set_automatic_failover(name, home.automatic_failover).await?;
+            if self.home != current.home {
+                let (stream, automatic_failover) =
+                    (id.stream_ref(), self.home.as_ref().map(|home| home.automatic_failover));
+                calls.add(&v1::MoveHomeRequest { stream, automatic_failover, ..Default::default() });
+            }
+        } else {
+            calls.add(&v1::CreateStreamRequest { stream, settings: Some(settings), timeout_ms: 0 });
         }
         if self.contract.as_ref() != current.and_then(|current| current.contract.as_ref()) {
-            admin.put_stream_contract(name, self.wire_contract()?).await?;
+            let contract = Some(self.wire_contract()?);
+            calls.add(&v1::PutStreamContractRequest { stream: id.stream_ref(), contract });
         }
-        Ok(())
+        Ok(calls)
     }
 }

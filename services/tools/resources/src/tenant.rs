@@ -1,14 +1,15 @@
 //! The spec of a tenant, with its quota.
 
-use meridian_sdk::{Admin, v1};
+use meridian_sdk::v1;
 use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::calls::Calls;
 use crate::error::Error;
 use crate::model::{to_message, to_spec};
 use crate::object::DeletionPolicy;
-use crate::units::{ByteSizeText, check_region_names, is_default, none_if_default, sorted_unique};
+use crate::units::{ByteSizeText, is_default, none_if_default};
 
 /// A tenant, with its quota and the Kubernetes namespaces that may use it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -25,7 +26,7 @@ pub struct TenantSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region_ref: Option<RegionRef>,
     /// Regions that may store the tenant's data. Defaults to all regions. A region that is removed from the list erases
-    /// its copy, and cannot be added again.
+    /// its copy, and cannot be added again. To lift a restriction, write `["*"]`.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
     /// Whether the cluster refuses to add regions to the tenant. Requires `regions`. Unchanged if omitted.
@@ -127,16 +128,13 @@ fn changed_value<T: Copy + Default + PartialEq>(desired: Option<T>, current: Opt
 
 impl TenantSpec {
     pub(crate) fn into_canonical(self, name: &TenantName) -> Result<Self, Error> {
-        check_region_names(&self.regions)?;
+        // Without a dry run, the server would refuse the lock only after the restriction had been lifted.
         if self.regions_locked == Some(true) && self.regions.is_empty() {
             return Err(Error::invalid_field("regions", "required with regionsLocked"));
         }
         if self.survive.is_none() && !(self.preferred_regions.is_empty() && self.excluded_streams.is_empty())
         {
             return Err(Error::invalid_field("survive", "required with preferredRegions or excludedStreams"));
-        }
-        if sorted_unique(self.preferred_regions.clone()).len() < self.preferred_regions.len() {
-            return Err(Error::invalid_field("preferredRegions", "expected each region at most once"));
         }
         let mut tenant = v1::Tenant { name: name.to_string(), ..to_message::<v1::Tenant>("", &self)? };
         tenant.survival.take_if(|_| !self.survives());
@@ -175,61 +173,39 @@ impl TenantSpec {
         }
     }
 
-    async fn apply_survival(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
-        let is_unchanged = current.map_or(!self.survives(), |current| {
-            current.survives() == self.survives() && current.preferred_regions == self.preferred_regions
-        });
-        if is_unchanged {
-            return Ok(());
+    pub(crate) fn calls(&self, name: &str, current: Option<&Self>) -> Result<Calls, Error> {
+        let (mut calls, old) = (Calls::default(), current.cloned().unwrap_or_default());
+        if current.is_none() {
+            calls.add(&v1::CreateTenantRequest { name: name.to_owned() });
         }
         let mut survival: v1::Survival = to_message("", self)?;
         // A new tenant has no streams to exclude.
         survival.excluded_streams.retain(|_| current.is_some());
-        let tenant = self.name.clone().unwrap_or_default();
-        admin
-            .set_survival(v1::SetSurvivalRequest { tenant, survival: Some(survival), ..Default::default() })
-            .await?;
-        Ok(())
-    }
-
-    pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
-        let name = self.name.as_deref().unwrap_or_default();
+        let set_survival =
+            v1::SetSurvivalRequest { tenant: name.to_owned(), survival: Some(survival), home: String::new() };
         // Survival needs several regions, so it is switched off before they change, and switched on afterwards.
-        if !self.survives() {
-            self.apply_survival(admin, current).await?;
+        if old.survives() && !self.survives() {
+            calls.add(&set_survival);
         }
-        let lock = changed_value(self.regions_locked, current.and_then(|current| current.regions_locked));
-        if lock == Some(false) {
-            admin.set_tenant_regions_lock(name, false).await?;
+        if self.regions != old.regions {
+            calls.add(&v1::SetTenantRegionsRequest { name: name.to_owned(), regions: self.regions.clone() });
         }
-        match current {
-            None if self.regions.is_empty() => admin.create_tenant(name).await.map(drop)?,
-            None => admin.create_restricted_tenant(name, &self.regions).await.map(drop)?,
-            Some(current) if current.regions != self.regions => {
-                admin.set_tenant_regions(name, &self.regions).await?
-            }
-            Some(_) => {}
+        // The lock changes after the regions, so that one spec cannot both unlock and widen them.
+        if let Some(regions_locked) = changed_value(self.regions_locked, old.regions_locked) {
+            calls.add(&v1::SetTenantRegionsLockRequest { name: name.to_owned(), regions_locked });
         }
-        if lock == Some(true) {
-            admin.set_tenant_regions_lock(name, true).await?;
+        if let Some(defaults) = changed_value(self.kafka_defaults, old.kafka_defaults) {
+            let defaults = Some(to_message::<v1::KafkaDefaults>("kafkaDefaults.", &defaults)?);
+            calls.add(&v1::SetKafkaDefaultsRequest { tenant: name.to_owned(), defaults });
         }
-        if let Some(defaults) =
-            changed_value(self.kafka_defaults, current.and_then(|current| current.kafka_defaults))
-        {
-            admin
-                .set_kafka_defaults(name, to_message::<v1::KafkaDefaults>("kafkaDefaults.", &defaults)?)
-                .await?;
+        match &self.quota {
+            quota if *quota == old.quota => {}
+            Some(_) => calls.add(&v1::PutQuotaRequest { quota: Some(self.wire_quota(name)?) }),
+            None => calls.add(&v1::DeleteQuotaRequest { tenant: name.to_owned(), principal: String::new() }),
         }
-        if self.quota.as_ref() != current.and_then(|current| current.quota.as_ref()) {
-            let removal = v1::DeleteQuotaRequest { tenant: name.to_owned(), principal: String::new() };
-            match &self.quota {
-                Some(_) => admin.put_quota(self.wire_quota(name)?).await?,
-                None => admin.delete_quota(removal).await?,
-            };
+        if self.survives() && !(old.survives() && self.preferred_regions == old.preferred_regions) {
+            calls.add(&set_survival);
         }
-        if self.survives() {
-            self.apply_survival(admin, current).await?;
-        }
-        Ok(())
+        Ok(calls)
     }
 }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use meridian_types::{RegionName, StreamName, parse_byte_quantity, parse_duration};
+use meridian_types::{StreamName, parse_byte_quantity, parse_duration};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
@@ -146,11 +146,6 @@ pub(crate) fn none_if_default<T: Default + PartialEq>(value: T) -> Option<T> {
 /// Validates the name of a stream or group in the named field of a spec.
 pub(crate) fn check_stream_or_group_name(field: &str, name: &str) -> Result<(), Error> {
     StreamName::new(name).map(drop).map_err(|error| Error::invalid_field(field, error))
-}
-
-pub(crate) fn check_region_names(regions: &[String]) -> Result<(), Error> {
-    let checked = regions.iter().try_for_each(|region| RegionName::new(region.as_str()).map(drop));
-    checked.map_err(|error| Error::invalid_field("regions", error))
 }
 
 pub(crate) fn sorted_unique(mut names: Vec<String>) -> Vec<String> {

@@ -21,6 +21,10 @@ fn stream(name: &str, spec: &str) -> String {
     )
 }
 
+fn tenant(name: &str, spec: &str) -> String {
+    stream(name, spec).replace("MeridianStream", "MeridianTenant")
+}
+
 fn write_bus_file(user: &TestUser, name: &str, text: &str) {
     let path = user.0.path().join("bus").join(name);
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -81,33 +85,52 @@ fn files_are_applied_compared_exported_and_pruned() {
     // One impossible change prevents all others.
     run_ok("service-account create admin");
     for (correct, mistake, code, expected) in [
-        ("partitions: 8", "partitions: 2", 3, "cannot reduce the partitions"),
+        (
+            "partitions: 8",
+            "partitions: 2",
+            3,
+            "standard input:18: stream shop/orders: stream orders has 8 partitions and cannot shrink",
+        ),
         (
             "partitions: 8",
             "partitions: 8\n  regionRetention: {uk: {retention: 1d}}",
             2,
-            "region uk does not exist",
+            "unknown region \"uk\"",
         ),
-        ("partitions: 8", "partitions: 8\n  minRegions: 5", 2, "spec.minRegions of 5 is too high"),
+        ("partitions: 8", "partitions: 8\n  minRegions: 5", 2, "min_regions 5 exceeds"),
+        ("partitions: 8", "partitions: 8\n  priority: high", 3, "cannot change the regions or priority"),
+        ("maxTries: 3", "deadLetters: orders", 2, "the queue's own stream"),
+        ("serviceAccount: checkout", "serviceAccount: nobody", 2, "nothing was changed"),
         ("integer", "string", 3, "the schema is incompatible"),
         ("{name: checkout,", "{name: admin,", 3, "has no home tenant"),
         ("serviceAccount: checkout", "serviceAccount: admin", 3, "does not belong to tenant shop"),
-        ("  stream: orders", "  stream: odrers", 2, "stream shop/odrers does not exist"),
+        ("  stream: orders", "  stream: odrers", 2, "stream odrers does not exist in tenant shop"),
     ] {
         let files = example().replace(correct, mistake) + &stream("new", "");
         assert_contains(&run(&user, code, "apply -f -", &files), expected);
     }
+    assert_contains(&run(&user, 2, "diff -f -", &stream("new", "regions: [uk]")), "no region uk");
+    assert_contains(&run(&user, 3, "diff -f -", &tenant("new", "regions: [uk]")), "no region uk");
+    let over_quota =
+        tenant("new", "quota: {streams: 1}") + &stream("a", "tenant: new") + &stream("b", "tenant: new");
+    assert_contains(&run(&user, 3, "apply -f -", &over_quota), "standard input:13: stream new/b");
+    assert!(!run_ok("tenant list").contains("new"));
     assert!(!run_ok("stream list").contains("new"));
 
     // Pruning respects deletion protection, a piped "no", and other tenants.
     run_ok("stream create unrelated");
     assert_contains(&run(&user, 3, "apply -f bus/shop.yaml --prune", ""), "deletion protection");
     write_bus_file(&user, "old.yaml", &stream("old", "tenant: shop"));
-    assert_contains(&run_ok("apply -f bus"), "1 updated");
+    assert_contains(&run(&user, 2, "apply -f bus", ""), "stream shop/old: spec.regions is omitted");
+    assert_contains(&run_ok("apply -f bus --yes"), "1 updated");
     assert_contains(&run_ok("diff -f bus"), "7 unchanged");
     let declined = run(&user, 2, "apply -f bus/shop.yaml --prune", "no\n");
     assert_contains(&declined, "delete stream shop/old, with its events");
-    assert_contains(&run_ok("apply -f bus/shop.yaml --prune"), "1 deleted, 6 unchanged");
+    run_ok("stream create offsets --tenant shop --cleanup-policy compact");
+    assert_contains(&run_ok("apply -f bus/shop.yaml --prune --previous bus"), "1 deleted, 6 unchanged");
+    let pruned = run_ok("apply -f bus/shop.yaml --prune");
+    assert_contains(&pruned, "deleted stream shop/offsets");
+    assert_contains(&pruned, "such as Kafka Connect");
     assert_contains(&run_ok("stream list"), "unrelated");
 
     // A queue in another region keeps its dead-letter stream.
@@ -117,4 +140,22 @@ fn files_are_applied_compared_exported_and_pruned() {
     user.run_ok("apply -f bus/eu.yaml --cluster data/cluster.json --region eu");
     write_bus_file(&user, "us.yaml", &stream("unrelated", ""));
     assert_contains(&run_ok("apply -f bus/us.yaml --prune"), "0 deleted");
+
+    run_ok("grant create service:admin viewer system/*");
+    assert_contains(&run_ok("export --hcl --tenant system"), "service:admin viewer system/*");
+    check_widening_needs_confirmation(&user);
+}
+
+fn check_widening_needs_confirmation(user: &TestUser) {
+    for (spec, flags, stdin, code, expected) in [
+        ("regions: [eu], regionsLocked: true", "", "", 0, "1 created"),
+        ("regions: [eu, us], regionsLocked: false", " --yes", "", 3, "its regions are locked"),
+        ("regions: [eu], regionsLocked: false", "", "", 0, "warning: tenant clinic will no longer be locked"),
+        ("quota: {streams: 100}", "", "", 2, "bus/clinic.yaml:3: tenant clinic: spec.regions is omitted"),
+        ("regions: [eu, us]", "", "no\n", 2, "cannot be undone:\n  update tenant clinic"),
+        ("regions: ['*']", "", "", 0, "no longer be restricted to eu\n"),
+    ] {
+        write_bus_file(user, "clinic.yaml", &tenant("clinic", spec));
+        assert_contains(&run(user, code, &format!("apply -f bus/clinic.yaml{flags}"), stdin), expected);
+    }
 }

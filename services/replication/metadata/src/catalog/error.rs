@@ -67,7 +67,12 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::SchemaRegistry
             | CatalogErrorCode::AuditFull => Reason::CatalogRefused,
         };
-        Self { metadata: error.details, ..Self::new(reason, error.message) }
+        let refusal = Self { metadata: error.details, ..Self::new(reason, error.message) };
+        match error.code {
+            CatalogErrorCode::RegionNotFound => refusal.with("missing", "region"),
+            CatalogErrorCode::AccountNotFound => refusal.with("missing", "account"),
+            _ => refusal,
+        }
     }
 }
 

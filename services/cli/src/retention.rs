@@ -351,7 +351,7 @@ pub async fn trim_stream(args: TrimStreamArgs) -> CommandOutcome {
         );
         return Ok(CommandExitCode::Ok);
     };
-    if args.dry_run {
+    if args.change.dry_run {
         args.change.review(&admin, Confirm::IfHarmful, trim).await?;
         output::print_line(format_args!("would delete {losses} ({cutoff_text})"))?;
         return Ok(CommandExitCode::Ok);

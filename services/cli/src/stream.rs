@@ -456,11 +456,11 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
         eprintln!("meridian: {message}");
     }
     let row = StreamRow::from(stream);
-    if !args.json {
+    if !args.change.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
     }
     row.check_deletion_protection_enabled(args.deletion_protection == Some(true))?;
-    print_stream(&row, args.json)
+    print_stream(&row, args.change.json)
 }
 
 /// Returns whether `new_settings` has a lower retention limit than `old_settings` in any region.

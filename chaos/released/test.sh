@@ -103,7 +103,10 @@ use_current_provider() (
     rm internal/current/*_test.go
     edit 's,/internal/provider",/internal/current",' main.go
     cp "$here/current_test.go.in" internal/provider/current_test.go
-    edit 's/WithError\(New\(/WithError(newCurrent(/' internal/provider/*_test.go
+    if [[ $release == 0.3.0 ]]; then
+        # Wording: the plan now fails with the server's error.
+        edit 's/Cannot reduce the number of partitions[^`]*/cannot\\s+shrink/' internal/provider/stream_test.go
+    fi
     [[ $release == 0.2.0 ]] || return 0
     edit 's/resource\.Test\(t, resource/testWithAnyWording(t, resource/' internal/provider/*_test.go
     # In these two steps the releases conflict, and the tests of 0.3.0 assert the opposite: removing an attribute resets it, and a

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
@@ -50,7 +49,6 @@ func (r *accountResource) Schema(_ context.Context, _ resource.SchemaRequest, re
 					"Replacing it deletes the API keys and grants of the old account.")},
 				MarkdownDescription: "Name of the account, without the `service:` prefix. Changing it replaces the account."},
 			"description": schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(""),
-				Validators:          []validator.String{stringvalidator.LengthAtMost(256)},
 				MarkdownDescription: "Description of the account, at most 256 bytes."},
 			"home_tenant": schema.StringAttribute{Optional: true, Validators: []validator.String{nameValidator{"tenant"}},
 				MarkdownDescription: "Default tenant for the account's requests that name no tenant, such as all Kafka requests. " +

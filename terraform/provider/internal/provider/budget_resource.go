@@ -51,8 +51,8 @@ func (*budgetModel) schema() schema.Schema {
 			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"budget"}}, PlanModifiers: replaced,
 				MarkdownDescription: "Name of the budget, unique within the organisation."},
 			"amount": schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{keepIfEquivalent(sameAmount)},
-				Validators: []validator.String{patternValidator{amountPattern, "Invalid amount", "Use a number greater than 0 without a currency, such as 1500 or " +
-					"\"99.50\"."}},
+				Validators: []validator.String{patternValidator(amountPattern, "Invalid amount", "Use a number greater than 0 without a currency, such as 1500 or "+
+					"\"99.50\".")},
 				MarkdownDescription: "Monthly amount: a decimal number greater than 0, in the currency of the organisation's rate card."},
 			"labels": labelsAttribute("Count only the cost of tenants that have all of these labels. By default, the budget covers the whole organisation."),
 			"thresholds": schema.SetAttribute{Optional: true, ElementType: types.Int64Type,
@@ -120,9 +120,10 @@ func (m *budgetModel) put(ctx context.Context, c *clusterClient, before *budgetM
 		return errStalePlan
 	}
 	// Merging preserves fields that only a newer cluster knows.
-	row := &v1.Budget{Organisation: m.Organisation.ValueString(), Name: m.Name.ValueString()}
+	row := &v1.Budget{}
 	proto.Merge(row, current)
-	row.Amount, row.Labels, row.Thresholds = m.Amount.ValueString(), m.Labels, slices.Sorted(slices.Values(m.Thresholds))
+	writeMessage(m, row)
+	row.Labels, row.Thresholds = m.Labels, slices.Sorted(slices.Values(m.Thresholds))
 	_, err := c.billing.PutBudget(ctx, &v1.PutBudgetRequest{Budget: row})
 	return err
 }

@@ -19,6 +19,7 @@ import (
 
 // clusterClient holds the service clients and the cached listings for one run of the provider.
 type clusterClient struct {
+	conn    grpc.ClientConnInterface
 	streams v1.StreamServiceClient
 	access  v1.AccessServiceClient
 	cluster v1.ClusterServiceClient
@@ -34,6 +35,11 @@ type clusterClient struct {
 	tenant func(context.Context) (string, error)
 	// connect connects to the cluster on first use. It is nil unless the provider connects lazily.
 	connect lazyConn
+	// dryRun is nil unless the client only validates its changes.
+	dryRun  *dryRun
+	planned plannedChanges
+	// deletedContracts maps TENANT/NAME to a deletedContract, for each stream that this run has deleted.
+	deletedContracts sync.Map
 
 	tenants  *listCache[*v1.Tenant]
 	accounts *listCache[*v1.ServiceAccount]
@@ -59,6 +65,7 @@ type clusterClient struct {
 func newClusterClient(conn grpc.ClientConnInterface, timeout time.Duration, tenant func(context.Context) (string, error)) *clusterClient {
 	conn = timeoutConn{conn, timeout}
 	c := &clusterClient{
+		conn: conn, planned: plannedChanges{byName: map[string][]int{}},
 		streams: v1.NewStreamServiceClient(conn), access: v1.NewAccessServiceClient(conn), cluster: v1.NewClusterServiceClient(conn),
 		groups: v1.NewGroupServiceClient(conn), queues: v1.NewQueueServiceClient(conn), events: v1.NewEventServiceClient(conn),
 		billing: v1.NewBillingServiceClient(conn), regions: v1.NewTopologyServiceClient(conn), links: v1.NewLinkServiceClient(conn),
@@ -177,7 +184,13 @@ func (c *clusterClient) deleteStream(ctx context.Context, ref *v1.StreamRef, id 
 	if id != 0 && current.GetId() != id {
 		return nil, &meridian.Error{Reason: meridian.ReasonStreamRecreated, Message: "the stream was deleted and recreated with the same name", Code: codes.FailedPrecondition}
 	}
-	return c.streams.DeleteStream(ctx, &v1.DeleteStreamRequest{Stream: ref, StreamId: id, TimeoutMs: c.timeoutMs()})
+	old, contractErr := c.schemas.GetStreamContract(ctx, &v1.GetStreamContractRequest{Stream: ref})
+	response, err := c.streams.DeleteStream(ctx, &v1.DeleteStreamRequest{Stream: ref, StreamId: id, TimeoutMs: c.timeoutMs()})
+	// A retry after a lost response does not find the stream.
+	if err == nil || isNotFound(err) {
+		c.deletedContracts.Store(ref.GetTenant()+"/"+ref.GetStream(), deletedContract{old.GetContract(), contractErr})
+	}
+	return response, err
 }
 
 // timeoutMs returns the timeout to send with a request. The cluster responds before it expires, naming the nodes that have not confirmed.
@@ -203,7 +216,12 @@ type listCache[V any] struct {
 	rows map[string]V
 	// Error of the failed listing. It is not retried in this run, because thousands of reads would each wait in turn.
 	err error
+	// base, if set, serves get for the rows that were neither put nor removed.
+	base *listCache[V]
 }
+
+// overlay shares another cache's listing, without ever changing it.
+func (r *listCache[V]) overlay(base *listCache[V]) { r.base, r.rows = base, map[string]V{} }
 
 // newListCache returns a cache that lists rows page by page on first use, and indexes them by key.
 func newListCache[V any](key func(V) string, page func(ctx context.Context, token string) ([]V, string, error)) *listCache[V] {
@@ -243,6 +261,9 @@ func (r *listCache[V]) all(ctx context.Context) (map[string]V, error) {
 func (r *listCache[V]) get(ctx context.Context, key string) (V, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if _, isChanged := r.rows[key]; r.base != nil && !isChanged {
+		return r.base.get(ctx, key)
+	}
 	err := r.load(ctx)
 	return r.rows[key], err
 }
@@ -267,7 +288,9 @@ func (r *listCache[V]) put(key string, row V) {
 func (r *listCache[V]) remove(key string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	delete(r.rows, key)
+	if delete(r.rows, key); r.base != nil {
+		r.rows[key] = *new(V)
+	}
 }
 
 // timeoutConn applies a timeout to every unary call.

@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/hashicorp/terraform-plugin-framework/providerserver"
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 
 	meridian "meridian.internal/meridian.git/services/sdk/go"
@@ -22,7 +21,7 @@ import (
 
 // factories lets terraform-plugin-testing run the provider in the test's process.
 var factories = map[string]func() (tfprotov6.ProviderServer, error){
-	"meridian": providerserver.NewProtocol6WithError(New("test")()),
+	"meridian": func() (tfprotov6.ProviderServer, error) { return NewServer("test"), nil },
 }
 
 // testCluster is a local three-region cluster with TLS and authentication.

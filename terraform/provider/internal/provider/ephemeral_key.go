@@ -35,8 +35,8 @@ func (k *ephemeralKey) Schema(_ context.Context, _ ephemeral.SchemaRequest, resp
 			"For a long-lived key, use the `meridian_api_key` resource.",
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{Required: true, MarkdownDescription: "Principal that the key authenticates as: `service:NAME` or `user:NAME@example.com`.",
-				Validators: []validator.String{patternValidator{principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com."}}},
-			"expires_in": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator{}},
+				Validators: []validator.String{principalValidator}},
+			"expires_in": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator},
 				MarkdownDescription: "Lifetime of the key, in case Terraform cannot revoke it. Defaults to `" + defaultEphemeralLifetime + "`."},
 			"id":     schema.StringAttribute{Computed: true, MarkdownDescription: "ID of the key."},
 			"secret": schema.StringAttribute{Computed: true, Sensitive: true, MarkdownDescription: "Secret of the key."},

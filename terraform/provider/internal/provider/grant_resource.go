@@ -6,8 +6,6 @@ import (
 	"context"
 	"fmt"
 	"regexp"
-	"slices"
-	"strings"
 	"sync"
 
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -67,14 +65,14 @@ func (r *grantResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{Required: true, MarkdownDescription: "Principal that receives the role: `service:NAME`, `user:NAME@example.com`, " +
 				"or `group:NAME` for a group from the identity provider. A group's name can contain spaces, slashes and colons.",
-				Validators: []validator.String{granteeValidator{}}},
-			"role": schema.StringAttribute{Required: true, Validators: []validator.String{roleValidator{}},
-				MarkdownDescription: "`" + strings.Join(roles, "`, `") + "`."},
+				Validators: []validator.String{granteeValidator}},
+			"role": schema.StringAttribute{Required: true,
+				MarkdownDescription: "`viewer`, `publisher`, `consumer`, `developer`, `operator`, `auditor`, `billing`, `owner`."},
 			"resource": schema.StringAttribute{Required: true, MarkdownDescription: "Resource that the role applies to: " +
 				"`cluster`, `TENANT/*` (all streams of a tenant), `TENANT/STREAM` (one stream), `TENANT/PREFIX*` (all streams with a prefix) or " +
 				"`TENANT/STREAM@GROUP` (one consumer group). The stream does not have to exist yet.",
-				Validators: []validator.String{patternValidator{resourcePattern, "Invalid resource for a grant", "Use cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or " +
-					"TENANT/STREAM@GROUP."}}},
+				Validators: []validator.String{patternValidator(resourcePattern, "Invalid resource for a grant", "Use cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or "+
+					"TENANT/STREAM@GROUP.")}},
 		},
 	}
 }
@@ -242,22 +240,4 @@ func (l *keyedLocks) withLock(key string, change func(flag *bool) error) error {
 	lock.mu.Lock()
 	defer lock.mu.Unlock()
 	return change(&lock.flag)
-}
-
-// roles lists the roles that this version of the provider knows.
-var roles = []string{"viewer", "publisher", "consumer", "developer", "operator", "auditor", "billing", "owner"}
-
-// roleValidator warns about an unknown role. It reports no error, because a newer cluster may have more roles.
-type roleValidator struct{}
-
-func (roleValidator) Description(context.Context) string {
-	return "one of " + strings.Join(roles, ", ")
-}
-func (r roleValidator) MarkdownDescription(ctx context.Context) string { return r.Description(ctx) }
-
-func (r roleValidator) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	if !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() && !slices.Contains(roles, req.ConfigValue.ValueString()) {
-		resp.Diagnostics.AddAttributeWarning(req.Path, fmt.Sprintf("Unknown role %q", req.ConfigValue.ValueString()),
-			"This version of the provider expects "+r.Description(ctx)+". The cluster will reject this role, unless it runs a newer version that supports it.")
-	}
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
-	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
@@ -28,7 +27,7 @@ func (r *groupResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 			"such as the start position and the scope. Deleting a group discards its committed positions, and fails while the group has members. " +
 			"Import it by the ID `TENANT/STREAM@NAME` or `STREAM@NAME`.",
 		Attributes: groupAttributes("consumer group", map[string]schema.Attribute{
-			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{startValidator{}},
+			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{startValidator},
 				MarkdownDescription: "Position at which a new group starts reading: `start` (the default), `end`, a time such as `2024-03-04T12:00:00Z`, or a " +
 					"cursor. It has no effect on an existing group; use `meridian group reset` for that."},
 		}),
@@ -49,7 +48,7 @@ func (r *groupResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanR
 
 func (r *groupResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan groupModel
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.GroupFields, &resp.Diagnostics) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.Tenant, &resp.Diagnostics) {
 		return
 	}
 	var existing, created *v1.Group
@@ -59,7 +58,7 @@ func (r *groupResource) Create(ctx context.Context, req resource.CreateRequest, 
 			return err
 		}
 		response, err := r.groups.CreateGroup(ctx, &v1.CreateGroupRequest{
-			Stream: plan.ref(), Group: plan.Name.ValueString(), Start: parseStart(plan.Start.ValueString()), Scope: scopes[plan.Scope.ValueString()],
+			Stream: plan.ref(), Group: plan.Name.ValueString(), Start: parseStart(plan.Start.ValueString()), Scope: writeMessage(&plan, &v1.Group{}).GetScope(),
 		})
 		created = response.GetGroup()
 		return err
@@ -101,9 +100,7 @@ func (r *groupResource) Read(ctx context.Context, req resource.ReadRequest, resp
 		resp.Diagnostics.AddError(state.title()+" is a work queue", "Use a `meridian_queue` resource instead.")
 		return
 	}
-	r.refreshScope(ctx, &state.GroupFields, group, &resp.Diagnostics)
-	state.setMajorityLeaseFrom(group)
-	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
+	r.refreshGroup(ctx, &state.GroupFields, group, &resp.Diagnostics)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }

@@ -25,9 +25,6 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// scopes maps the values of the scope attribute.
-var scopes = map[string]v1.GroupScope{"region": v1.GroupScope_GROUP_SCOPE_REGION, "global": v1.GroupScope_GROUP_SCOPE_GLOBAL}
-
 // GroupFields has the attributes that groups and queues share. It is exported for the framework, which fills in its fields.
 type GroupFields struct {
 	Tenant              types.String `tfsdk:"tenant"`
@@ -54,12 +51,14 @@ func (p *GroupFields) setScopeFrom(group *v1.Group) {
 	p.Region = types.StringNull()
 }
 
-// refreshScope is setScopeFrom for an existing group, which its tenant may have made global.
-func (c *clusterClient) refreshScope(ctx context.Context, fields *GroupFields, group *v1.Group, diags *diag.Diagnostics) {
+// refreshGroup copies the settings of an existing group, which its tenant may have made global.
+func (c *clusterClient) refreshGroup(ctx context.Context, fields *GroupFields, group *v1.Group, diags *diag.Diagnostics) {
 	if group.GetScope() == v1.GroupScope_GROUP_SCOPE_GLOBAL && !fields.Region.IsNull() && c.failsOverWithTenant(ctx, fields.ref(), diags) {
 		fields.Region = types.StringNull()
 	}
 	fields.setScopeFrom(group)
+	refreshFlag(&fields.MajorityLease, group.GetMajorityLease(), true)
+	fields.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
 }
 
 type groupIdentity struct {
@@ -120,21 +119,25 @@ func groupIdentitySchema() identityschema.Schema {
 }
 
 // resolveTenant fills in the provider's tenant if the configuration sets none.
-func (c *clusterClient) resolveTenant(ctx context.Context, fields *GroupFields, diags *diag.Diagnostics) bool {
-	if !fields.Tenant.IsUnknown() && !fields.Tenant.IsNull() {
+func (c *clusterClient) resolveTenant(ctx context.Context, attribute *types.String, diags *diag.Diagnostics) bool {
+	if !attribute.IsUnknown() && !attribute.IsNull() {
 		return true
 	}
 	tenant, err := c.tenant(ctx)
 	if err != nil {
-		diags.AddAttributeError(path.Root("tenant"), "Cannot determine the stream's tenant", errorDetail(err))
+		diags.AddAttributeError(path.Root("tenant"), "The resource needs a tenant", errorDetail(err))
 		return false
 	}
-	fields.Tenant = types.StringValue(tenant)
+	*attribute = types.StringValue(tenant)
 	return true
 }
 
 // group fetches a group from the connected region. It returns nil if the group does not exist.
 func (c *clusterClient) group(ctx context.Context, fields *GroupFields) (*v1.Group, error) {
+	// GetGroup does not see the changes of a dry run.
+	if c.dryRun != nil && c.dryRun.hasDeleted {
+		return nil, nil
+	}
 	response, err := c.groups.GetGroup(ctx, &v1.GetGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString()})
 	if isNotFound(err) {
 		return nil, nil
@@ -176,13 +179,6 @@ func (c *clusterClient) makeGlobal(ctx context.Context, fields *GroupFields, dia
 	}
 	fields.Scope, fields.Region = types.StringValue("global"), types.StringNull()
 	return true
-}
-
-// setMajorityLeaseFrom copies the setting from the cluster's response. An unset attribute stays unset while the lease is off.
-func (p *GroupFields) setMajorityLeaseFrom(group *v1.Group) {
-	if p.MajorityLease.ValueBool() != group.GetMajorityLease() {
-		p.MajorityLease = types.BoolValue(group.GetMajorityLease())
-	}
 }
 
 // applyMajorityLease turns the majority lease on or off, if the plan changes it.
@@ -249,7 +245,7 @@ func (m *baseResource) importGroup(ctx context.Context, req resource.ImportState
 		identity.Stream, identity.Name = types.StringValue(stream), types.StringValue(name)
 	}
 	fields := GroupFields{Tenant: identity.Tenant, Stream: identity.Stream, Name: identity.Name}
-	if !m.resolveTenant(ctx, &fields, &resp.Diagnostics) {
+	if !m.resolveTenant(ctx, &fields.Tenant, &resp.Diagnostics) {
 		return
 	}
 	for attribute, value := range map[string]types.String{"tenant": fields.Tenant, "stream": fields.Stream, "name": fields.Name} {
@@ -276,23 +272,6 @@ func (c *clusterClient) cursorAt(ctx context.Context, stream *v1.StreamRef, time
 		return nil, errors.New("the node did not return a start position")
 	}
 	return first.GetStarted().GetCursor(), nil
-}
-
-// startValidator checks the start position of a group or queue.
-type startValidator struct{}
-
-func (startValidator) Description(context.Context) string {
-	return "`start`, `end`, a time such as `2024-03-04T12:00:00Z`, or a cursor"
-}
-func (s startValidator) MarkdownDescription(ctx context.Context) string { return s.Description(ctx) }
-
-func (s startValidator) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() {
-		return
-	}
-	if parseStart(req.ConfigValue.ValueString()) == nil {
-		resp.Diagnostics.AddAttributeError(req.Path, "Invalid start position", fmt.Sprintf("%q is not %s.", req.ConfigValue.ValueString(), s.Description(ctx)))
-	}
 }
 
 // parseStart parses a start position. It returns nil if the text is invalid.

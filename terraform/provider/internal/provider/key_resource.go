@@ -50,7 +50,7 @@ func (r *keyResource) Metadata(_ context.Context, req resource.MetadataRequest, 
 
 func (r *keyResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
 	useState := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
-	durationValidators := []validator.String{durationValidator{}}
+	durationValidators := []validator.String{durationValidator}
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "An API key for a service account or a user. The cluster returns the secret only once, so set exactly one of `file`, `command` and " +
 			"`store_in_state` to store it. Switching between these, or changing the command, creates a new key. " +
@@ -58,7 +58,7 @@ func (r *keyResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{Required: true, MarkdownDescription: "Principal that the key authenticates as: " +
 				"`service:NAME` or `user:NAME@example.com`. Changing it replaces the key.",
-				Validators: []validator.String{patternValidator{principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com."}}},
+				Validators: []validator.String{principalValidator}},
 			"file": schema.StringAttribute{Optional: true, MarkdownDescription: "File that the secret is written to when the key is created, readable only by " +
 				"its owner. If the file holds an older key of the same principal, it is overwritten. " +
 				"A key that the cluster does not recognise is saved with the suffix `.old`. Any other content causes an error. " +
@@ -174,7 +174,8 @@ func (r *keyResource) Create(ctx context.Context, req resource.CreateRequest, re
 // createKey issues a key and delivers its secret. It reports whether it succeeded.
 func (r *keyResource) createKey(ctx context.Context, plan *keyModel, diags *diag.Diagnostics) bool {
 	plan.Secret = types.StringNull()
-	if plan.StoreInState.ValueBool() {
+	// A dry run must neither write the file nor run the command.
+	if plan.StoreInState.ValueBool() || r.dryRun != nil {
 		return r.deliver(ctx, plan, "store_in_state", diags, func(secret string) error {
 			plan.Secret = types.StringValue(secret)
 			return nil
@@ -337,7 +338,11 @@ func (r *keyResource) Update(ctx context.Context, req resource.UpdateRequest, re
 				cmp.Or(plan.File.ValueString(), "your secret store"), cmp.Or(state.ExpiresAt.ValueString(), "you run `meridian api-key revoke "+state.ID.ValueString()+"`")))
 	} else {
 		plan.ID, plan.ExpiresAt, plan.Secret = state.ID, state.ExpiresAt, state.Secret
-		if err := moveSecretFile(state.File.ValueString(), plan.File.ValueString(), plan.ID.ValueString()); err != nil {
+		from := state.File.ValueString()
+		if r.dryRun != nil {
+			from = ""
+		}
+		if err := moveSecretFile(from, plan.File.ValueString(), plan.ID.ValueString()); err != nil {
 			resp.Diagnostics.AddAttributeError(path.Root("file"), "Cannot move the API key's secret to the new file", err.Error())
 			return
 		}
@@ -369,7 +374,7 @@ func (r *keyResource) Delete(ctx context.Context, req resource.DeleteRequest, re
 	for _, id := range append(older, state.ID.ValueString()) {
 		r.revoke(ctx, id, &resp.Diagnostics)
 	}
-	if !resp.Diagnostics.HasError() && !state.File.IsNull() {
+	if !resp.Diagnostics.HasError() && !state.File.IsNull() && r.dryRun == nil {
 		removeSecretFile(state.File.ValueString(), state.ID.ValueString())
 	}
 }

@@ -115,7 +115,7 @@ func (m *linkModel) remove(ctx context.Context, c *clusterClient) error {
 	return (&linkModel{From: m.From, To: m.To}).put(ctx, c, m, nil)
 }
 
-// ModifyPlan warns if the new settings would cause gaps or block publishers.
+// ModifyPlan warns if the new settings would cause gaps. That depends on the traffic, which a dry run ignores.
 func (r *linkResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var plan linkModel
 	if r.clusterClient == nil || req.Plan.Raw.IsNull() || !req.Plan.Raw.IsFullyKnown() || req.Plan.Raw.Equal(req.State.Raw) ||
@@ -124,15 +124,10 @@ func (r *linkResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRe
 	}
 	// Errors are left to the apply, which may create one of the regions first.
 	preview, _ := r.links.PreviewLinkUpdate(ctx, &v1.PreviewLinkUpdateRequest{Origin: plan.From.ValueString(), Region: plan.To.ValueString(), Update: plan.update(nil)})
-	streamName := func(stream *v1.StreamRef) string { return stream.GetTenant() + "/" + stream.GetStream() }
 	if gapAt := preview.GetGapAtMs(); gapAt != 0 {
 		resp.Diagnostics.AddWarning(r.title(&plan)+" will fall behind and lose events",
 			fmt.Sprintf("At the current publish rate, region %s starts to delete events of %s that %s has not mirrored at about %s. "+
 				"Raise the limit, resume the link before then, or increase the stream's retention.",
-				plan.From.ValueString(), streamName(preview.GetGapStream()), plan.To.ValueString(), time.UnixMilli(int64(gapAt)).UTC().Format(time.RFC3339)))
-	}
-	if blocked := preview.GetBlockedStreams(); len(blocked) > 0 {
-		resp.Diagnostics.AddWarning(r.title(&plan)+" will block publishers while it is paused",
-			"These streams cannot meet their min_regions: "+strings.Join(mapSlice(blocked, streamName), ", "))
+				plan.From.ValueString(), preview.GetGapStream().GetTenant()+"/"+preview.GetGapStream().GetStream(), plan.To.ValueString(), time.UnixMilli(int64(gapAt)).UTC().Format(time.RFC3339)))
 	}
 }

@@ -1,4 +1,4 @@
-// List resources for streams, tenants, service accounts, API keys and grants.
+// List resources for streams, service accounts, API keys and grants.
 
 package provider
 
@@ -20,7 +20,6 @@ import (
 // List resources let `terraform query` discover resources that Terraform does not manage yet.
 type (
 	streamList  struct{ streamResource }
-	tenantList  struct{ tenantResource }
 	accountList struct{ accountResource }
 	keyList     struct{ keyResource }
 	grantList   struct{ grantResource }
@@ -82,23 +81,9 @@ func (l *streamList) List(ctx context.Context, req list.ListRequest, stream *lis
 		return
 	}
 	streamResults(ctx, req, stream, l.streamsOf(tenant), func(row *v1.Stream) (listItem, diag.Diagnostics) {
-		model := streamModel{Labels: types.MapNull(types.StringType), Regions: types.SetNull(types.StringType)}
+		model := streamModel{Labels: types.MapNull(types.StringType), Regions: types.SetNull(types.StringType), RegionRetention: types.MapNull(regionRetentionType)}
 		diags := model.setFrom(ctx, row)
 		return listItem{identity: model.identity(), model: &model}, diags
-	})
-}
-
-func (l *tenantList) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
-	resp.Schema = schema.Schema{MarkdownDescription: "Lists all tenants that the provider's principal has permission to see."}
-}
-
-func (l *tenantList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	streamResults(ctx, req, stream, l.tenants, func(row *v1.Tenant) (listItem, diag.Diagnostics) {
-		model := tenantModel{Name: types.StringValue(row.GetName()), Regions: tenantRegions(row)}
-		refreshFlag(&model.RegionsLocked, row.GetRegionsLocked(), true)
-		model.setKafkaDefaultsFrom(row.GetKafkaDefaults(), true)
-		model.setSurvivalFrom(row.GetSurvival(), true)
-		return listItem{identity: tenantIdentity{model.Name}, model: &model}, nil
 	})
 }
 

@@ -8,6 +8,9 @@ import (
 	"reflect"
 	"strings"
 
+	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
+	"github.com/hashicorp/terraform-plugin-framework/attr"
+	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -59,27 +62,7 @@ func enumPrefix(enum protoreflect.EnumDescriptor) string {
 func readMessage(model any, source proto.Message) {
 	message := source.ProtoReflect()
 	forEachAttribute(model, message.Descriptor(), func(attribute any, field protoreflect.FieldDescriptor, row modelRow) {
-		value, isSet := message.Get(field), message.Has(field) || !field.HasPresence()
-		switch attribute := attribute.(type) {
-		case *types.Bool:
-			if *attribute = types.BoolNull(); isSet {
-				*attribute = types.BoolValue(value.Bool())
-			}
-		case *types.Int64:
-			if *attribute = types.Int64Null(); isSet {
-				*attribute = types.Int64Value(int64(min(value.Uint(), math.MaxInt64)))
-			}
-		case *types.String:
-			text := ""
-			if enum := field.Enum(); enum == nil {
-				text = value.String()
-			} else if value.Enum() == 0 {
-				text = row.defaultValue
-			} else if known := enum.Values().ByNumber(value.Enum()); known != nil {
-				text = strings.ToLower(strings.TrimPrefix(string(known.Name()), enumPrefix(enum)))
-			}
-			*attribute = refreshedText(*attribute, text)
-		}
+		readField(attribute, message, field, row)
 	})
 }
 
@@ -87,24 +70,91 @@ func readMessage(model any, source proto.Message) {
 func writeMessage[M proto.Message](model any, target M) M {
 	message := target.ProtoReflect()
 	forEachAttribute(model, message.Descriptor(), func(attribute any, field protoreflect.FieldDescriptor, _ modelRow) {
-		message.Clear(field)
-		switch attribute := attribute.(type) {
-		case *types.Bool:
-			if !attribute.IsNull() {
-				message.Set(field, protoreflect.ValueOfBool(attribute.ValueBool()))
-			}
-		case *types.Int64:
-			if !attribute.IsNull() {
-				number := reflect.ValueOf(attribute.ValueInt64()).Convert(reflect.TypeOf(message.Get(field).Interface()))
-				message.Set(field, protoreflect.ValueOf(number.Interface()))
-			}
-		case *types.String:
-			if enum := field.Enum(); enum == nil {
-				message.Set(field, protoreflect.ValueOfString(attribute.ValueString()))
-			} else if known := enum.Values().ByName(protoreflect.Name(enumPrefix(enum) + strings.ToUpper(attribute.ValueString()))); known != nil {
-				message.Set(field, protoreflect.ValueOfEnum(known.Number()))
-			}
-		}
+		writeField(attribute, message, field)
 	})
 	return target
+}
+
+// readConfigured copies only the attributes that are configured, or are being imported and differ from their defaults.
+func readConfigured(model any, source proto.Message, imported bool) {
+	message := source.ProtoReflect()
+	forEachAttribute(model, message.Descriptor(), func(attribute any, field protoreflect.FieldDescriptor, row modelRow) {
+		isConfigured := !attribute.(attr.Value).IsNull()
+		if isConfigured || imported && message.Has(field) {
+			readField(attribute, message, field, row)
+		}
+		if limit, ok := attribute.(*types.Int64); ok && isConfigured && limit.IsNull() {
+			*limit = types.Int64Value(unlimited)
+		} else if text, ok := attribute.(*types.String); ok && !isConfigured && text.ValueString() == row.defaultValue {
+			*text = types.StringNull()
+		}
+	})
+}
+
+// writeConfigured copies only the attributes that are configured. A target that already matches them stays unchanged.
+func writeConfigured(model any, target proto.Message) {
+	message := target.ProtoReflect()
+	forEachAttribute(model, message.Descriptor(), func(attribute any, field protoreflect.FieldDescriptor, row modelRow) {
+		if value := attribute.(attr.Value); value.Equal(types.Int64Value(unlimited)) {
+			message.Clear(field)
+		} else if !value.IsNull() && (message.Has(field) || !value.Equal(types.StringValue(row.defaultValue))) {
+			writeField(attribute, message, field)
+		}
+	})
+}
+
+func readField(attribute any, message protoreflect.Message, field protoreflect.FieldDescriptor, row modelRow) {
+	value, isSet := message.Get(field), message.Has(field) || !field.HasPresence()
+	switch attribute := attribute.(type) {
+	case *types.Bool:
+		if *attribute = types.BoolNull(); isSet {
+			*attribute = types.BoolValue(value.Bool())
+		}
+	case *types.Int64:
+		if *attribute = types.Int64Null(); value.Uint() > math.MaxInt64 && strings.HasPrefix(row.field, "retention_") {
+			*attribute = types.Int64Value(unlimited)
+		} else if isSet {
+			*attribute = types.Int64Value(int64(min(value.Uint(), math.MaxInt64)))
+		}
+	case *types.String:
+		text := ""
+		if enum := field.Enum(); enum == nil {
+			text = value.String()
+		} else if value.Enum() == 0 {
+			text = row.defaultValue
+		} else if known := enum.Values().ByNumber(value.Enum()); known != nil {
+			text = strings.ToLower(strings.TrimPrefix(string(known.Name()), enumPrefix(enum)))
+		}
+		*attribute = refreshedText(*attribute, text)
+	}
+}
+
+func writeField(attribute any, message protoreflect.Message, field protoreflect.FieldDescriptor) {
+	message.Clear(field)
+	switch attribute := attribute.(type) {
+	case *types.Bool:
+		if !attribute.IsNull() {
+			message.Set(field, protoreflect.ValueOfBool(attribute.ValueBool()))
+		}
+	case *types.Int64:
+		if !attribute.IsNull() {
+			number := reflect.ValueOf(attribute.ValueInt64()).Convert(reflect.TypeOf(message.Get(field).Interface()))
+			message.Set(field, protoreflect.ValueOf(number.Interface()))
+		}
+	case *types.String:
+		if enum := field.Enum(); enum == nil {
+			message.Set(field, protoreflect.ValueOfString(attribute.ValueString()))
+		} else if known := enum.Values().ByName(protoreflect.Name(enumPrefix(enum) + strings.ToUpper(attribute.ValueString()))); known != nil {
+			message.Set(field, protoreflect.ValueOfEnum(known.Number()))
+		}
+	}
+}
+
+// enumValidators accepts the names of an enum's values, other than zero, and any further names.
+func enumValidators(zero protoreflect.Enum, names ...string) []validator.String {
+	enum := zero.Descriptor()
+	for i := 1; i < enum.Values().Len(); i++ {
+		names = append(names, strings.ToLower(strings.TrimPrefix(string(enum.Values().Get(i).Name()), enumPrefix(enum))))
+	}
+	return []validator.String{stringvalidator.OneOf(names...)}
 }

@@ -10,7 +10,6 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/mapvalidator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
-	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/booldefault"
@@ -58,7 +57,7 @@ func (*organisationModel) schema() schema.Schema {
 				PlanModifiers: []planmodifier.String{replaceWithWarning("An organisation cannot be renamed. " +
 					"To change the name on invoices, set `display_name` instead.")},
 				MarkdownDescription: "Name of the organisation. Changing it replaces the organisation."},
-			"display_name": schema.StringAttribute{Optional: true, Validators: []validator.String{stringvalidator.LengthAtMost(256)},
+			"display_name": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "Name shown on invoices, at most 256 bytes. Defaults to `name`."},
 			"owners": schema.SetAttribute{Optional: true, ElementType: types.StringType,
 				Validators: []validator.Set{setvalidator.NoNullValues(), setvalidator.ValueStringsAre(principalValidator)},
@@ -100,9 +99,8 @@ func (m *organisationModel) fetch(ctx context.Context, c *clusterClient) (*v1.Or
 }
 
 func (m *organisationModel) setFrom(row *v1.Organisation) {
-	m.Name, m.ForceDestroy = types.StringValue(row.GetName()), types.BoolValue(m.ForceDestroy.ValueBool())
-	m.DisplayName, m.RateCard = refreshedText(m.DisplayName, row.GetDisplayName()), refreshedText(m.RateCard, row.GetRateCard())
-	m.Labels = refreshedLabels(m.Labels, row.GetLabels())
+	readMessage(m, row)
+	m.ForceDestroy, m.Labels = types.BoolValue(m.ForceDestroy.ValueBool()), refreshedLabels(m.Labels, row.GetLabels())
 	if len(m.Owners)+len(row.GetOwners()) > 0 {
 		m.Owners = append([]string{}, row.GetOwners()...)
 	}
@@ -122,7 +120,7 @@ func (m *organisationModel) toRow(current *v1.Organisation) *v1.Organisation {
 	for _, tenant := range row.Tenants {
 		known[tenant.GetName()] = tenant
 	}
-	row.Name, row.DisplayName, row.RateCard = m.key(), m.DisplayName.ValueString(), m.RateCard.ValueString()
+	writeMessage(m, row)
 	row.Owners, row.Labels, row.Tenants = m.Owners, m.Labels, nil
 	for _, name := range slices.Sorted(maps.Keys(m.Tenants)) {
 		tenant := known[name]
@@ -170,6 +168,8 @@ func (m *organisationModel) put(ctx context.Context, c *clusterClient, before *o
 		}
 		err := c.putOrganisation(ctx, m.toRow(current))
 		switch {
+		case c.dryRun != nil:
+			return err
 		case hasReason(err, meridian.ReasonVersionConflict) && try < tries:
 		case hasReason(err, meridian.ReasonCatalogRefused) && !hasWaited && m.hasTenantConflict(ctx, c):
 			hasWaited = true

@@ -6,6 +6,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
@@ -33,11 +34,15 @@ const (
 	defaultConnectTimeout = 10 * time.Second
 )
 
-type meridianProvider struct{ version string }
+type meridianProvider struct {
+	version string
+	// client is that of the current plan or apply.
+	client atomic.Pointer[clusterClient]
+}
 
-// New returns a factory for providers that report the given version.
+// New returns a factory for providers that report the given version. Only NewServer adds dry runs.
 func New(version string) func() provider.Provider {
-	return func() provider.Provider { return &meridianProvider{version} }
+	return func() provider.Provider { return &meridianProvider{version: version} }
 }
 
 func (p *meridianProvider) Metadata(_ context.Context, _ provider.MetadataRequest, resp *provider.MetadataResponse) {
@@ -84,7 +89,7 @@ func (p *meridianProvider) Schema(_ context.Context, _ provider.SchemaRequest, r
 				"`MERIDIAN_TLS_CA`."),
 			"tls_cert": text("Path of the client certificate, for authentication with mutual TLS (mTLS). Environment variable: `MERIDIAN_TLS_CERT`."),
 			"tls_key":  text("Path of the client certificate's private key. Environment variable: `MERIDIAN_TLS_KEY`."),
-			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator{}},
+			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator},
 				MarkdownDescription: "Timeout for each request, such as `2m`. Defaults to `30s`, and to `10s` for the first response from the cluster."},
 		},
 	}
@@ -98,6 +103,7 @@ func (p *meridianProvider) Configure(ctx context.Context, req provider.Configure
 	}
 	share := func(c *clusterClient) {
 		resp.ResourceData, resp.DataSourceData, resp.EphemeralResourceData, resp.ListResourceData = c, c, c, c
+		p.client.Store(c)
 	}
 	timeout, connectTimeout := defaultTimeout, defaultConnectTimeout
 	if !config.Timeout.IsNull() && !config.Timeout.IsUnknown() {
@@ -207,7 +213,7 @@ func (p *meridianProvider) DataSources(context.Context) []func() datasource.Data
 func (p *meridianProvider) ListResources(context.Context) []func() list.ListResource {
 	return []func() list.ListResource{
 		func() list.ListResource { return &streamList{} },
-		func() list.ListResource { return &tenantList{} },
+		func() list.ListResource { return &tenantResource{} },
 		func() list.ListResource { return &accountList{} },
 		func() list.ListResource { return &keyList{} },
 		func() list.ListResource { return &grantList{} },
@@ -221,8 +227,11 @@ func (p *meridianProvider) ListResources(context.Context) []func() list.ListReso
 // baseResource gives a resource its cluster client.
 type baseResource struct{ *clusterClient }
 
-func (m *baseResource) Configure(_ context.Context, req resource.ConfigureRequest, resp *resource.ConfigureResponse) {
+func (m *baseResource) Configure(ctx context.Context, req resource.ConfigureRequest, resp *resource.ConfigureResponse) {
 	m.clusterClient = clientFrom(req.ProviderData, &resp.Diagnostics)
+	if d, ok := ctx.Value(dryRunKey{}).(*dryRun); ok {
+		m.clusterClient = d.client
+	}
 }
 
 // appendOK appends diagnostics, and reports whether there is still no error.

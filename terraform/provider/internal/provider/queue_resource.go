@@ -55,7 +55,7 @@ func (r *queueResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 			"it. Deleting a queue discards the record of acknowledged events, but keeps its dead-letter stream. " +
 			"Deletion fails while workers hold leases on events. Import it by the ID `TENANT/STREAM@NAME` or `STREAM@NAME`.",
 		Attributes: groupAttributes("queue", map[string]schema.Attribute{
-			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{startValidator{}},
+			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{startValidator},
 				MarkdownDescription: "Position at which a new queue starts reading: `start` (the default), `end`, a time such as `2024-03-04T12:00:00Z`, or a " +
 					"cursor. It has no effect on an existing queue; use `meridian queue reset` for that."},
 			"lease_ms": number("Lease duration in milliseconds: how long a worker holds an event unless it settles the event or extends the lease. "+
@@ -111,14 +111,16 @@ func (r *queueResource) setStart(ctx context.Context, put *v1.PutQueueRequest, s
 	case *v1.GroupStart_Cursor:
 		put.StartCursor = from.Cursor
 	case *v1.GroupStart_TimeMs:
-		put.StartCursor, err = r.cursorAt(ctx, put.GetStream(), from.TimeMs)
+		if r.dryRun == nil {
+			put.StartCursor, err = r.cursorAt(ctx, put.GetStream(), from.TimeMs)
+		}
 	}
 	return err
 }
 
 func (r *queueResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan queueModel
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.GroupFields, &resp.Diagnostics) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.Tenant, &resp.Diagnostics) {
 		return
 	}
 	put := &v1.PutQueueRequest{Stream: plan.ref(), Group: plan.Name.ValueString(), Settings: plan.settings(nil)}
@@ -131,7 +133,8 @@ func (r *queueResource) Create(ctx context.Context, req resource.CreateRequest, 
 		if err = r.setStart(ctx, put, parseStart(plan.Start.ValueString())); err != nil {
 			return err
 		}
-		if _, err = r.queues.PutQueue(ctx, put); err != nil {
+		if response, err := r.queues.PutQueue(ctx, put); err != nil || r.dryRun != nil {
+			created = &v1.Group{Queue: response.GetSettings()}
 			return err
 		}
 		if created, err = r.group(ctx, &plan.GroupFields); err == nil && created == nil {
@@ -176,9 +179,7 @@ func (r *queueResource) Read(ctx context.Context, req resource.ReadRequest, resp
 		}
 		return
 	}
-	r.refreshScope(ctx, &state.GroupFields, group, &resp.Diagnostics)
-	state.setMajorityLeaseFrom(group)
-	state.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
+	r.refreshGroup(ctx, &state.GroupFields, group, &resp.Diagnostics)
 	isImported := state.LeaseMs.IsNull()
 	state.setFrom(group.GetQueue())
 	if isImported {
@@ -223,7 +224,7 @@ func (r *queueResource) Update(ctx context.Context, req resource.UpdateRequest, 
 		}
 		plan.setFrom(response.GetSettings())
 	}
-	if scopes[plan.Scope.ValueString()] == v1.GroupScope_GROUP_SCOPE_GLOBAL && current.GetScope() != v1.GroupScope_GROUP_SCOPE_GLOBAL &&
+	if plan.Scope.ValueString() == "global" && current.GetScope() != v1.GroupScope_GROUP_SCOPE_GLOBAL &&
 		!r.makeGlobal(ctx, &plan.GroupFields, &resp.Diagnostics) {
 		return
 	}

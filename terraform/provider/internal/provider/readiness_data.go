@@ -61,11 +61,11 @@ func (d *readinessData) Schema(_ context.Context, _ datasource.SchemaRequest, re
 		Attributes: map[string]schema.Attribute{
 			"urls": schema.MapAttribute{Required: true, ElementType: types.StringType,
 				Validators: []validator.Map{mapvalidator.SizeAtLeast(1), mapvalidator.ValueStringsAre(
-					patternValidator{urlPattern, "Invalid readiness URL", "Use https://ADDRESS:7601/readyz, or http:// if the admin listener does not use TLS."})},
+					patternValidator(urlPattern, "Invalid readiness URL", "Use https://ADDRESS:7601/readyz, or http:// if the admin listener does not use TLS."))},
 				MarkdownDescription: "Readiness URLs by node name, each of the form `https://ADDRESS:7601/readyz`."},
 			"tls_ca": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "Path of the CA certificate that signed the nodes' certificates. Defaults to the system's trusted CAs."},
-			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator{}},
+			"timeout": schema.StringAttribute{Optional: true, Validators: []validator.String{durationValidator},
 				MarkdownDescription: "How long to wait for all responses. Defaults to `5s`."},
 			"ready":     schema.BoolAttribute{Computed: true, MarkdownDescription: "Whether all nodes are ready."},
 			"not_ready": schema.MapAttribute{Computed: true, ElementType: types.StringType, MarkdownDescription: "For each node that is not ready, the reason, by node name."},

@@ -56,7 +56,7 @@ func (*regionModel) schema() schema.Schema {
 					"You can change it only until then. Leave it unchanged when you add or replace nodes later."},
 			"shards": schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Between(1, 1024)},
 				MarkdownDescription: "Number of shards that the region writes. Defaults to that of the cluster's first region. Cannot be changed."},
-			"history_from": schema.StringAttribute{Optional: true, Validators: []validator.String{timestampValidator{}},
+			"history_from": schema.StringAttribute{Optional: true, Validators: []validator.String{timestampValidator},
 				MarkdownDescription: "Copy only the events received from this time on, such as `2026-01-31T00:00:00Z`. Defaults to all events. " +
 					"You can change it only until the region starts."},
 			"witness": schema.BoolAttribute{Optional: true,
@@ -144,7 +144,7 @@ func (m *regionModel) remove(ctx context.Context, c *clusterClient) error {
 		return errRegionProtected
 	}
 	removal, err := c.regions.RemoveRegion(ctx, &v1.RemoveRegionRequest{Name: m.key()})
-	for deadline := time.Now().Add(c.timeout); err == nil && !removal.GetRemoved(); {
+	for deadline := time.Now().Add(c.timeout); err == nil && !removal.GetRemoved() && c.dryRun == nil; {
 		if time.Now().After(deadline) || ctx.Err() != nil {
 			return fmt.Errorf("the removal is still waiting for %s. It continues without Terraform. Keep the region's machines running, "+
 				"and apply again to wait for it", removal.GetWaitingFor())
@@ -161,8 +161,7 @@ var errRegionProtected = errors.New("a region that was removed cannot be added a
 // ModifyPlan rejects the removal of a protected region, and a new region without founders.
 func (r *regionResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan regionModel
-	if !req.State.Raw.IsNull() && !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) ||
-		!req.Plan.Raw.IsNull() && !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || plan.Name.Equal(state.Name) {
+	if !readChange(ctx, req, &state, &plan, &resp.Diagnostics) || plan.Name.Equal(state.Name) {
 		return
 	}
 	if state.DeletionProtection.ValueBool() {

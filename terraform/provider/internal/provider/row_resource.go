@@ -1,4 +1,4 @@
-// The generic resource behind organisations, quotas, budgets, rate cards, regions, links, schemas and contracts.
+// The generic resource behind tenants, organisations, quotas, budgets, rate cards, regions, links, schemas and contracts.
 
 package provider
 

@@ -17,12 +17,6 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-var (
-	compatibilities       = namesOf[v1.SchemaCompatibility](v1.SchemaCompatibility_value, "SCHEMA_COMPATIBILITY_")
-	compatibilityPolicies = namesOf[v1.SchemaCompatibilityPolicy](v1.SchemaCompatibilityPolicy_value, "SCHEMA_COMPATIBILITY_POLICY_")
-	schemaModes           = namesOf[v1.SchemaMode](v1.SchemaMode_value, "SCHEMA_MODE_")
-)
-
 type schemaConfigResource struct {
 	rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
 }
@@ -53,13 +47,13 @@ func (*schemaConfigModel) schema() schema.Schema {
 			"subject": schema.StringAttribute{Optional: true, Validators: []validator.String{stringvalidator.LengthAtLeast(1)},
 				PlanModifiers:       []planmodifier.String{stringplanmodifier.RequiresReplace()},
 				MarkdownDescription: "A subject, or a context such as `:.staging:`. Omit it for the tenant's settings. Changing it replaces the resource."},
-			"compatibility": schema.StringAttribute{Optional: true, Validators: compatibilities.validators(),
+			"compatibility": schema.StringAttribute{Optional: true, Validators: enumValidators(v1.SchemaCompatibility(0)),
 				MarkdownDescription: "Rule that a new version must satisfy: `backward` (the registry's default), `forward`, `full`, one of these with the " +
 					"suffix `_transitive`, or `none`."},
-			"compatibility_policy": schema.StringAttribute{Optional: true, Validators: compatibilityPolicies.validators(),
+			"compatibility_policy": schema.StringAttribute{Optional: true, Validators: enumValidators(v1.SchemaCompatibilityPolicy(0)),
 				MarkdownDescription: "How JSON Schemas are compared: `strict` (the registry's default), or `lenient`, which allows adding and removing optional properties."},
 			"normalize": schema.BoolAttribute{Optional: true, MarkdownDescription: "Whether schemas are normalized before they are registered or looked up."},
-			"mode": schema.StringAttribute{Optional: true, Validators: schemaModes.validators(),
+			"mode": schema.StringAttribute{Optional: true, Validators: enumValidators(v1.SchemaMode(0)),
 				MarkdownDescription: "Changes that the registry accepts: `read_write` (the registry's default), `read_only`, `read_only_override` (also for " +
 					"subjects with their own mode) or `import` (only while this level has no schemas)."},
 		},

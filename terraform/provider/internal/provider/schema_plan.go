@@ -54,6 +54,7 @@ func (r *schemaResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 }
 
 // checkSchema reports an error if the registry would reject the schema. An unspecified compatibility selects that of the subject.
+// Unlike a dry run, it needs no permission to register the schema.
 func (r *schemaResource) checkSchema(ctx context.Context, plan *schemaModel, compatibility v1.SchemaCompatibility, diags *diag.Diagnostics) {
 	definition := plan.definition()
 	response, err := r.schemas.CheckSchema(ctx, &v1.CheckSchemaRequest{
@@ -71,9 +72,11 @@ func (r *schemaResource) checkSchema(ctx context.Context, plan *schemaModel, com
 	case err != nil:
 		report(diags, r.title(plan)+" could not be validated", err, nil)
 	case len(response.GetIncompatibilities()) > 0:
+		var settings schemaConfigModel
+		readMessage(&settings, &v1.SchemaSettings{Compatibility: response.GetCompatibility()})
 		diags.AddAttributeError(path.Root("text"), r.title(plan)+" is incompatible", fmt.Sprintf("The subject's compatibility mode is %s:\n\n- %s\n\n"+
 			"Fix the schema, or apply a change of the compatibility mode before you change the schema.",
-			compatibilities.name(response.GetCompatibility()), strings.Join(mapSlice(response.GetIncompatibilities(), (*v1.SchemaIncompatibility).GetMessage), "\n- ")))
+			settings.Compatibility, strings.Join(mapSlice(response.GetIncompatibilities(), (*v1.SchemaIncompatibility).GetMessage), "\n- ")))
 	}
 }
 

@@ -21,7 +21,6 @@ import (
 )
 
 var (
-	schemaFormats     = namesOf[v1.SchemaFormat](v1.SchemaFormat_value, "SCHEMA_FORMAT_")
 	referenceType     = types.ObjectType{AttrTypes: map[string]attr.Type{"name": types.StringType, "subject": types.StringType, "version": types.Int64Type}}
 	versionValidators = []validator.Int64{int64validator.Between(1, math.MaxInt32)}
 )
@@ -68,7 +67,7 @@ func (*schemaModel) schema() schema.Schema {
 			"subject": schema.StringAttribute{Required: true, Validators: []validator.String{stringvalidator.LengthAtLeast(1)},
 				PlanModifiers:       []planmodifier.String{replaceWithWarning("All versions of the old subject are deleted.")},
 				MarkdownDescription: "Name of the subject, such as `orders-value` or `:.staging:orders-value`. Changing it replaces the resource."},
-			"format": schema.StringAttribute{Required: true, Validators: schemaFormats.validators(), MarkdownDescription: "`avro`, `protobuf` or `json`."},
+			"format": schema.StringAttribute{Required: true, Validators: enumValidators(v1.SchemaFormat(0)), MarkdownDescription: "`avro`, `protobuf` or `json`."},
 			"text": schema.StringAttribute{Required: true,
 				MarkdownDescription: "Source of the schema, such as `file(\"order.avsc\")`. Differences in formatting are ignored."},
 			"references": schema.ListNestedAttribute{Optional: true, Validators: []validator.List{listvalidator.NoNullValues()},
@@ -100,16 +99,17 @@ func (f *SchemaFields) fetchVersion(ctx context.Context, c *clusterClient, versi
 
 // definition returns the schema. All attributes must be known.
 func (f *SchemaFields) definition() *v1.SchemaDefinition {
-	references := mapSlice(f.References.Elements(), func(element attr.Value) *v1.SchemaReference {
+	definition := writeMessage(f, &v1.SchemaDefinition{})
+	definition.References = mapSlice(f.References.Elements(), func(element attr.Value) *v1.SchemaReference {
 		fields := element.(types.Object).Attributes()
 		return &v1.SchemaReference{Name: fields["name"].(types.String).ValueString(), Subject: fields["subject"].(types.String).ValueString(),
 			Version: uint32(fields["version"].(types.Int64).ValueInt64())}
 	})
-	return &v1.SchemaDefinition{Format: schemaFormats.value(f.Format), Text: f.Text.ValueString(), References: references}
+	return definition
 }
 
 func (f *SchemaFields) setDefinition(definition *v1.SchemaDefinition) {
-	f.Format, f.Text = schemaFormats.name(definition.GetFormat()), types.StringValue(definition.GetText())
+	readMessage(f, definition)
 	f.References = types.ListValueMust(referenceType, mapSlice(definition.GetReferences(), func(reference *v1.SchemaReference) attr.Value {
 		return types.ObjectValueMust(referenceType.AttrTypes, map[string]attr.Value{"name": types.StringValue(reference.GetName()),
 			"subject": types.StringValue(reference.GetSubject()), "version": types.Int64Value(int64(reference.GetVersion()))})

@@ -5,6 +5,7 @@ package provider
 import (
 	"context"
 
+	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
@@ -19,12 +20,6 @@ import (
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
-
-var enforcements = enumNames[v1.SchemaEnforcement]{
-	"off":     v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_UNSPECIFIED,
-	"id":      v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_ID,
-	"payload": v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_PAYLOAD,
-}
 
 type contractResource struct {
 	rowResource[contractModel, v1.StreamContract, *contractModel]
@@ -52,7 +47,7 @@ func (*contractModel) kind() rowKind {
 
 func (*contractModel) schema() schema.Schema {
 	enforcement := func(part string) schema.StringAttribute {
-		return schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("off"), Validators: enforcements.validators(),
+		return schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("off"), Validators: enumValidators(v1.SchemaEnforcement(0), "off"),
 			MarkdownDescription: "Check of each published " + part + ": `off` (the default), `id` (it carries the ID of one of the subject's schemas) or " +
 				"`payload` (it is also valid for that schema)."}
 	}
@@ -112,7 +107,8 @@ func (m *contractModel) fetch(ctx context.Context, c *clusterClient) (*v1.Stream
 func (m *contractModel) setFrom(row *v1.StreamContract) { readMessage(m, row) }
 
 func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contractModel, current *v1.StreamContract) error {
-	if before == nil && proto.Size(current) > 0 && !matchesAny(current, m) {
+	_, isInherited := c.deletedContracts.Load(m.key())
+	if before == nil && !isInherited && proto.Size(current) > 0 && !matchesAny(current, m) {
 		return errAlreadyExists
 	}
 	if before != nil && !matchesAny(current, before, m) {
@@ -123,9 +119,35 @@ func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contr
 }
 
 func (m *contractModel) remove(ctx context.Context, c *clusterClient) error {
+	if _, isStreamDeleted := c.deletedContracts.Load(m.key()); isStreamDeleted {
+		c.deletedContracts.Store(m.key(), deletedContract{})
+	}
 	_, err := c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: m.ref(), Contract: &v1.StreamContract{}})
 	if isNotFound(err) {
 		return nil
 	}
 	return err
+}
+
+// deletedContract is the contract that a stream had when it was deleted, or the error of reading it.
+type deletedContract struct {
+	contract *v1.StreamContract
+	err      error
+}
+
+// inheritContract gives a new stream the contract of the one that it replaces. Terraform plans no change for the contract's resource,
+// which has only the stream's name. A failure is a warning, because an error would taint the stream.
+func (c *clusterClient) inheritContract(ctx context.Context, stream *streamModel, diags *diag.Diagnostics) {
+	saved, _ := c.deletedContracts.Load(stream.title())
+	old, isReplaced := saved.(deletedContract)
+	if !isReplaced {
+		return
+	}
+	if proto.Size(old.contract) > 0 {
+		_, old.err = c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: stream.ref(), Contract: old.contract})
+	}
+	diags.AddWarning("The stream "+stream.title()+" was replaced", replacementEffects)
+	if old.err != nil && !hasReason(old.err, meridian.ReasonVersionUnsupported) {
+		diags.AddWarning("The new stream "+stream.title()+" has no contract", "It accepts any event. To restore a meridian_stream_contract, apply again.\n\n"+errorDetail(old.err))
+	}
 }

@@ -10,29 +10,12 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
-	"github.com/hashicorp/terraform-plugin-framework/types"
-
-	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
 func minRegions() schema.Int64Attribute {
-	return schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.AtLeast(0)},
+	return schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.AtLeast(0), int64validator.AtMost(math.MaxUint32)},
 		MarkdownDescription: "Minimum number of regions that must store an event on disk before it is acknowledged, including the region that it was published " +
 			"in. This applies even if a publisher requests fewer regions. With `0`, each publisher chooses."}
-}
-
-// setMinRegionsFrom copies min_regions from the cluster if the attribute is configured or being imported.
-func (m *streamModel) setMinRegionsFrom(settings *v1.StreamSettings, imported bool) {
-	if imported && settings.GetMinRegions() > 0 || !m.MinRegions.IsNull() {
-		m.MinRegions = types.Int64Value(int64(settings.GetMinRegions()))
-	}
-}
-
-func (m *streamModel) applyMinRegionsTo(settings *v1.StreamSettings) {
-	if !m.MinRegions.IsNull() {
-		// The cluster rejects a number above its region count, with an error that lists the regions.
-		settings.MinRegions = uint32(min(m.MinRegions.ValueInt64(), math.MaxUint32))
-	}
 }
 
 // minRegionsUnsupported returns the diagnostic for a response that lacks the requested min_regions. Older nodes drop unknown fields.

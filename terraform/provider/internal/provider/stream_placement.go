@@ -11,7 +11,6 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
-	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
@@ -30,10 +29,6 @@ const (
 
 // allRegions is the value that removes a restriction. A configuration cannot contain it.
 var allRegions = types.SetValueMust(types.StringType, nil)
-
-var priorities = map[string]v1.StreamPriority{
-	"low": v1.StreamPriority_STREAM_PRIORITY_LOW, defaultPriority: v1.StreamPriority_STREAM_PRIORITY_NORMAL, "high": v1.StreamPriority_STREAM_PRIORITY_HIGH,
-}
 
 var errPlacementUnsupported = errors.New("a node runs version 0.2.0 or older, which would ignore `regions`, `priority`, `order` and `home_region`. " +
 	"Upgrade the cluster's nodes, then apply again")
@@ -70,22 +65,9 @@ func regionSet(names []string) types.Set {
 }
 
 func priorityName(settings *v1.StreamSettings) string {
-	for name, priority := range priorities {
-		if priority == settings.GetPriority() {
-			return name
-		}
-	}
-	return defaultPriority
-}
-
-// setPlacementFrom copies regions and priority from the cluster if the attribute is configured or being imported.
-func (m *streamModel) setPlacementFrom(settings *v1.StreamSettings, imported bool) {
-	if imported || !m.Regions.IsNull() {
-		m.Regions = regionSet(settings.GetRegions().GetNames())
-	}
-	if priority := priorityName(settings); imported && priority != defaultPriority || !m.Priority.IsNull() {
-		m.Priority = types.StringValue(priority)
-	}
+	var fields StreamFields
+	readMessage(&fields, settings)
+	return fields.Priority.ValueString()
 }
 
 // withoutRemovedRegions drops the removed regions that the model does not name. They remain in a stream's settings without effect, and
@@ -107,16 +89,6 @@ func (m *streamModel) withoutRemovedRegions(ctx context.Context, c *clusterClien
 	return stream, err
 }
 
-// applyPlacementTo writes only the values that differ, so that settings that already match stay equal to the cluster's.
-func (m *streamModel) applyPlacementTo(settings *v1.StreamSettings) {
-	if names := regionNames(m.Regions); !m.Regions.IsNull() && !slices.Equal(names, regionNames(regionSet(settings.GetRegions().GetNames()))) {
-		settings.Regions = &v1.StreamRegions{Names: names}
-	}
-	if !m.Priority.IsNull() && m.Priority.ValueString() != priorityName(settings) {
-		settings.Priority = priorities[m.Priority.ValueString()]
-	}
-}
-
 // checkPlacementSupported returns an error if an older node could drop the settings' regions, priority or home.
 func (c *clusterClient) checkPlacementSupported(ctx context.Context, settings *v1.StreamSettings) error {
 	if len(settings.GetRegions().GetNames()) == 0 && priorityName(settings) == defaultPriority && settings.GetHome() == nil {
@@ -129,19 +101,10 @@ func (c *clusterClient) checkPlacementSupported(ctx context.Context, settings *v
 	return err
 }
 
-// warnOfRegionChange warns about the changes of `regions` that cannot be undone.
-func warnOfRegionChange(title string, before, after types.Set, diags *diag.Diagnostics) {
-	if before.IsNull() || after.IsUnknown() || slices.ContainsFunc(after.Elements(), attr.Value.IsUnknown) {
-		return
-	}
-	if after.IsNull() {
-		diags.AddAttributeWarning(path.Root("regions"), title+" will no longer be restricted to "+strings.Join(regionNames(before), ", "),
-			"Its events, including the existing ones, will be copied to the other regions.")
-		return
-	}
-	kept := regionNames(after)
-	if leaving := slices.DeleteFunc(regionNames(before), func(name string) bool { return slices.Contains(kept, name) }); len(leaving) > 0 {
-		diags.AddAttributeWarning(path.Root("regions"), title+" will be erased in "+strings.Join(leaving, ", "),
-			"The events stay readable in the remaining regions. A region that was removed cannot be added again.")
+// warnIfRegionsOmitted does not rely on a dry run, because an omission is easy to miss and the copy cannot be undone.
+func warnIfRegionsOmitted(title string, before, after types.Set, diags *diag.Diagnostics) {
+	if !before.IsNull() && after.IsNull() {
+		diags.AddAttributeWarning(path.Root("regions"), "RESIDENCY LIFTED: "+title+" will no longer be restricted to "+strings.Join(regionNames(before), ", "),
+			"The configuration omits `regions`, so events, including existing ones, can be copied to other regions. To keep the restriction, set regions = "+before.String()+".")
 	}
 }

@@ -5,7 +5,6 @@ package provider
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -34,21 +33,29 @@ const (
 	maxPartitions     = 1024
 	// versionKey is the private state key for the stream version that was last read. An update never overwrites a newer version.
 	versionKey = "version"
+
+	replacementEffects = "A replacement starts without the old stream's events, consumer groups and queues. If it has the same name, the provider " +
+		"copies the contract to it, and a second apply recreates the groups and queues that this configuration manages."
 )
 
 type streamResource struct{ baseResource }
 
+// StreamFields has the attributes that the resource model converts without further code.
+type StreamFields struct {
+	RetentionMs    types.Int64  `tfsdk:"retention_ms"`
+	RetentionBytes types.Int64  `tfsdk:"retention_bytes"`
+	MinRegions     types.Int64  `tfsdk:"min_regions"`
+	Priority       types.String `tfsdk:"priority"`
+}
+
 type streamModel struct {
+	StreamFields
 	Tenant              types.String `tfsdk:"tenant"`
 	Name                types.String `tfsdk:"name"`
 	Partitions          types.Int64  `tfsdk:"partitions"`
 	Labels              types.Map    `tfsdk:"labels"`
-	RetentionMs         types.Int64  `tfsdk:"retention_ms"`
-	RetentionBytes      types.Int64  `tfsdk:"retention_bytes"`
 	RegionRetention     types.Map    `tfsdk:"region_retention"`
-	MinRegions          types.Int64  `tfsdk:"min_regions"`
 	Regions             types.Set    `tfsdk:"regions"`
-	Priority            types.String `tfsdk:"priority"`
 	Order               types.String `tfsdk:"order"`
 	HomeRegion          types.String `tfsdk:"home_region"`
 	AutomaticFailover   types.Bool   `tfsdk:"automatic_failover"`
@@ -134,10 +141,11 @@ func (r *streamResource) IdentitySchema(_ context.Context, _ resource.IdentitySc
 	}}
 }
 
-// ModifyPlan rejects impossible changes at plan time, and fills in the computed values that are already known.
+// ModifyPlan enforces deletion protection, and fills in the computed values that are already known.
 func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan streamModel
-	if !req.State.Raw.IsNull() && !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
+	r.planTenant(ctx, req, resp)
+	if req.Plan = resp.Plan; !readChange(ctx, req, &state, &plan, &resp.Diagnostics) {
 		return
 	}
 	if req.Plan.Raw.IsNull() {
@@ -147,32 +155,12 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 		}
 		return
 	}
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		return
-	}
 	isNew := req.State.Raw.IsNull()
-	if isNew && plan.Tenant.IsUnknown() && r.clusterClient != nil {
-		var configured types.String
-		resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("tenant"), &configured)...)
-		if configured.IsNull() {
-			tenant, err := r.tenant(ctx)
-			if err == nil {
-				plan.Tenant = types.StringValue(tenant)
-			} else if !errors.Is(err, errUnconfigured) {
-				resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The stream needs a tenant", errorDetail(err))
-				return
-			}
-		}
-	}
 	plan.planTopicSettings(ctx, req.Config, &state, &resp.Diagnostics)
 	desired := plan.withDefaultsForRemoved(&state)
 	if !isNew {
 		state.planReplacement(&plan, resp)
-		state.warnOfLoss(desired, &resp.Diagnostics)
-		if len(resp.RequiresReplace) == 0 {
-			state.rejectFewerPartitions(&plan, &resp.Diagnostics)
-			warnOfRegionChange("The stream "+state.title(), state.Regions, plan.Regions, &resp.Diagnostics)
-		}
+		warnIfRegionsOmitted("stream "+state.title(), state.Regions, plan.Regions, &resp.Diagnostics)
 		if plan.Partitions.IsNull() && !state.Partitions.IsNull() && len(resp.RequiresReplace) == 0 {
 			resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" keeps its partitions",
 				fmt.Sprintf("Partitions cannot be removed, so the stream still has %d after you remove this attribute.", state.EffectivePartitions.ValueInt64()))
@@ -232,20 +220,8 @@ func (m *streamModel) planReplacement(plan *streamModel, resp *resource.ModifyPl
 		resp.RequiresReplace.Append(path.Root(name))
 		m.rejectIfProtected(&resp.Diagnostics)
 		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The stream "+m.title()+" will be deleted with its events",
-			"The "+name+" of a stream cannot be changed. The replacement stream starts empty.")
+			"The "+name+" of a stream cannot be changed. "+replacementEffects)
 	}
-}
-
-func (m *streamModel) rejectFewerPartitions(plan *streamModel, diags *diag.Diagnostics) {
-	actual, desired := m.EffectivePartitions.ValueInt64(), plan.Partitions
-	// An unchanged value is accepted even if partitions were added outside Terraform. Read has already warned about that, and it must not
-	// block the plan.
-	if desired.Equal(m.Partitions) || desired.IsNull() || desired.IsUnknown() || desired.ValueInt64() >= actual {
-		return
-	}
-	diags.AddAttributeError(path.Root("partitions"), "Cannot reduce the number of partitions",
-		fmt.Sprintf("%s has %d partitions, but the configuration sets %d. Set partitions = %d, or create a new stream and publish to it instead.",
-			m.title(), actual, desired.ValueInt64(), actual))
 }
 
 // setFrom copies the stream's settings from the cluster's response. Attributes that are not configured stay null.
@@ -269,25 +245,28 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 		m.DeletionProtection = types.BoolValue(true)
 	}
 	m.EffectiveProtection = types.BoolValue(settings.GetDeletionProtection())
-	m.setMinRegionsFrom(settings, imported)
-	m.setPlacementFrom(settings, imported)
+	readConfigured(&m.StreamFields, settings, imported)
+	if imported || !m.Regions.IsNull() {
+		m.Regions = regionSet(settings.GetRegions().GetNames())
+	}
 	m.setHomeFrom(stream, imported)
-	diags.Append(m.setRetentionFrom(ctx, settings, imported)...)
+	diags.Append(m.setOverridesFrom(ctx, settings, imported)...)
 	return diags
 }
 
 // applyTo writes the configured attributes into settings, and leaves the other fields unchanged.
 func (m *streamModel) applyTo(ctx context.Context, settings *v1.StreamSettings) diag.Diagnostics {
-	// Partitions may have been added outside Terraform.
 	if !m.Partitions.IsNull() {
-		settings.Partitions = max(settings.Partitions, uint32(m.Partitions.ValueInt64()))
+		settings.Partitions = uint32(m.Partitions.ValueInt64())
 	}
 	if protected := m.EffectiveProtection.ValueBool(); protected != settings.GetDeletionProtection() {
 		settings.DeletionProtection = &protected
 	}
-	m.applyMinRegionsTo(settings)
-	m.applyPlacementTo(settings)
-	diags := m.applyRetentionTo(ctx, settings)
+	writeConfigured(&m.StreamFields, settings)
+	if names := regionNames(m.Regions); !m.Regions.IsNull() && !slices.Equal(names, regionNames(regionSet(settings.GetRegions().GetNames()))) {
+		settings.Regions = &v1.StreamRegions{Names: names}
+	}
+	diags := m.applyOverridesTo(ctx, settings)
 	labels := m.Labels
 	if labels.IsNull() {
 		var conversion diag.Diagnostics
@@ -309,29 +288,22 @@ var streamErrorPaths = errorPaths{
 
 func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var plan streamModel
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.Tenant, &resp.Diagnostics) {
 		return
 	}
-	if plan.Tenant.IsUnknown() {
-		tenant, err := r.tenant(ctx)
-		if err != nil {
-			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The stream needs a tenant", errorDetail(err))
-			return
-		}
-		plan.Tenant = types.StringValue(tenant)
-	}
-	settings := &v1.StreamSettings{Home: plan.initialHome()}
+	settings := &v1.StreamSettings{Partitions: defaultPartitions, Home: plan.initialHome()}
 	if !appendOK(&resp.Diagnostics, plan.applyTo(ctx, settings)) {
 		return
-	}
-	if settings.Partitions == 0 {
-		settings.Partitions = defaultPartitions
 	}
 	var existing *v1.Stream
 	var response *v1.CreateStreamResponse
 	err := r.locks.withLock("stream "+plan.title(), func(*bool) (err error) {
 		// CreateStream would silently adopt a stream with identical settings, and a later destroy would delete another application's events.
-		if existing, err = r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString()); err != nil || existing != nil {
+		existing, err = r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
+		if existing != nil && r.dryRun != nil && r.dryRun.assumeReplaced(ctx, existing, plan.title()) {
+			existing = nil
+		}
+		if err != nil || existing != nil {
 			return err
 		}
 		if err = r.checkPlacementSupported(ctx, settings); err != nil {
@@ -349,6 +321,7 @@ func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest,
 		report(&resp.Diagnostics, "The stream "+plan.title()+" was not created", err, streamErrorPaths)
 		return
 	}
+	r.inheritContract(ctx, &plan, &resp.Diagnostics)
 	warnOfUnconfirmed(&resp.Diagnostics, plan.title(), response.GetUnheard())
 	r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), response.GetStream())
 	desired, plannedHome := plan.MinRegions, plan.CurrentHomeRegion
@@ -422,6 +395,10 @@ func (r *streamResource) Update(ctx context.Context, req resource.UpdateRequest,
 	}
 	expectedVersion, _ := strconv.ParseUint(string(encoded), 10, 64)
 	desired := plan.withDefaultsForRemoved(&state)
+	if plan.Partitions.Equal(state.Partitions) {
+		// Partitions may have been added outside Terraform.
+		desired.Partitions = types.Int64Null()
+	}
 	// The home must leave a region before that region is removed, and can enter a region only after it is added.
 	steps := []func() (*v1.Stream, diag.Diagnostics){
 		func() (*v1.Stream, diag.Diagnostics) { return r.updateHome(ctx, &state, desired) },

@@ -81,7 +81,7 @@ func TestStreamLifecycle(t *testing.T) {
 			ConfigPlanChecks:  expectStreamAction(plancheck.ResourceActionUpdate),
 			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("effective_labels", knownvalue.MapExact(owned))},
 		},
-		{Config: streamConfig(c, "lives", "partitions = 5"), ExpectError: regexp.MustCompile(`(?s)Cannot reduce the number of partitions.*has\s+6\s+partitions,\s+but\s+the\s+configuration\s+sets\s+5`)},
+		{Config: streamConfig(c, "lives", "partitions = 5"), ExpectError: matchPhrases("has 6 partitions and cannot shrink to 5", "refused a dry run")},
 		{Config: c.provider(), ExpectError: regexp.MustCompile(`(?s)is protected.*moved.*deletion_protection\s+=\s+false`)},
 		{
 			PreConfig:        func() { removeStream(t, c, "lives") },
@@ -190,6 +190,6 @@ func TestExternalPartitionIncreaseDoesNotBlockChanges(t *testing.T) {
 			Config:            streamConfig(c, "grown", "partitions = 3\ndeletion_protection = false\nlabels = { a = \"b\" }"),
 			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("effective_partitions", knownvalue.Int64Exact(5))},
 		},
-		{Config: streamConfig(c, "grown", "partitions = 4\ndeletion_protection = false"), ExpectError: regexp.MustCompile(`(?s)Cannot reduce the number of partitions.*has\s+5\s+partitions,\s+but\s+the\s+configuration\s+sets\s+4`)},
+		{Config: streamConfig(c, "grown", "partitions = 4\ndeletion_protection = false"), ExpectError: matchPhrases("has 5 partitions and cannot shrink to 4", "refused a dry run")},
 	}})
 }

@@ -19,13 +19,6 @@ type kafkaDefaultsModel struct {
 	GlobalGroups      types.Bool `tfsdk:"kafka_global_groups"`
 }
 
-func (m *kafkaDefaultsModel) setKafkaDefaultsFrom(defaults *v1.KafkaDefaults, imported bool) {
-	refreshFlag(&m.HomeTopics, defaults.GetHomeTopics(), imported)
-	refreshFlag(&m.OrderedTopics, defaults.GetOrderedTopics(), imported)
-	refreshFlag(&m.AutomaticFailover, defaults.GetAutomaticFailover(), imported)
-	refreshFlag(&m.GlobalGroups, defaults.GetGlobalGroups(), imported)
-}
-
 // desiredKafkaDefaults returns the defaults to store. An attribute that was removed is reset, and one that was never configured keeps
 // its current value.
 func (m kafkaDefaultsModel) desiredKafkaDefaults(state kafkaDefaultsModel, current *v1.KafkaDefaults) *v1.KafkaDefaults {
@@ -43,11 +36,11 @@ func (m kafkaDefaultsModel) desiredKafkaDefaults(state kafkaDefaultsModel, curre
 }
 
 // setKafkaDefaults stores the planned defaults, unless the tenant already has them.
-func (r *tenantResource) setKafkaDefaults(ctx context.Context, plan *tenantModel, state kafkaDefaultsModel, current *v1.KafkaDefaults) error {
+func (c *clusterClient) setKafkaDefaults(ctx context.Context, plan *tenantModel, state kafkaDefaultsModel, current *v1.KafkaDefaults) error {
 	defaults := plan.desiredKafkaDefaults(state, current)
 	if proto.Equal(defaults, cmp.Or(current, &v1.KafkaDefaults{})) {
 		return nil
 	}
-	_, err := r.access.SetKafkaDefaults(ctx, &v1.SetKafkaDefaultsRequest{Tenant: plan.Name.ValueString(), Defaults: defaults})
+	_, err := c.access.SetKafkaDefaults(ctx, &v1.SetKafkaDefaultsRequest{Tenant: plan.Name.ValueString(), Defaults: defaults})
 	return err
 }

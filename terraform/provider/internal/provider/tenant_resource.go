@@ -10,9 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
-	"github.com/hashicorp/terraform-plugin-framework/resource/identityschema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
@@ -27,7 +25,9 @@ const defaultTenant = "default"
 // deadLetterName matches the default names of dead-letter streams.
 var deadLetterName = regexp.MustCompile(`^.+\..+\.dead$`)
 
-type tenantResource struct{ baseResource }
+type tenantResource struct {
+	rowResource[tenantModel, v1.Tenant, *tenantModel]
+}
 
 type tenantModel struct {
 	Name               types.String `tfsdk:"name"`
@@ -38,17 +38,13 @@ type tenantModel struct {
 	survivalModel
 }
 
-type tenantIdentity struct {
-	Name types.String `tfsdk:"name"`
+func (*tenantModel) kind() rowKind {
+	return rowKind{name: "tenant", identity: []string{"name"}, importedAs: "by name"}
 }
 
-func (r *tenantResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
-	resp.TypeName = req.ProviderTypeName + "_tenant"
-}
-
-func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
-	resp.Schema = schema.Schema{
-		MarkdownDescription: "A tenant: a namespace of streams that you can grant access to as a whole. You cannot delete a tenant that has streams. Import it by name.",
+func (*tenantModel) schema() schema.Schema {
+	tenant := schema.Schema{
+		MarkdownDescription: "A tenant: a namespace of streams that you can grant access to as a whole. You cannot delete a tenant that has streams.",
 		Attributes: map[string]schema.Attribute{
 			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"tenant"}},
 				PlanModifiers:       []planmodifier.String{replaceWithWarning("A tenant cannot be renamed.")},
@@ -74,13 +70,8 @@ func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 					"They are deleted only if the tenant has no other streams and none of them is protected. Set this to `true` and apply before you delete the tenant."},
 		},
 	}
-	maps.Copy(resp.Schema.Attributes, survivalAttributes())
-}
-
-func (r *tenantResource) IdentitySchema(_ context.Context, _ resource.IdentitySchemaRequest, resp *resource.IdentitySchemaResponse) {
-	resp.IdentitySchema = identityschema.Schema{Attributes: map[string]identityschema.Attribute{
-		"name": identityschema.StringAttribute{RequiredForImport: true, Description: "Name of the tenant."},
-	}}
+	maps.Copy(tenant.Attributes, survivalAttributes())
+	return tenant
 }
 
 // tenantRegions returns the regions that a tenant is restricted to, without those that are leaving or have left.
@@ -90,37 +81,35 @@ func tenantRegions(tenant *v1.Tenant) types.Set {
 }
 
 // setRegions applies the changes of the regions and their lock. It unlocks first, and locks last.
-func (r *tenantResource) setRegions(ctx context.Context, plan, state *tenantModel) (err error) {
-	lock := &v1.SetTenantRegionsLockRequest{Name: plan.Name.ValueString(), RegionsLocked: plan.RegionsLocked.ValueBool()}
+func (c *clusterClient) setRegions(ctx context.Context, plan, state *tenantModel, current *v1.Tenant) (err error) {
+	lock := &v1.SetTenantRegionsLockRequest{Name: plan.key(), RegionsLocked: plan.RegionsLocked.ValueBool()}
 	changesLock := !plan.RegionsLocked.IsNull() && !plan.RegionsLocked.Equal(state.RegionsLocked)
-	if changesLock && !lock.RegionsLocked {
-		// Ask first, because a cluster of an earlier release has no locks and rejects the call.
-		var tenants map[string]*v1.Tenant
-		if tenants, err = r.tenants.list(ctx); err == nil && tenants[lock.Name].GetRegionsLocked() {
-			_, err = r.access.SetTenantRegionsLock(ctx, lock)
-		}
+	// A cluster of an earlier release has no locks, and rejects the call.
+	if changesLock && !lock.RegionsLocked && current.GetRegionsLocked() {
+		_, err = c.access.SetTenantRegionsLock(ctx, lock)
 	}
 	if regions := regionNames(plan.Regions); err == nil && !slices.Equal(regions, regionNames(state.Regions)) {
-		_, err = r.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions})
+		_, err = c.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions})
 	}
 	if err == nil && changesLock && lock.RegionsLocked {
-		_, err = r.access.SetTenantRegionsLock(ctx, lock)
+		_, err = c.access.SetTenantRegionsLock(ctx, lock)
 	}
 	return err
 }
 
-// ModifyPlan warns about a change of regions, and names the dead-letter streams that are deleted with the tenant: they are not resources,
+// ModifyPlan warns about omitted attributes, and names the dead-letter streams that are deleted with the tenant: they are not resources,
 // so the plan does not list them.
 func (r *tenantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan tenantModel
-	if req.State.Raw.IsNull() || !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) ||
-		!req.Plan.Raw.IsNull() && !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+	if req.State.Raw.IsNull() || !readChange(ctx, req, &state, &plan, &resp.Diagnostics) {
 		return
 	}
 	name := state.Name.ValueString()
 	if plan.Name.Equal(state.Name) {
-		warnOfRegionChange("The tenant "+name, state.Regions, plan.Regions, &resp.Diagnostics)
+		warnIfRegionsOmitted("tenant "+name, state.Regions, plan.Regions, &resp.Diagnostics)
 		plan.warnOfSurvivalChange(name, state.survivalModel, &resp.Diagnostics)
+	} else if name == defaultTenant {
+		resp.Diagnostics.AddWarning("The tenant "+name+" cannot be deleted", "Every cluster has this tenant. Terraform only removes it from the state.")
 	}
 	if r.clusterClient == nil || plan.Name.Equal(state.Name) || !state.DestroyDeadLetters.ValueBool() || name == defaultTenant {
 		return
@@ -136,8 +125,8 @@ func (r *tenantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 }
 
 // deleteDeadLetters deletes a tenant's dead-letter streams, unless something else keeps the tenant from being deleted.
-func (r *tenantResource) deleteDeadLetters(ctx context.Context, tenant string) error {
-	streams, err := r.streamsOf(tenant).list(ctx)
+func (c *clusterClient) deleteDeadLetters(ctx context.Context, tenant string) error {
+	streams, err := c.streamsOf(tenant).list(ctx)
 	if err != nil {
 		return err
 	}
@@ -147,158 +136,96 @@ func (r *tenantResource) deleteDeadLetters(ctx context.Context, tenant string) e
 		}
 	}
 	for _, stream := range streams {
-		if _, err := r.deleteStream(ctx, stream.GetName(), stream.GetId()); err != nil {
+		if _, err := c.deleteStream(ctx, stream.GetName(), stream.GetId()); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	var plan tenantModel
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		return
-	}
-	name := plan.Name.ValueString()
-	existing := false
-	err := r.locks.withLock("tenant "+name, func(*bool) error {
-		// CreateTenant would silently adopt an existing tenant that others may be using.
-		known, err := r.tenants.get(ctx, name)
-		if existing = known != nil; err != nil || existing {
-			return err
-		}
-		if _, err = r.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: name}); err != nil {
-			return err
-		}
-		if err = r.setKafkaDefaults(ctx, &plan, kafkaDefaultsModel{}, nil); err == nil {
-			err = r.setRegions(ctx, &plan, &tenantModel{})
-		}
-		if err == nil {
-			err = r.setSurvival(ctx, &plan, survivalModel{}, nil)
-		}
-		if err != nil {
-			// Do not leave a partly configured tenant behind. If this fails too, the first error is the useful one.
-			_, _ = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
-			return err
-		}
-		r.tenants.put(name, &v1.Tenant{Name: name})
-		return nil
-	})
-	if existing {
-		resp.Diagnostics.AddAttributeError(path.Root("name"), "The tenant "+name+" already exists",
-			"Other teams may be using it. "+howToImport("meridian_tenant", name))
-		return
-	}
-	if err != nil {
-		report(&resp.Diagnostics, "The tenant "+name+" was not created", err, errorPaths{"BAD_NAME": path.Root("name")})
-		return
-	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)
-	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
+func (m *tenantModel) key() string { return m.Name.ValueString() }
+
+func (m *tenantModel) parseKey(key string) bool {
+	// setFrom recognises an import by these regions, which a configuration cannot contain.
+	m.Name, m.Regions = types.StringValue(key), allRegions
+	m.setSurvivalFrom(nil, true)
+	return namePattern.MatchString(key)
 }
 
-func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
-	var state tenantModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		return
-	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{state.Name})...)
-	name := state.Name.ValueString()
-	tenant, err := r.tenants.get(ctx, name)
-	if err == nil && tenant == nil {
-		err = r.checkPermission(ctx, "view", name+"/*")
-	}
-	if err != nil {
-		report(&resp.Diagnostics, "The tenant "+name+" could not be read", err, nil)
-		return
-	}
-	if tenant == nil {
-		resp.State.RemoveResource(ctx)
-	} else {
-		imported := state.Regions.Equal(allRegions)
-		refreshFlag(&state.RegionsLocked, tenant.GetRegionsLocked(), imported)
-		state.setKafkaDefaultsFrom(tenant.GetKafkaDefaults(), imported)
-		state.setSurvivalFrom(tenant.GetSurvival(), imported)
-		if !state.Regions.IsNull() {
-			state.Regions = tenantRegions(tenant)
-		}
-		resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
-	}
-	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
+func (*tenantModel) cache(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }
+
+func (m *tenantModel) checkVisible(ctx context.Context, c *clusterClient) error {
+	return c.checkPermission(ctx, "view", m.key()+"/*")
 }
 
-func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
-	var state, plan tenantModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		return
+// fetch uses the cache, because the API can only list all tenants.
+func (m *tenantModel) fetch(ctx context.Context, c *clusterClient) (*v1.Tenant, error) {
+	return c.tenants.get(ctx, m.key())
+}
+
+func (m *tenantModel) setFrom(row *v1.Tenant) {
+	imported := m.Name.IsNull() || m.Regions.Equal(allRegions)
+	readConfigured(m, row, imported)
+	readConfigured(&m.kafkaDefaultsModel, row.GetKafkaDefaults(), imported)
+	m.setSurvivalFrom(row.GetSurvival(), imported)
+	if imported || !m.Regions.IsNull() {
+		m.Regions = tenantRegions(row)
 	}
-	changesDefaults := plan.kafkaDefaultsModel != state.kafkaDefaultsModel
-	changesRegions := !plan.Regions.Equal(state.Regions) || !plan.RegionsLocked.Equal(state.RegionsLocked)
-	if (changesDefaults || changesRegions || plan.changesSurvival(state.survivalModel)) && !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	if changesDefaults {
-		tenants, err := r.tenants.list(ctx)
-		if err == nil {
-			err = r.setKafkaDefaults(ctx, &plan, state.kafkaDefaultsModel, tenants[plan.Name.ValueString()].GetKafkaDefaults())
-		}
+}
+
+func (m *tenantModel) put(ctx context.Context, c *clusterClient, before *tenantModel, _ *v1.Tenant) error {
+	if before != nil {
+		tenants, err := c.tenants.list(ctx)
 		if err != nil {
-			report(&resp.Diagnostics, "The Kafka defaults of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
-			return
+			return err
 		}
+		return m.configure(ctx, c, before, tenants[m.key()])
+	}
+	if _, err := c.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: m.key()}); err != nil {
+		return err
+	}
+	if err := m.configure(ctx, c, &tenantModel{}, nil); err != nil {
+		// Do not leave a partly configured tenant behind. If this fails too, the first error is the useful one.
+		_, _ = c.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: m.key()})
+		return err
+	}
+	c.tenants.put(m.key(), &v1.Tenant{Name: m.key()})
+	return nil
+}
+
+// configure applies the settings that differ from before. current is nil for a new tenant.
+func (m *tenantModel) configure(ctx context.Context, c *clusterClient, before *tenantModel, current *v1.Tenant) (err error) {
+	if m.kafkaDefaultsModel != before.kafkaDefaultsModel {
+		err = c.setKafkaDefaults(ctx, m, before.kafkaDefaultsModel, current.GetKafkaDefaults())
 	}
 	// The home must leave a region before that region is removed, and can enter a region only after it is added.
-	isAdded := func(region string) bool { return !slices.Contains(regionNames(state.Regions), region) }
-	needsRegionsFirst := plan.survives() && (plan.Regions.IsNull() || slices.ContainsFunc(regionNames(plan.Regions), isAdded))
-	if !needsRegionsFirst && !r.updateSurvival(ctx, &plan, state.survivalModel, &resp.Diagnostics) {
-		return
-	}
-	if changesRegions {
-		if err := r.setRegions(ctx, &plan, &state); err != nil {
-			report(&resp.Diagnostics, "The regions of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
-			return
-		}
-	}
-	if needsRegionsFirst && !r.updateSurvival(ctx, &plan, state.survivalModel, &resp.Diagnostics) {
-		return
-	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)
-}
-
-func (r *tenantResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
-	var state tenantModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		return
-	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	name := state.Name.ValueString()
-	if name == defaultTenant {
-		resp.Diagnostics.AddWarning("The tenant "+name+" cannot be deleted", "Every cluster has this tenant. Terraform only removes it from the state.")
-		return
-	}
-	var err error
-	if state.DestroyDeadLetters.ValueBool() {
-		err = r.deleteDeadLetters(ctx, name)
+	isAdded := func(region string) bool { return !slices.Contains(regionNames(before.Regions), region) }
+	needsRegionsFirst := m.survives() && (m.Regions.IsNull() || slices.ContainsFunc(regionNames(m.Regions), isAdded))
+	if err == nil && !needsRegionsFirst {
+		err = c.setSurvival(ctx, m, before.survivalModel, current)
 	}
 	if err == nil {
-		_, err = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
+		err = c.setRegions(ctx, m, before, current)
 	}
-	if err != nil && !hasReason(err, "TENANT_NOT_FOUND") {
-		report(&resp.Diagnostics, "The tenant "+name+" was not deleted", err, nil)
-		return
+	if err == nil && needsRegionsFirst {
+		err = c.setSurvival(ctx, m, before.survivalModel, current)
 	}
-	r.tenants.remove(name)
+	return err
 }
 
-func (r *tenantResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	resource.ImportStatePassthroughWithIdentity(ctx, path.Root("name"), path.Root("name"), req, resp)
-	// Read recognises an import by this value, which a configuration cannot contain.
-	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("regions"), allRegions)...)
+func (m *tenantModel) remove(ctx context.Context, c *clusterClient) (err error) {
+	if m.key() == defaultTenant {
+		return nil
+	}
+	if m.DestroyDeadLetters.ValueBool() {
+		err = c.deleteDeadLetters(ctx, m.key())
+	}
+	if err == nil {
+		_, err = c.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: m.key()})
+	}
+	if err != nil && !hasReason(err, "TENANT_NOT_FOUND") {
+		return err
+	}
+	c.tenants.remove(m.key())
+	return nil
 }

@@ -5,11 +5,8 @@ package provider
 import (
 	"context"
 	"errors"
-	"maps"
-	"slices"
 	"strings"
 
-	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
@@ -38,7 +35,7 @@ func (c *clusterClient) planTenant(ctx context.Context, req resource.ModifyPlanR
 	if err == nil {
 		resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, path.Root("tenant"), tenant)...)
 	} else if !errors.Is(err, errUnconfigured) {
-		resp.Diagnostics.AddAttributeError(path.Root("tenant"), "Cannot determine the tenant", errorDetail(err))
+		resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The resource needs a tenant", errorDetail(err))
 	}
 }
 
@@ -54,36 +51,4 @@ func singleRow[R any](c *clusterClient, key string, fetch func(context.Context, 
 		row, err := fetch(ctx, c)
 		return map[string]*R{key: row}, err
 	}}
-}
-
-// enumNames maps the values of a string attribute to those of a Protobuf enum.
-type enumNames[E ~int32] map[string]E
-
-// namesOf derives the names from a generated enum: with the prefix SCHEMA_MODE_, SCHEMA_MODE_READ_ONLY becomes read_only. The zero value
-// has no name.
-func namesOf[E ~int32](values map[string]int32, prefix string) enumNames[E] {
-	names := enumNames[E]{}
-	for name, number := range values {
-		if number != 0 {
-			names[strings.ToLower(strings.TrimPrefix(name, prefix))] = E(number)
-		}
-	}
-	return names
-}
-
-// value returns the enum's value for an attribute, or zero if the attribute is null.
-func (n enumNames[E]) value(name types.String) E { return n[name.ValueString()] }
-
-// name returns the attribute for an enum's value, or null if the value has no name.
-func (n enumNames[E]) name(value E) types.String {
-	for name, candidate := range n {
-		if candidate == value {
-			return types.StringValue(name)
-		}
-	}
-	return types.StringNull()
-}
-
-func (n enumNames[E]) validators() []validator.String {
-	return []validator.String{stringvalidator.OneOf(slices.Sorted(maps.Keys(n))...)}
 }

@@ -92,19 +92,16 @@ func (m survivalModel) warnOfSurvivalChange(name string, state survivalModel, di
 	case m.Survive.IsNull():
 		diags.AddAttributeWarning(path.Root("survive"), "The tenant "+name+" will still survive the loss of a region",
 			`Terraform only stops managing the setting. To switch it off, set survive = "none".`)
-	case m.Survive.ValueString() == surviveNone:
-		diags.AddAttributeWarning(path.Root("survive"), "The tenant "+name+" will no longer survive the loss of a region",
-			"Each stream's own settings will decide which acknowledged writes a failover keeps.")
-	case !m.ExcludedStreams.Equal(state.ExcludedStreams):
+	case m.survives() && !m.ExcludedStreams.Equal(state.ExcludedStreams):
 		diags.AddAttributeWarning(path.Root("excluded_streams"), "The tenant "+name+" keeps its excluded streams",
 			"`excluded_streams` applies only when `survive` becomes `region`.")
 	}
 }
 
 // setSurvival stores the planned setting. current is nil for a new tenant, which has no streams to exclude.
-func (r *tenantResource) setSurvival(ctx context.Context, plan *tenantModel, state survivalModel, current *v1.Tenant) error {
+func (c *clusterClient) setSurvival(ctx context.Context, plan *tenantModel, state survivalModel, current *v1.Tenant) error {
 	isOn := current.GetSurvival() != nil
-	if !plan.survives() && !isOn {
+	if !plan.changesSurvival(state) || !plan.survives() && !isOn {
 		return nil
 	}
 	survival := &v1.Survival{}
@@ -122,23 +119,8 @@ func (r *tenantResource) setSurvival(ctx context.Context, plan *tenantModel, sta
 			request.Home = plan.HomeRegion.ValueString()
 		}
 	}
-	_, err := r.access.SetSurvival(ctx, request)
+	_, err := c.access.SetSurvival(ctx, request)
 	return err
-}
-
-// updateSurvival applies a change of an existing tenant's setting, and reports whether it succeeded.
-func (r *tenantResource) updateSurvival(ctx context.Context, plan *tenantModel, state survivalModel, diags *diag.Diagnostics) bool {
-	if !plan.changesSurvival(state) {
-		return true
-	}
-	tenants, err := r.tenants.list(ctx)
-	if err == nil {
-		err = r.setSurvival(ctx, plan, state, tenants[plan.Name.ValueString()])
-	}
-	if err != nil {
-		report(diags, "The `survive` setting of the tenant "+plan.Name.ValueString()+" was not applied", err, nil)
-	}
-	return err == nil
 }
 
 // failsOverWithTenant reports whether the tenant's `survive` covers a stream. It is false if the principal may not view the stream.

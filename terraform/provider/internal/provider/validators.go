@@ -23,31 +23,41 @@ var (
 	principalPattern = regexp.MustCompile(`^(user|service):[^\s:]+$`)
 )
 
-var principalValidator = patternValidator{principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com."}
+// syntaxValidator checks the form of a string, which `terraform validate` can do without a cluster.
+type syntaxValidator struct {
+	summary, advice string
+	isValid         func(string) bool
+}
+
+func (v syntaxValidator) Description(context.Context) string         { return v.advice }
+func (v syntaxValidator) MarkdownDescription(context.Context) string { return v.advice }
+
+func (v syntaxValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+	if !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() && !v.isValid(req.ConfigValue.ValueString()) {
+		resp.Diagnostics.AddAttributeError(req.Path, v.summary, fmt.Sprintf("%q is not valid. %s", req.ConfigValue.ValueString(), v.advice))
+	}
+}
+
+func patternValidator(pattern *regexp.Regexp, summary, advice string) syntaxValidator {
+	return syntaxValidator{summary, advice, pattern.MatchString}
+}
+
+func isParsed[V any](_ V, err error) bool { return err == nil }
+
+var (
+	principalValidator = patternValidator(principalPattern, "Invalid principal", "Use service:NAME or user:NAME@example.com.")
+	granteeValidator   = syntaxValidator{"Invalid principal", "Use service:NAME, user:NAME@example.com or group:NAME. A group principal has at most 255 bytes. " +
+		"Its name must not be empty, contain control characters, or start or end with white space.", isGrantee}
+	durationValidator = syntaxValidator{"Invalid duration", "Use a number greater than 0 followed by s, m, h or d, such as 90d.",
+		func(text string) bool { return isParsed(parseDuration(text)) }}
+	timestampValidator = syntaxValidator{"Invalid time", "Use a time such as 2026-01-31T00:00:00Z.",
+		func(text string) bool { return isParsed(time.Parse(time.RFC3339, text)) }}
+	startValidator = syntaxValidator{"Invalid start position", "Use `start`, `end`, a time such as 2024-03-04T12:00:00Z, or a cursor.",
+		func(text string) bool { return parseStart(text) != nil }}
+)
 
 // maxPrincipalBytes includes the prefix.
 const maxPrincipalBytes = 255
-
-// granteeValidator checks the principal of a grant, which can also be a group from the identity provider.
-type granteeValidator struct{}
-
-func (granteeValidator) Description(context.Context) string {
-	return "service:NAME, user:NAME@example.com or group:NAME"
-}
-func (g granteeValidator) MarkdownDescription(ctx context.Context) string { return g.Description(ctx) }
-
-func (g granteeValidator) ValidateString(ctx context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	principal := req.ConfigValue.ValueString()
-	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() || isGrantee(principal) {
-		return
-	}
-	advice := "Use " + g.Description(ctx) + "."
-	if strings.HasPrefix(principal, "group:") {
-		advice = fmt.Sprintf("A group principal has at most %d bytes. Its name must not be empty, contain control characters, "+
-			"or start or end with white space.", maxPrincipalBytes)
-	}
-	resp.Diagnostics.AddAttributeError(req.Path, "Invalid principal", fmt.Sprintf("%q is not valid. %s", principal, advice))
-}
 
 func isGrantee(principal string) bool {
 	name, isGroup := strings.CutPrefix(principal, "group:")
@@ -86,39 +96,6 @@ func (n nameValidator) ValidateString(_ context.Context, req validator.StringReq
 			"A name has 1 to 249 characters from a-z, A-Z, 0-9, \".\", \"_\" and \"-\", and must not start with \".\" or \"-\".%s", name, advice))
 }
 
-// patternValidator checks a string against a regular expression, and gives advice if it does not match.
-type patternValidator struct {
-	pattern *regexp.Regexp
-	summary string
-	advice  string
-}
-
-func (v patternValidator) Description(context.Context) string             { return v.advice }
-func (v patternValidator) MarkdownDescription(ctx context.Context) string { return v.advice }
-
-func (v patternValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	if !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() && !v.pattern.MatchString(req.ConfigValue.ValueString()) {
-		resp.Diagnostics.AddAttributeError(req.Path, v.summary, fmt.Sprintf("%q is not valid. %s", req.ConfigValue.ValueString(), v.advice))
-	}
-}
-
-// durationValidator accepts the strings that parseDuration accepts.
-type durationValidator struct{}
-
-func (durationValidator) Description(context.Context) string {
-	return "a number followed by s, m, h or d, such as `90d`"
-}
-func (d durationValidator) MarkdownDescription(ctx context.Context) string { return d.Description(ctx) }
-
-func (durationValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	if req.ConfigValue.IsNull() || req.ConfigValue.IsUnknown() {
-		return
-	}
-	if _, err := parseDuration(req.ConfigValue.ValueString()); err != nil {
-		resp.Diagnostics.AddAttributeError(req.Path, "Invalid duration", err.Error())
-	}
-}
-
 // parseDuration parses a duration in the CLI's format: 30s, 15m, 12h, 90d.
 func parseDuration(text string) (time.Duration, error) {
 	parts := durationPattern.FindStringSubmatch(text)
@@ -141,18 +118,4 @@ func replaceWithWarning(reason string) planmodifier.String {
 		resp.Diagnostics.AddAttributeWarning(req.Path, "This change replaces the resource", reason)
 	}
 	return stringplanmodifier.RequiresReplaceIf(decide, reason, reason)
-}
-
-// timestampValidator accepts an RFC 3339 timestamp.
-type timestampValidator struct{}
-
-func (timestampValidator) Description(context.Context) string { return "an RFC 3339 timestamp" }
-func (v timestampValidator) MarkdownDescription(ctx context.Context) string {
-	return v.Description(ctx)
-}
-
-func (timestampValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
-	if _, err := time.Parse(time.RFC3339, req.ConfigValue.ValueString()); err != nil && !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() {
-		resp.Diagnostics.AddAttributeError(req.Path, "Invalid time", fmt.Sprintf("%s is not a time such as \"2026-01-31T00:00:00Z\".", req.ConfigValue))
-	}
 }

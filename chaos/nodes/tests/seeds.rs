@@ -42,6 +42,7 @@ fn bank_and_queue_run_through_a_failover() {
     first_seed_reaches(
         &["3 x 1", "authentication", "Bank on Home", "Queue", "DryRuns", "Kill us", "ForcedFailover us"],
         &[
+            "at risk: sole copies checked",
             "bank: commit confirmed",
             "bank: lag checked",
             "dry runs: gained region predicted",

@@ -164,6 +164,14 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     wait_link_faulted(&cluster, "eu", "CHAIN_DIFFERS");
     wait_link_faulted(&cluster, "ap", "ORIGIN_SHORTER");
 
+    // No region may claim that nothing would be lost.
+    wait_until("each region reports the diverged shard as not compared", WAIT_TIMEOUT, || {
+        let lag: Value = cluster.run_cli(&["lag", "--json", "--timeout", "30s"]).assert_success().json();
+        let rows = lag["at_risk"].as_array().expect("at_risk");
+        let count = rows.iter().filter(|row| row["sole_copies"]["unknown_shards"] == 1).count();
+        if count == 3 { Ok(()) } else { Err(format!("{rows:?}")) }
+    });
+
     // Unaffected shards keep replicating, both from us and between the other regions.
     for (origin, count) in [("us", 100), ("eu", 150), ("ap", 200)] {
         cluster.publish(origin, &unaffected_stream, &json_lines(origin, count), &[]);

@@ -1,20 +1,22 @@
 //! Checks a region's reported data at risk against the events that provably exist nowhere else: those that its loss
-//! has destroyed, and those that it accepted while it was cut off.
+//! has destroyed, those that it accepted while it was cut off, and those of a stream that is restricted to it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join};
 use meridian_sdk::types::{Lane, Offset, Origin};
-use meridian_sdk::{Admin, v1};
+use meridian_sdk::{Admin, Client, Event, PublisherOptions, v1};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::writer::{POLL_INTERVAL, Position, Writer, acknowledged_events};
+use crate::context::Context;
 use crate::violation::{Invariant, Violation};
 
-/// A report need not count events that were acknowledged this shortly before it was requested.
-const MAX_REPORT_AGE: Duration = Duration::from_millis(250);
+/// An event that is sent this long after the start of an isolation has certainly not left its region.
+const ISOLATION_MARGIN: Duration = Duration::from_millis(250);
+const SOLE_COPY_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which the surviving regions must lack an event, after the faults, before it counts as destroyed.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
@@ -22,7 +24,7 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 pub struct RiskReport {
     region: &'static str,
     at_risk: v1::AtRisk,
-    /// The events that are old enough for the report to cover them.
+    /// The events that were acknowledged before the report was requested.
     acknowledged: Vec<(usize, Position)>,
 }
 
@@ -30,7 +32,6 @@ impl RiskReport {
     /// Returns `None` if the region does not answer, or reports its backlog as unknown. Release 0.3.0 is not checked.
     async fn request(writer: &Writer<'_>, admin: &Admin, region: &'static str) -> Option<Self> {
         let acknowledged: Vec<_> = acknowledged_events(&writer.sent()).collect();
-        sleep(MAX_REPORT_AGE).await;
         let lag = timeout(REQUEST_TIMEOUT, Box::pin(admin.lag())).await.ok()?.ok()?;
         let at_risk = lag.at_risk.filter(|risk| risk.unknown_shards == 0 && risk.sole_copies.is_some())?;
         Some(Self { region, at_risk, acknowledged })
@@ -64,7 +65,7 @@ fn record(writer: &Writer<'_>, occasion: &str, result: Result<u64, Violation>) {
 pub async fn check_isolated_regions(writer: &Writer<'_>) {
     let (context, cluster) = (writer.context, &writer.context.cluster);
     let check_region = |region: &'static str| async move {
-        let (mut admin, mut was_too_low) = (None, false);
+        let mut admin = None;
         while !context.is_healed() {
             sleep(POLL_INTERVAL).await;
             let isolations = cluster.isolations.borrow().clone();
@@ -77,16 +78,55 @@ pub async fn check_isolated_regions(writer: &Writer<'_>) {
             let Some(report) = report.filter(|_| Instant::now() < period.end) else { continue };
             let result = report.check(|number, _| {
                 let event = &writer.sent()[number];
-                event.sent_at > Some(period.start + MAX_REPORT_AGE) && event.durable_in == [region]
+                event.sent_at > Some(period.start + ISOLATION_MARGIN) && event.durable_in == [region]
             });
-            // A leader that has just been deposed can give one outdated report.
-            let is_repeated = std::mem::replace(&mut was_too_low, result.is_err());
-            if result.is_ok() || is_repeated || cluster.nodes_in(region).count() == 1 {
-                record(writer, "during an isolation", result);
-            }
+            record(writer, "during an isolation", result);
         }
     };
     join_all(context.regions().iter().copied().map(check_region)).await;
+}
+
+/// Runs `workload`, and meanwhile publishes to a stream that only the last region stores. That region must count each
+/// acknowledged event as a sole copy at once. It may report them as unknown, but not for ever.
+pub async fn with_sole_copy_check(
+    context: &Context,
+    workload: impl Future<Output = Result<Vec<Violation>, Violation>>,
+) -> Result<Vec<Violation>, Violation> {
+    let (stream, region) = (context.name("sole"), *context.regions().last().expect("there is a region"));
+    context.command(region, &format!("stream create {stream} --partitions 1 --regions {region}")).await?;
+    let check = Box::pin(check_sole_copies(context, &stream, region));
+    let check = context.within_bound("counting the sole copies", check);
+    let (mut violations, checked) = try_join(workload, async { Ok(check.await) }).await?;
+    violations.extend(checked.unwrap_or_else(Some));
+    Ok(violations)
+}
+
+async fn check_sole_copies(context: &Context, stream: &str, region: &str) -> Option<Violation> {
+    let (client, admin, mut acknowledged) = (context.client(region), context.cluster.admin(region), 0_u64);
+    loop {
+        sleep(SOLE_COPY_INTERVAL).await;
+        let is_healed = context.is_healed();
+        let published = timeout(REQUEST_TIMEOUT, Box::pin(publish_event(&client, stream))).await;
+        acknowledged += u64::from(matches!(published, Ok(Some(()))));
+        let Ok(Ok(lag)) = timeout(REQUEST_TIMEOUT, Box::pin(admin.lag())).await else { continue };
+        let sole = lag.at_risk.and_then(|risk| risk.sole_copies);
+        let Some(sole) = sole.filter(|sole| sole.unknown_shards == 0 && acknowledged > 0) else { continue };
+        if sole.events < acknowledged {
+            let detail =
+                format!("{region} reported {} sole copies, but {stream} has {acknowledged}", sole.events);
+            return Some(Invariant::DataAtRiskIsReported.violated(detail));
+        }
+        context.count("at risk: sole copies checked");
+        if is_healed {
+            return None;
+        }
+    }
+}
+
+async fn publish_event(client: &Client, stream: &str) -> Option<()> {
+    let publisher = Box::pin(client.publisher(stream, PublisherOptions::default())).await.ok()?;
+    publisher.send(Event::new("event")).await.ok()?.await.ok()?;
+    Some(())
 }
 
 /// Collects the reports of a region that is about to be lost. Never returns.
@@ -95,6 +135,7 @@ pub async fn collect_reports(writer: &Writer<'_>, region: &'static str, reports:
     loop {
         let report = RiskReport::request(writer, &admin, region).await;
         reports.borrow_mut().extend(report);
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -30,6 +30,8 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Backup => Box::pin(backup::run(context)).await,
         Workload::Regions => Box::pin(regions::run(context)).await,
         Workload::DryRuns => Box::pin(dry_runs::run(context)).await,
-        Workload::ErrorTexts => Box::pin(error_texts::run(context)).await,
+        Workload::ErrorTexts => {
+            Box::pin(at_risk::with_sole_copy_check(context, Box::pin(error_texts::run(context)))).await
+        }
     }
 }

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use meridian_mirror::{DurableMark, FrameAgeEstimator};
+use meridian_region::diverged_shards;
 use meridian_shard::{LogReader, ShardTotals};
 use meridian_storage::FrameKind;
 use meridian_types::{Seq, ShardId, Timestamp};
@@ -12,7 +14,7 @@ use meridian_wire::{ApiError, v1};
 use crate::local_replicas::run_blocking;
 use crate::loss::{MissingFrames, frames_at_risk};
 use crate::reads::ReadRouter;
-use crate::shard_copies::is_current_leader;
+use crate::shard_copies::is_confirmed_leader;
 use crate::skipped_history::ShardMirror;
 use crate::sole_copies::sole_copies_of;
 use crate::sole_copy_survey::SurveyScope;
@@ -24,17 +26,23 @@ const MAX_READS_PER_EVENT_LOOKUP: usize = 64;
 /// The data that each other region has not yet mirrored, and the data at risk, which no other region has mirrored.
 pub type DataAtRiskReport = (Vec<v1::Link>, v1::AtRisk);
 
-/// Computes the other regions' backlog for the given shards from this node's replicas.
+/// Computes the other regions' backlog for the given shards from this node's replicas. A shard counts as unknown unless
+/// a majority confirms that this node leads it, because any other replica may lack acknowledged events.
 pub async fn local_data_at_risk(
     reads: &ReadRouter,
     shards: Vec<ShardId>,
 ) -> Result<DataAtRiskReport, ApiError> {
+    let mut confirmations = Vec::new();
+    for id in shards {
+        confirmations.push(async move { (id, is_confirmed_leader(reads, id).await) });
+    }
+    let shards: Vec<(ShardId, bool)> = join_all(confirmations).await;
     let reads_for_task = reads.clone();
     run_blocking(move || Ok(compute_risk_report(&reads_for_task, &shards))).await
 }
 
-/// Blocking form of [`local_data_at_risk`]: computes the other regions' backlog from this node's replicas.
-pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRiskReport {
+/// Blocking part of [`local_data_at_risk`]. Each shard is paired with whether this node is its confirmed leader.
+pub fn compute_risk_report(reads: &ReadRouter, shards: &[(ShardId, bool)]) -> DataAtRiskReport {
     let catalog = reads.catalog().state();
     let other_regions: Vec<_> =
         catalog.event_storing_regions().filter(|row| row.name != reads.local_node().region).collect();
@@ -42,14 +50,22 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
     let mut is_backlog_known = vec![true; other_regions.len()];
     let mut at_risk = v1::AtRisk { sole_copies: Some(v1::SoleCopies::default()), ..v1::AtRisk::default() };
     let local_origin = reads.shard_host().local_origin();
-    for &id in shards.iter().filter(|shard| catalog.may_store_shard(local_origin.region, shard.no)) {
+    let diverged = diverged_shards(reads.region());
+    for &(id, is_leader) in
+        shards.iter().filter(|(shard, _)| catalog.may_store_shard(local_origin.region, shard.no))
+    {
         let Some(shard) = reads.shard_host().get(id) else {
             add_unknown_shard(&mut at_risk, id.origin == local_origin);
             continue;
         };
         let scope = SurveyScope::of(&catalog, local_origin, id);
+        let sole_copies = |counted: ShardTotals| {
+            sole_copies_of(reads, &shard, &scope, counted)
+                .filter(|_| is_leader && !diverged.contains(&id))
+                .unwrap_or(v1::SoleCopies { unknown_shards: 1, ..Default::default() })
+        };
         if !scope.has_backlog {
-            add_sole_copies(&mut at_risk, sole_copies_of(reads, &shard, &scope, ShardTotals::default()));
+            add_sole_copies(&mut at_risk, sole_copies(ShardTotals::default()));
             continue;
         }
         let mirrors =
@@ -89,12 +105,12 @@ pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRisk
             .ok();
         let skipped =
             skipped.filter(|skipped| skipped.event_count == 0 || region_marks.iter().all(Option::is_some));
-        add_sole_copies(&mut at_risk, sole_copies_of(reads, &shard, &scope, skipped.unwrap_or_default()));
+        add_sole_copies(&mut at_risk, sole_copies(skipped.unwrap_or_default()));
         match frames_at_risk(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks)
             .zip(skipped)
         {
             Some((missing_frames, skipped)) => {
-                at_risk.unknown_shards += u32::from(!is_current_leader(reads, &shard));
+                at_risk.unknown_shards += u32::from(!is_leader);
                 at_risk.events += skipped.event_count;
                 at_risk.skipped_events += skipped.event_count;
                 at_risk.bytes += skipped.payload_bytes;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_region::diverged_shards;
 use meridian_shard::{ReadError, ShardHandle};
 use meridian_storage::index::LaneState;
 use meridian_types::home::ORDER_PARTITION;
@@ -11,6 +13,9 @@ use meridian_types::{Lane, NodeId, Offset, Seq, ShardId};
 use meridian_wire::v1;
 
 use crate::reads::ReadRouter;
+
+/// Shorter than the timeout of the node that asks for a report.
+const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A lane of an existing stream on this node.
 pub(crate) struct StoredLane {
@@ -20,7 +25,7 @@ pub(crate) struct StoredLane {
     pub missing: Vec<Range<Offset>>,
 }
 
-/// Whether this node leads `shard` and hears from a majority. Any other replica may lack acknowledged events.
+/// Whether this node leads `shard` and hears from a majority. It may just have been deposed.
 pub(crate) fn is_current_leader(reads: &ReadRouter, shard: &ShardHandle) -> bool {
     let replicas = reads.region().readable_replicas(shard.id);
     shard.progress().has_majority_caught_up
@@ -29,21 +34,34 @@ pub(crate) fn is_current_leader(reads: &ReadRouter, shard: &ShardHandle) -> bool
         && 2 * (replicas.live_peers.len() + 1) > replicas.replica_set_members.len()
 }
 
-/// Returns the lanes of each of `shards`, from one scan of the index. Blocks.
+/// Whether a majority confirms that this node leads the shard, and it has applied everything acknowledged before the
+/// call. Unlike `ReadRouter::confirm_leadership`, this also succeeds while the shard's publishes are paused.
+pub(crate) async fn is_confirmed_leader(reads: &ReadRouter, id: ShardId) -> bool {
+    let Some(shard) = reads.shard_host().get(id) else { return false };
+    if !is_current_leader(reads, &shard) {
+        return false;
+    }
+    let confirmation = async {
+        let committed_seq = shard.read_committed_seq().await.ok()?;
+        shard.watch_progress().wait_for(|progress| progress.applied_seq >= committed_seq).await.ok()?;
+        Some(())
+    };
+    matches!(tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, confirmation).await, Ok(Some(())))
+}
+
+/// Returns those of `all_lanes` that are in each of `shards`. Blocks.
 pub(crate) fn stored_lanes(
     reads: &ReadRouter,
+    all_lanes: Vec<(Lane, LaneState)>,
     shards: impl Iterator<Item = ShardId>,
 ) -> Result<BTreeMap<ShardId, Vec<StoredLane>>, ReadError> {
     let mut lanes: BTreeMap<ShardId, Vec<StoredLane>> = shards.map(|shard| (shard, Vec::new())).collect();
-    if lanes.is_empty() {
-        return Ok(lanes);
-    }
     let (catalog, reader) = (reads.catalog().state(), reads.shard_host().reader());
     let mut gaps: BTreeMap<Lane, Vec<Range<Offset>>> = BTreeMap::new();
     for gap in reads.region().gaps().all_gaps() {
         gaps.entry(gap.lane).or_default().push(gap.start_offset..gap.end_offset);
     }
-    for (lane, state) in reader.all_lanes()? {
+    for (lane, state) in all_lanes {
         let Some(shard_lanes) = lanes.get_mut(&state.shard) else { continue };
         if lane.partition != ORDER_PARTITION && !catalog.is_stream_deleted(lane.stream) {
             let mut missing = gaps.remove(&lane).unwrap_or_default();
@@ -63,6 +81,8 @@ pub fn local_shard_copies(
 ) -> Result<Vec<v1::ShardCopy>, ReadError> {
     let (catalog, host) = (reads.catalog().state(), reads.shard_host());
     let Some(caller) = catalog.node(caller) else { return Ok(Vec::new()) };
+    // The caller cannot detect a divergence if a checkpoint has replaced the compared frame in either region.
+    let diverged = diverged_shards(reads.region());
     let mut copies = BTreeMap::new();
     for request in requested {
         let Some(Ok(id)) = request.shard.as_ref().map(ShardId::try_from) else { continue };
@@ -71,6 +91,7 @@ pub fn local_shard_copies(
             && catalog.may_store_shard(caller.region, id.no)
             && catalog.may_store_shard(host.local_origin().region, id.no)
             && is_current_leader(reads, &shard)
+            && !diverged.contains(&id)
             && shard.damaged_and_repaired_counts().0 == 0
         {
             let seq = shard.progress().applied_seq.min(Seq(request.seq));
@@ -82,8 +103,11 @@ pub fn local_shard_copies(
             );
         }
     }
+    if copies.is_empty() {
+        return Ok(Vec::new());
+    }
     // The lanes are read after the seqs, so that they show everything that was skipped up to those seqs.
-    let lanes = stored_lanes(reads, copies.keys().copied())?;
+    let lanes = stored_lanes(reads, host.reader().all_lanes()?, copies.keys().copied())?;
     for (copy, lanes) in copies.values_mut().zip(lanes.into_values()) {
         for StoredLane { lane, missing, .. } in lanes {
             copy.missing.extend(missing.into_iter().map(|offsets| v1::MissingOffsets {

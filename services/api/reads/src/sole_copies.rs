@@ -12,6 +12,7 @@ use meridian_metadata::catalog::Catalog;
 use meridian_shard::{
     ReadError, ShardHandle, ShardTotals, first_offset_after_time, start_offset_for_size_limit,
 };
+use meridian_storage::index::LaneState;
 use meridian_types::{NodeId, Offset, RegionId, Seq, ShardId, Timestamp};
 use meridian_wire::v1;
 
@@ -25,6 +26,8 @@ const SURVEY_INTERVAL_MS: u64 = 5_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a survey grows with the lanes and received ranges, which bounds its share of CPU and bandwidth.
 const PAUSE_PER_LANE_OR_RANGE: Duration = Duration::from_micros(500);
+/// This node and each node that answers scan their whole index, so the pause also grows with the number of nodes.
+const PAUSE_PER_SCANNED_LANE: Duration = Duration::from_micros(20);
 
 /// A shard whose survey is in progress.
 struct Comparison {
@@ -36,24 +39,20 @@ struct Comparison {
     copies: BTreeMap<RegionId, v1::ShardCopy>,
 }
 
-/// Returns the sole copies in a shard, less the `counted` ones that are already in `AtRisk.events`.
+/// Returns the sole copies in a shard, less the `counted` ones that are already in `AtRisk.events`. `None` if unknown.
 pub(crate) fn sole_copies_of(
     reads: &ReadRouter,
     shard: &ShardHandle,
     scope: &SurveyScope,
     counted: ShardTotals,
-) -> v1::SoleCopies {
+) -> Option<v1::SoleCopies> {
     let (state, totals) = (reads.overview_state(), shard.progress().totals);
-    let unknown = v1::SoleCopies { unknown_shards: 1, ..Default::default() };
-    if !is_current_leader(reads, shard) {
-        return unknown;
-    }
     if totals.event_count == 0 || scope.is_all_backlog() {
-        return v1::SoleCopies::default();
+        return Some(v1::SoleCopies::default());
     }
     let surveys = state.shard_surveys.lock();
-    let Some(survey) = surveys.get(&shard.id) else { return unknown };
-    survey.sole_copies_now(scope, totals).map_or(unknown, |sole| v1::SoleCopies {
+    let survey = surveys.get(&shard.id)?;
+    survey.sole_copies_now(scope, totals).map(|sole| v1::SoleCopies {
         events: sole.event_count.saturating_sub(counted.event_count),
         bytes: sole.payload_bytes.saturating_sub(counted.payload_bytes),
         unknown_shards: 0,
@@ -66,12 +65,10 @@ pub async fn run_sole_copy_surveys(reads: ReadRouter) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(mut comparisons) = start_survey_if_due(&reads) else { continue };
-        Box::pin(fetch_copies(&reads, &mut comparisons)).await;
+        let asked_nodes = Box::pin(fetch_copies(&reads, &mut comparisons)).await;
         let task_reads = reads.clone();
-        match run_blocking(move || finish_survey(&task_reads, comparisons)).await {
-            Ok(size) => {
-                tokio::time::sleep(PAUSE_PER_LANE_OR_RANGE * u32::try_from(size).unwrap_or(u32::MAX)).await
-            }
+        match run_blocking(move || finish_survey(&task_reads, comparisons, asked_nodes)).await {
+            Ok(pause) => tokio::time::sleep(pause).await,
             Err(error) => {
                 tracing::debug!(%error, "failed to count the events that only this region stores");
                 reads.overview_state().shard_surveys.lock().clear();
@@ -118,8 +115,8 @@ fn start_survey_if_due(reads: &ReadRouter) -> Option<Vec<Comparison>> {
     is_due.then_some(comparisons)
 }
 
-/// Asks every node of the other regions, because only they know which of them leads a shard.
-async fn fetch_copies(reads: &ReadRouter, comparisons: &mut [Comparison]) {
+/// Asks every node of the other regions, because only they know which of them leads a shard. Returns their number.
+async fn fetch_copies(reads: &ReadRouter, comparisons: &mut [Comparison]) -> usize {
     let nodes: Vec<(NodeId, RegionId)> =
         reads.catalog().state().nodes().map(|node| (node.id, node.region)).collect();
     let mut queries = Vec::new();
@@ -140,6 +137,7 @@ async fn fetch_copies(reads: &ReadRouter, comparisons: &mut [Comparison]) {
             queries.push(async move { (region, Box::pin(reads.peers().shard_copies(node, shards)).await) });
         }
     }
+    let asked_nodes = queries.len();
     for (region, copies) in join_all(queries).await {
         for copy in copies.unwrap_or_default() {
             let Some(Ok(shard)) = copy.shard.as_ref().map(ShardId::try_from) else { continue };
@@ -148,11 +146,19 @@ async fn fetch_copies(reads: &ReadRouter, comparisons: &mut [Comparison]) {
             }
         }
     }
+    asked_nodes
 }
 
-/// Stores the results, and returns the number of lanes and received ranges. Blocks.
-fn finish_survey(reads: &ReadRouter, comparisons: Vec<Comparison>) -> Result<usize, ReadError> {
-    let mut lanes_by_shard = stored_lanes(reads, comparisons.iter().map(|comparison| comparison.shard))?;
+/// Stores the results, and returns the pause before the next survey. Blocks.
+fn finish_survey(
+    reads: &ReadRouter,
+    comparisons: Vec<Comparison>,
+    asked_nodes: usize,
+) -> Result<Duration, ReadError> {
+    let all_lanes = reads.shard_host().reader().all_lanes()?;
+    let scanned_lanes = all_lanes.len() * (asked_nodes + 1);
+    let mut lanes_by_shard =
+        stored_lanes(reads, all_lanes, comparisons.iter().map(|comparison| comparison.shard))?;
     let (mut surveys, mut size) = (BTreeMap::new(), 0);
     for comparison in comparisons {
         let lanes = lanes_by_shard.remove(&comparison.shard).unwrap_or_default();
@@ -161,7 +167,8 @@ fn finish_survey(reads: &ReadRouter, comparisons: Vec<Comparison>) -> Result<usi
         surveys.insert(comparison.shard, ShardSurvey { sole_copies, ..comparison.survey });
     }
     *reads.overview_state().shard_surveys.lock() = surveys;
-    Ok(size)
+    let factor = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    Ok((PAUSE_PER_LANE_OR_RANGE * factor(size)).max(PAUSE_PER_SCANNED_LANE * factor(scanned_lanes)))
 }
 
 /// Returns `None` if some events are in no verified copy, but may be in a copy that could not be verified.
@@ -215,10 +222,14 @@ fn count_sole_copies(
                 continue 'lanes;
             }
         }
+        let Some(sole_end) = sole.last().map(|range| range.end) else { continue };
+        let end = reader.lane_end_at(lane, last_seq, sole_end)?;
         // Regions delete the same events at different moments. The last one to do so has nothing to lose.
-        let start =
-            if copies.is_empty() { Offset::ZERO } else { first_retained_offset(reads, &catalog, stored)? };
-        let end = reader.lane_end_at(lane, last_seq, state.end_offset)?;
+        let start = if copies.is_empty() {
+            Offset::ZERO
+        } else {
+            first_retained_offset(reads, &catalog, stored, end)?
+        };
         let offsets: u64 =
             sole.iter().map(|range| range.end.min(end).count_since(range.start.max(start))).sum();
         // An imported lane has unused offsets.
@@ -229,11 +240,13 @@ fn count_sole_copies(
     Ok((is_complete || totals.event_count == 0).then_some(totals))
 }
 
-/// Returns the first offset that is neither trimmed nor past this region's retention.
+/// Returns the first offset that is neither trimmed nor past this region's retention. The search by age reads from the
+/// volume, so it stops at `end`.
 fn first_retained_offset(
     reads: &ReadRouter,
     catalog: &Catalog,
     stored: &StoredLane,
+    end: Offset,
 ) -> Result<Offset, ReadError> {
     let (lane, state, reader, now) =
         (stored.lane, &stored.state, reads.shard_host().reader(), reads.clock().now());
@@ -247,7 +260,10 @@ fn first_retained_offset(
     }
     let Some(max_age) = policy.max_age_at(now) else { return Ok(start) };
     let cutoff = now.0.saturating_sub(u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX));
-    first_offset_after_time(&reader, lane, state, start, Timestamp(cutoff))
+    let searched = LaneState { end_offset: end, ..*state };
+    let search = |from: Offset| first_offset_after_time(&reader, lane, &searched, from, Timestamp(cutoff));
+    // Usually even the last event has expired, which takes one read to find out.
+    if start >= end || search(Offset(end.0 - 1))? >= end { Ok(end) } else { search(start) }
 }
 
 /// Returns the offsets before `end` that are not `missing`.

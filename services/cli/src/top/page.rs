@@ -281,7 +281,7 @@ fn render_link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_sdk::v1::{Backlog, Environment, Link, Node, link};
+    use meridian_sdk::v1::{Backlog, Environment, Link, Node, SoleCopies, link};
 
     use super::*;
 
@@ -303,6 +303,11 @@ mod tests {
                 bytes: (999 << 30) + (900 << 20),
                 oldest_ms: 7_100_000,
                 unknown_shards: 1_024,
+                sole_copies: Some(SoleCopies {
+                    events: 9_999_900_000,
+                    unknown_shards: 1,
+                    ..SoleCopies::default()
+                }),
                 ..AtRisk::default()
             }),
             published: Some(Rate { events: 238_000.0, bytes: 999.9 * 1_048_576.0 }),

@@ -183,14 +183,15 @@ async fn force_remove_region(
 
 /// Estimates how many events exist only in an unreachable region. Returns the larger of the region's last report, which
 /// is some seconds old, and the smallest backlog of its links, which is updated until the connection breaks. Adds the
-/// sole copies in that report.
+/// sole copies in that report. An incomplete report of no events gives no estimate.
 async fn estimate_lost_events(client: &Client, name: &str) -> Option<u64> {
     let overview = client.admin().world(Duration::ZERO).await.ok()?;
     let region = overview.regions.iter().find(|region| region.name == name)?;
     let links = overview.links.iter().filter(|link| link.origin == name);
     let backlog = links.filter_map(|link| Some(link.link.as_ref()?.backlog.as_ref()?.events)).min();
-    let sole_copies = region.at_risk.and_then(|at_risk| at_risk.sole_copies).map_or(0, |sole| sole.events);
-    Some(region.at_risk.map(|at_risk| at_risk.events).max(backlog)? + sole_copies)
+    let sole_copies = region.at_risk.and_then(|at_risk| at_risk.sole_copies).unwrap_or_default();
+    let events = region.at_risk.map(|at_risk| at_risk.events).max(backlog)? + sole_copies.events;
+    (events > 0 || sole_copies.unknown_shards == 0).then_some(events)
 }
 
 fn print_removal_losses(

@@ -161,14 +161,15 @@ impl QueueApi {
         let name =
             StreamName::new(stream).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?;
         let resource = Resource::Stream(tenant.name.clone(), name);
-        state.access().authorize(identity, Permission::Publish, &resource).map_err(|denied| {
+        state.access().authorize(identity, Permission::Publish, &resource).or_else(|denied| {
             let message = format!(
                 "cannot use {stream} as the dead-letter stream: {denied}. Get access to it, or choose another stream"
             );
-            ApiError::new(Reason::PermissionDenied, message)
+            let error = ApiError::new(Reason::PermissionDenied, message)
                 .with("principal", &denied.principal)
                 .with("permission", Permission::Publish)
-                .with("resource", &resource)
+                .with("resource", &resource);
+self.0.gateway().deny(&resource, error)
         })
     }
 

@@ -13,7 +13,8 @@ use meridian_metadata::{ProposeError, RaftGroupHandle, StateMachine};
 use meridian_transport::call_limits::CallKind;
 use meridian_wire::dry_run::{DRY_RUN_CHANGES, DRY_RUN_READS};
 use meridian_wire::{
-    ApiError, EncodedCodec, FALLBACK_METADATA_KEY, Message as _, REQUEST_ID_KEY, Reason, v1,
+    ApiError, EncodedCodec, FALLBACK_METADATA_KEY, Message as _, REQUEST_ID_KEY, Reason, Rpc, decode_message,
+    v1,
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::client::Grpc;
@@ -76,10 +77,15 @@ impl DryRunApi {
         let routes = (self.build_routes)(&self.admin.with_gateway(gateway.clone())).prepare();
 
         let (mut results, mut result_bytes) = (Vec::new(), 0);
+        let mut earlier_denial: Option<ApiError> = None;
         for change in changes {
             let before = gateway.catalog().state();
             let path =
                 DRY_RUN_CHANGES.iter().chain(DRY_RUN_READS).copied().find(|path| *path == change.method);
+            let is_read = path.is_some_and(|path| DRY_RUN_READS.contains(&path));
+            if let Some(dry_run) = gateway.dry_run() {
+                dry_run.set_viewer_scope(viewer_scope(&change));
+            }
             let outcome = match path {
                 _ if result_bytes > MAX_RESULT_BYTES || Instant::now() >= deadline => Err(limit_error()),
                 Some(path) => {
@@ -93,14 +99,25 @@ impl DryRunApi {
             };
             let consequences = consequences_since(&gateway, &before, outcome.is_ok());
             let mut result = v1::ChangeResult { consequences, ..v1::ChangeResult::default() };
+            let denial = gateway.dry_run().and_then(DryRun::take_deferred_denial);
             match outcome {
-                // A copy, because the response shares a much larger buffer.
-                Ok(response) => result.response = Bytes::copy_from_slice(&response),
+                Ok(response) => {
+                    // A copy, because the response shares a much larger buffer.
+                    result.response = Bytes::copy_from_slice(&response);
+                    // A permitted change may depend on a denied one, so it does not pass either.
+                    earlier_denial = denial.map(|denial| denial.error).or(earlier_denial);
+                    if let Some(error) = earlier_denial.as_ref().filter(|_| !is_read) {
+                        result.refusal = Some(error.clone().with("otherwise_valid", true).into());
+                        result.inconclusive = true;
+                    }
+                }
                 Err(error) => {
+                    let hiding_denial =
+                        denial.filter(|denial| !denial.may_view_tenant && describes_other_objects(&error));
+                    let error = hiding_denial.map_or(error, |denial| denial.error);
                     result.inconclusive = lacks_earlier_change || path.is_none() || is_inconclusive(&error);
                     result.refusal = Some(error.into());
-                    lacks_earlier_change |=
-                        result.inconclusive && path.is_none_or(|path| DRY_RUN_CHANGES.contains(&path));
+                    lacks_earlier_change |= result.inconclusive && !is_read;
                 }
             }
             result_bytes += result.encoded_len();
@@ -109,6 +126,56 @@ impl DryRunApi {
         }
         Ok(v1::ValidateChangesResponse { results })
     }
+}
+
+/// Returns the scope for [`DryRun::set_viewer_scope`], or `None` if a viewer must not validate the change: it could
+/// give permissions in the fork, or its result shows more than `view` does.
+fn viewer_scope(change: &v1::ProposedChange) -> Option<Resource> {
+    fn request<R: Rpc>(change: &v1::ProposedChange) -> Option<R> {
+        decode_message(change.request.clone()).ok()
+    }
+    let tenant = |name: String| name.parse().ok().map(Resource::Tenant);
+    match change.method.as_str() {
+        v1::CreateStreamRequest::PATH
+        | v1::UpdateStreamRequest::PATH
+        | v1::DeleteStreamRequest::PATH
+        | v1::MoveHomeRequest::PATH
+        | v1::UpdateGroupRequest::PATH
+        | v1::DeleteGroupRequest::PATH
+        | v1::PutQueueRequest::PATH
+        | v1::PutShareGroupSettingsRequest::PATH
+        | v1::RegisterSchemaRequest::PATH
+        | v1::UpdateSchemaSettingsRequest::PATH
+        | v1::PutStreamContractRequest::PATH
+        | v1::SetKafkaDefaultsRequest::PATH
+        | v1::SetSurvivalRequest::PATH
+        | v1::UpdateLinkRequest::PATH => Some(Resource::Cluster),
+        // A start time and the check for a schema's use both search events.
+        v1::CreateGroupRequest::PATH => {
+            let from = request::<v1::CreateGroupRequest>(change)?.start.and_then(|start| start.from);
+            (!matches!(from, Some(v1::group_start::From::TimeMs(_)))).then_some(Resource::Cluster)
+        }
+        v1::DeleteSchemaVersionsRequest::PATH => {
+            let deletion = request::<v1::DeleteSchemaVersionsRequest>(change)?;
+            (!deletion.permanent || deletion.force).then_some(Resource::Cluster)
+        }
+        v1::CreateTenantRequest::PATH => tenant(request::<v1::CreateTenantRequest>(change)?.name),
+        v1::DeleteTenantRequest::PATH => tenant(request::<v1::DeleteTenantRequest>(change)?.name),
+        v1::SetTenantRegionsRequest::PATH => tenant(request::<v1::SetTenantRegionsRequest>(change)?.name),
+        v1::SetTenantRegionsLockRequest::PATH => {
+            tenant(request::<v1::SetTenantRegionsLockRequest>(change)?.name)
+        }
+        // A principal's quota has no tenant.
+        v1::PutQuotaRequest::PATH => tenant(request::<v1::PutQuotaRequest>(change)?.quota?.tenant),
+        v1::DeleteQuotaRequest::PATH => tenant(request::<v1::DeleteQuotaRequest>(change)?.tenant),
+        _ => None,
+    }
+}
+
+/// Whether a refusal shows the tenant's quota, or names a group that prevents a stream's deletion.
+fn describes_other_objects(error: &ApiError) -> bool {
+    error.reason == Reason::QuotaUsedUp
+        || (error.reason == Reason::CatalogRefused && error.metadata.contains_key("group"))
 }
 
 /// A read barrier that does not wait out an outage, because clients make a dry run before each emergency change too.

@@ -181,16 +181,27 @@ impl Gateway {
         {
             return Ok(());
         }
-        grants.authorize(&caller.authentication.identity, permission, resource).map_err(|denial| {
+        grants.authorize(&caller.authentication.identity, permission, resource).or_else(|denial| {
             let error = ApiError::new(Reason::PermissionDenied, denial.to_string())
                 .with("principal", &denial.principal)
                 .with("permission", denial.permission)
                 .with("resource", &denial.resource);
-            match denial.smallest_sufficient_role() {
+            let error = match denial.smallest_sufficient_role() {
                 Some(role) => error.with("smallest_role", role),
                 None => error,
-            }
+            };
+            self.deny(resource, error)
         })
+    }
+
+    /// Handles a missing permission on `resource`.
+    ///
+    /// # Errors
+    /// `error`, unless a dry run lets a viewer of `resource` continue. The dry run then reports it after the call.
+    pub fn deny(&self, resource: &Resource, error: ApiError) -> Result<(), ApiError> {
+        let Some((dry_run, identity)) = self.dry_run().zip(self.identity()) else { return Err(error) };
+        let state = self.catalog().state();
+        dry_run.defer_denial(state.access().grants(), identity, resource, error)
     }
 
     /// Whether `resource` is visible to the caller in list results.

@@ -3,16 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use meridian_access::{Grants, Identity, Permission, Resource};
 use meridian_enforcement::SchemaCache;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_metadata::{PlacementHandle, ProposeError};
 use meridian_reads::context::NodeContext;
 use meridian_types::StreamId;
+use meridian_wire::ApiError;
 use meridian_wire::v1::{self, consequence::Kind};
 use parking_lot::Mutex;
 
 /// Groups and queues by stream and name. `None` stands for one that does not exist.
 type GroupTable = BTreeMap<(StreamId, String), Option<v1::Group>>;
+
+/// A permission that the caller lacks, although the call continued.
+pub struct DeferredDenial {
+    pub error: ApiError,
+    /// Whether the caller may view the object's whole tenant.
+    pub may_view_tenant: bool,
+}
 
 pub struct DryRun {
     /// The node, with a fork of the catalog.
@@ -24,6 +33,8 @@ pub struct DryRun {
     pub initial_catalog: Arc<Catalog>,
     groups: Mutex<GroupTable>,
     consequences: Mutex<Vec<v1::Consequence>>,
+    viewer_scope: Mutex<Option<Resource>>,
+    deferred_denial: Mutex<Option<DeferredDenial>>,
 }
 
 impl DryRun {
@@ -41,7 +52,40 @@ impl DryRun {
             placement: node.region().placement_group().fork(placement_barrier),
             groups: Mutex::default(),
             consequences: Mutex::default(),
+            viewer_scope: Mutex::default(),
+            deferred_denial: Mutex::default(),
         }
+    }
+
+    /// Unless `scope` is `None`, lets the next call continue with only the permission `view`. Where the call needs a
+    /// permission on the cluster, `view` on `scope` is enough.
+    pub fn set_viewer_scope(&self, scope: Option<Resource>) {
+        *self.viewer_scope.lock() = scope;
+    }
+
+    pub(crate) fn defer_denial(
+        &self,
+        grants: &Grants,
+        identity: &Identity,
+        resource: &Resource,
+        error: ApiError,
+    ) -> Result<(), ApiError> {
+        let Some(scope) = self.viewer_scope.lock().clone() else { return Err(error) };
+        let object = if *resource == Resource::Cluster { &scope } else { resource };
+        let may_view = |resource: &Resource| grants.authorize(identity, Permission::View, resource).is_ok();
+        // No principal may change a system stream.
+        if !may_view(object) || object.tenant().is_some_and(|tenant| tenant.is_system()) {
+            return Err(error);
+        }
+        let may_view_tenant =
+            object.tenant().is_none_or(|tenant| may_view(&Resource::Tenant(tenant.clone())));
+        self.deferred_denial.lock().get_or_insert(DeferredDenial { error, may_view_tenant });
+        Ok(())
+    }
+
+    /// Returns the first denial of the last call.
+    pub fn take_deferred_denial(&self) -> Option<DeferredDenial> {
+        self.deferred_denial.lock().take()
     }
 
     /// Returns a stream as it was before the dry run.

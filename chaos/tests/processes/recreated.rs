@@ -108,6 +108,9 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
     let misspelt_args = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
     let _ = cluster.run_cli(&misspelt_args).assert_failed_with(&["was named orders, not ordres"]);
 
+    let preview =
+        cluster.run_cli(&["stream", "recover", &id, "--region", "us", "--dry-run"]).assert_success();
+    assert!(String::from_utf8_lossy(&preview.stdout).starts_with("would recover"), "{preview:?}");
     let _ = cluster.run_cli(&["stream", "recover", &id, "--region", "us"]).assert_success();
     let mut expected = stray_lines;
     expected.sort_unstable();

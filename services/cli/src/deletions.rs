@@ -27,6 +27,9 @@ pub struct RecoverStrayEventsArgs {
     /// Stream to publish the events to. Default: the existing stream with the same name as the deleted stream.
     #[arg(long, value_name = "STREAM")]
     into: Option<String>,
+    /// Check the destination and count the events, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Fail if there is no progress for this long.
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -168,6 +171,13 @@ pub async fn recover_stray_events(args: RecoverStrayEventsArgs) -> CommandOutcom
                 allowed.join(",")
             )));
         }
+    }
+    if args.dry_run {
+        let settle = async |admin: Admin| admin.settle_deletion(id, deletion.strays.clone()).await;
+        Box::pin(admin.dry_run(settle)).await?;
+        let events = human::format_event_count(DeletedStreamRow::from(&deletion).stray_event_count);
+        output::print_line(format_args!("would recover {events} into stream {destination_stream}"))?;
+        return Ok(CommandExitCode::Ok);
     }
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;

@@ -7,7 +7,8 @@ mod snapshot;
 
 use std::time::Duration;
 
-use meridian_sdk::{Admin, ApiError, Client, ClientOptions, Reason, SdkError, v1};
+use meridian_sdk::{Admin, ApiError, Client, ClientOptions, Reason, Rpc as _, SdkError, v1};
+use meridian_sim_hosts::control;
 use tokio::time::{sleep, timeout};
 
 use self::changes::{Change, lock_and_widen, random_changes};
@@ -83,7 +84,14 @@ async fn check_list(
     let observe = || Box::pin(read_snapshot(admin, tenant, context.regions()));
     let initial = observe().await?;
     let changes = choose(&initial);
+    let mut down_nodes: Vec<_> =
+        context.cluster.nodes.iter().map(|node| (node, node.process.get())).collect();
+    down_nodes.retain(|(_, process)| process.and_then(control::exit_of).is_some());
     let results = validate(admin, changes.iter().map(|change| change.call.clone()).collect()).await?;
+    down_nodes.retain(|(node, process)| node.process.get() == *process);
+    let was_down =
+        |unheard: &v1::UnheardNode| down_nodes.iter().any(|(node, _)| node.id == unheard.id as usize);
+    let mut deletions: Vec<v1::DeleteStreamResponse> = Vec::new();
     let mut before = observe().await?;
     initial.check_unchanged(&before)?;
     context.count("dry runs: nothing changed");
@@ -95,6 +103,11 @@ async fn check_list(
             return Err(Interruption::Unanswered(error.into()));
         }
         let actual = match Box::pin(admin.execute_change(&call)).await {
+            Ok(response) if call.method == v1::DeleteStreamRequest::PATH => {
+                let real = v1::ChangeResult { response, ..Default::default() };
+                deletions.push(real.response_to::<v1::DeleteStreamRequest>().map_err(SdkError::from)?);
+                None
+            }
             Ok(_) => None,
             Err(SdkError::Refused(error)) if !is_node_fault(&error) => Some(error),
             Err(error) => return Err(Interruption::UnknownOutcome(error)),
@@ -108,7 +121,15 @@ async fn check_list(
         }
         is_outdated |= before.has_background_change(&after);
         if predicted.as_ref().map(|error| error.reason) != actual.as_ref().map(|error| error.reason) {
-            if is_outdated || predicted.iter().chain(&actual).any(awaits_stream_deletion) {
+            let have_confirmations_changed = match (&predicted, &actual) {
+                (Some(error), None) => awaits_stream_deletion(error),
+                // The dry run must foresee an earlier list's deletion, and a node that was down throughout.
+                (None, Some(error)) if awaits_stream_deletion(error) => {
+                    !deletions.is_empty() && !deletions.iter().flat_map(|row| &row.unheard).any(was_down)
+                }
+                _ => false,
+            };
+            if is_outdated || have_confirmations_changed {
                 return Err(Interruption::ConcurrentChange);
             }
             return Err(Invariant::DryRunsPredictChanges.violated(detail).into());

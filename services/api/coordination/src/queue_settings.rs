@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_types::StreamName;
+use meridian_types::{StreamName, format_exact_duration};
 use meridian_wire::v1;
 
 const LEASE_DURATION_RANGE_MS: (u64, u64) = (1_000, 12 * 3_600_000);
@@ -31,7 +31,8 @@ pub fn check_lease_duration(millis: u64, field: &str) -> Result<(), String> {
     if (min..=max).contains(&millis) {
         return Ok(());
     }
-    Err(format!("invalid value {millis} for {field}: expected {min} to {max} (1 s to 12 h)"))
+    let lease = format_exact_duration(Duration::from_millis(millis));
+    Err(format!("invalid lease of {lease}: expected 1s to 12h ({field} from {min} to {max})"))
 }
 
 /// Validates the maximum number of delivery attempts. `name` is the setting that the error names.
@@ -47,7 +48,8 @@ pub fn check_delivery_or_retry_delay(millis: u64, field: &str) -> Result<(), Str
     if millis <= MAX_DELIVERY_DELAY_MS {
         return Ok(());
     }
-    Err(format!("invalid value {millis} for {field}: expected at most {MAX_DELIVERY_DELAY_MS} (15 min)"))
+    let delay = format_exact_duration(Duration::from_millis(millis));
+    Err(format!("invalid delay of {delay}: expected at most 15m ({field} up to {MAX_DELIVERY_DELAY_MS})"))
 }
 
 /// Returns a queue's default dead-letter stream name. Dots in the queue name become underscores, so that queues of
@@ -91,7 +93,7 @@ pub fn resolve_queue_settings(
     }
     if settings.dead_letters == stream.as_str() {
         return Err(format!(
-            "dead_letters must not be the queue's own stream {stream}: failed events would be redelivered endlessly"
+            "the dead-letter stream must not be the queue's own stream {stream}: failed events would be redelivered endlessly"
         ));
     }
     Ok(settings)

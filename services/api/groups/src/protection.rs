@@ -78,6 +78,8 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     if manager.gateway().is_proposed_stream(stream.id) {
         return Ok(());
     }
+    // A region that only a dry run has added has no mirrors to read.
+    manager.reads().check_stores_tenant(stream.tenant)?;
     let mut shards: Vec<ShardId> = Vec::new();
     for region in catalog.regions() {
         shards.extend(catalog.group_state_shards(region.id, stream.tenant));

@@ -69,6 +69,8 @@ pub async fn conflicting_groups(
     excluded: &BTreeSet<StreamId>,
 ) -> Result<Vec<String>, ApiError> {
     manager.check_stores_tenant(tenant)?;
+    // A region that only a dry run has added has no mirrors to read.
+    manager.reads().check_stores_tenant(tenant)?;
     let catalog = manager.catalog().state();
     let scans: Vec<_> = catalog
         .regions()

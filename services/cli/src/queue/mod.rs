@@ -114,9 +114,8 @@ pub struct RedriveArgs {
     /// Maximum number of events to retry. Default: all dead letters that have not been redriven yet.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: Option<u32>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// The JSON output of `queue create` and `queue update`.
@@ -256,10 +255,16 @@ fn print_queue_settings(
 async fn redrive(args: RedriveArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
-    let RedriveResponse { redriven, gone } =
-        suggest::with_group_suggestions(&admin, stream, queue, result).await?;
-    if args.json {
+    let redrive = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
+        let response = suggest::with_group_suggestions(admin, stream, queue, result).await?;
+        if args.change.dry_run {
+            eprintln!("would redrive at most {}", human::format_event_count(u64::from(response.redriven)));
+        }
+        Ok(response)
+    });
+    let RedriveResponse { redriven, gone } = redrive.await?;
+    if args.change.json {
         output::print_json(&RedriveSummary { redriven_count: redriven, unrecoverable_count: gone })?;
     } else {
         eprintln!("{}", describe_redrive(redriven, gone));

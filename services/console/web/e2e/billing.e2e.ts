@@ -186,10 +186,9 @@ test('seals, downloads, replays, traces and credits an invoice', async () => {
   await page.getByText('Draft: updated as usage accrues').waitFor();
   const total = await definition('Total').textContent();
   await button('Seal…').click();
-  await confirm(await field('Month').inputValue(), 'Seal');
   await dialog().getByText('MONTH_OPEN').waitFor();
   await dialog().getByRole('checkbox').check();
-  await button('Seal').click();
+  await confirm(await field('Month').inputValue(), 'Seal');
   await link('INV-000001').click();
   await page.waitForURL('**/invoices/INV-000001');
   await page.getByText('Sealed early').waitFor();

@@ -65,6 +65,17 @@ pub(crate) async fn check_schemas_unused(
         removed_schema_ids: Arc::new(removed_ids),
         earliest_event_received_at: Timestamp(registered_at_ms.saturating_sub(CLOCK_SKEW_MARGIN_MS)),
     };
+    for stream in scan.catalog.streams_of(tenant, None) {
+        if let Some(real) = gateway.dry_run().and_then(|dry_run| dry_run.initial_stream(stream.id))
+            && gateway.check_stores_stream(stream).is_ok()
+        {
+            // The message omits the stream, which the caller may not be allowed to view.
+            let message =
+                "cannot check whether retained events use the schema: this region does not store them yet";
+            let result = gateway.reads().check_stores_stream(real);
+            result.map_err(|error| ApiError { message: message.to_owned(), ..error })?;
+        }
+    }
     let deadline = Instant::now() + SCAN_TIMEOUT;
     let deadline = gateway.call_deadline().map_or(deadline, |call_deadline| call_deadline.min(deadline));
     let result = tokio::time::timeout_at(deadline, scan.check_unused_in_tenant(tenant)).await;
@@ -152,6 +163,9 @@ impl SchemaUseScan<'_> {
         let mut regions: Vec<RegionId> =
             self.catalog.event_storing_regions().map(|region| region.id).collect();
         regions.retain(|region| *region != local_region && stores_stream(&self.catalog, *region, stream));
+        if let Some(dry_run) = self.gateway.dry_run() {
+            regions.retain(|region| stores_stream(&dry_run.initial_catalog, *region, stream));
+        }
         regions.insert(0, local_region);
         let shards: Vec<ShardId> = self.gateway.reads().shards_of_stream(stream).into_iter().collect();
         let mut searched: BTreeMap<Lane, SearchedOffsets> = BTreeMap::new();

@@ -82,6 +82,8 @@ pub struct DryRun<T> {
     pub consequences: Vec<v1::Consequence>,
     /// The accepted changes, in order.
     pub changes: Vec<v1::ProposedChange>,
+    /// Whether the calls handled the refusal of a change that may still be valid, so that consequences can be missing.
+    pub is_inconclusive: bool,
 }
 
 impl Admin {
@@ -108,7 +110,8 @@ impl Admin {
     /// [`Admin::validate_changes`] for a long list.
     ///
     /// # Errors
-    /// The error of `calls`. A refused change fails as it would outside a dry run.
+    /// The error of `calls`. A refused change fails as it would outside a dry run, but an outage of the catalog
+    /// is not retried.
     pub async fn dry_run<T, E>(
         &self,
         calls: impl AsyncFnOnce(Self) -> Result<T, E>,
@@ -120,7 +123,12 @@ impl Admin {
         if recording.is_node_too_old {
             return Ok(None);
         }
-        Ok(Some(DryRun { value: result?, consequences: recording.consequences, changes: recording.changes }))
+        Ok(Some(DryRun {
+            value: result?,
+            consequences: recording.consequences,
+            changes: recording.changes,
+            is_inconclusive: recording.is_inconclusive,
+        }))
     }
 
     /// Validates a list of dependent changes without making them, and returns a result for each. Returns `None` if the

@@ -113,8 +113,7 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
             }
             // Only a real call is audited, so make it, unless that leaves half a change or needs a pointless prompt.
             Verdict::Refused { failure, is_first_call } => {
-                let is_denied = failure.message.starts_with(Reason::PermissionDenied.as_str());
-                if !is_first_call || (self.may_prompt() && !is_denied) {
+                if !is_first_call || (self.may_prompt() && !is_denied(&failure)) {
                     return Err(failure);
                 }
             }
@@ -145,12 +144,23 @@ async fn validate<T>(admin: &Admin, calls: &impl AsyncFn(&Admin) -> Result<T, Co
         return unchecked(CommandExitCode::Rejected, "dry runs need a node of release 0.4.0 or later");
     };
     match outcome.value {
+        // For example, `--ignore-not-found` has hidden the answer of a stale catalog.
+        None if outcome.is_inconclusive => {
+            unchecked(CommandExitCode::Unreachable, "the node's catalog may be out of date")
+        }
         None => Verdict::Accepted(outcome.consequences),
-        Some(failure) if failure.exit_code == CommandExitCode::Unreachable => {
+        Some(failure)
+            if failure.exit_code == CommandExitCode::Unreachable
+                || (outcome.is_inconclusive && !is_denied(&failure)) =>
+        {
             unchecked(failure.exit_code, &failure.message)
         }
         Some(failure) => Verdict::Refused { failure, is_first_call: outcome.changes.is_empty() },
     }
+}
+
+fn is_denied(failure: &CommandFailure) -> bool {
+    failure.message.starts_with(Reason::PermissionDenied.as_str())
 }
 
 async fn validate_briefly<T>(

@@ -10,6 +10,7 @@ use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::v1::{self, GetLagResponse, GetTopologyResponse, ListShardsResponse};
 use meridian_sdk::{Client, ClientOptions};
+use meridian_terminal::change::{ChangeArgs, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::NodeId;
@@ -130,6 +131,15 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
         eprintln!("{warning}");
     }
     warn_of_tenants_at_risk(&quiet_client, &plan.region, args.timeout).await;
+    let request = v1::RestoreRegionRequest {
+        region: plan.region.clone(),
+        incarnation: plan.current_incarnation,
+        voters: plan.voters.clone(),
+        lost: plan.lost_nodes.clone(),
+        past: plan.past_incarnation_shards.clone(),
+        continue_offsets: args.continue_offsets,
+        ..v1::RestoreRegionRequest::default()
+    };
     if args.dry_run {
         if reports.is_empty() {
             return Err(CommandFailure {
@@ -141,20 +151,15 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
                 ),
             });
         }
-        if let Some(warning) = dry_run_warning(&plan) {
-            eprintln!("{warning}");
-        }
+        let change: ChangeArgs = ChangeArgs { dry_run: true, yes: false, json: false };
+        let admin = quiet_client.admin();
+        change
+            .review(&admin, Confirm::IfHarmful, async |admin| {
+                Ok(admin.restore_region(request.clone()).await?)
+            })
+            .await?;
         return Ok(CommandExitCode::Ok);
     }
-    let request = v1::RestoreRegionRequest {
-        region: plan.region.clone(),
-        incarnation: plan.current_incarnation,
-        voters: plan.voters.clone(),
-        lost: plan.lost_nodes.clone(),
-        past: plan.past_incarnation_shards.clone(),
-        continue_offsets: args.continue_offsets,
-        ..v1::RestoreRegionRequest::default()
-    };
     let incarnation = client.admin().restore_region(request).await?;
     eprintln!(
         "restored region {} as incarnation {incarnation}. Publishing resumes when the remaining nodes \
@@ -188,26 +193,6 @@ fn outcome_warnings(
         "offsets restart at 0; Kafka consumers that store their own offsets need --continue-offsets",
     );
     late_events.into_iter().chain(offsets).collect()
-}
-
-/// Explains why the catalog may reject the restore.
-fn dry_run_warning(plan: &RegionRestorePlan) -> Option<String> {
-    if plan.founders.is_empty() {
-        return Some(format!(
-            "the restore would be rejected, because region {} would have no nodes; add new nodes first with \
-             `meridian node add`",
-            plan.region
-        ));
-    }
-    let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost_nodes.contains(voter)).count();
-    (surviving_voters > plan.voters.len() / 2).then(|| {
-        format!(
-            "the region still has a majority of its voting nodes ({surviving_voters} of {}). In this \
-             state, a restore is allowed only if a shard has lost a majority of its replicas. Prefer \
-             `meridian shard restore`, which leaves the other shards running",
-            plan.voters.len()
-        )
-    })
 }
 
 /// Queries every node through the connected node, because the nodes' advertised addresses may not be reachable from
@@ -577,17 +562,6 @@ mod tests {
             plan.shards[0].to_table_row("us", &NodeNames::default()).ends_with(" to frame 9  node 7 of eu"),
             "with its unit"
         );
-    }
-
-    #[test]
-    fn dry_run_warns_of_a_restore_that_may_be_rejected() {
-        let warning = |lost_nodes: &[u32]| {
-            let reports = [node_report(7, "eu", [9, 4], 3)];
-            dry_run_warning(&build_restore_plan(&topology(&[]), "us", lost_nodes, &reports).unwrap())
-        };
-        assert!(warning(&[1]).unwrap().contains("still has a majority"));
-        assert_eq!(warning(&[1, 2, 3]), None);
-        assert!(warning(&[1, 2, 3, 4]).unwrap().contains("region us would have no nodes"));
     }
 
     #[test]

@@ -27,17 +27,22 @@ pub async fn run(args: Args) -> CommandOutcome {
     let admin = args.connection.any_region_client(args.timeout)?.admin();
     let shards = human::format_count_with_noun(args.shards.into(), "shard");
     let growth = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
-    match topology::set_shard_count(admin, args.shards).await {
-        Ok(true) => {
-            announce!("new streams now use {shards} in each region; existing streams keep their shards")
+        match topology::set_shard_count(admin, args.shards).await {
+            Ok(true) => {
+                announce!("new streams now use {shards} in each region; existing streams keep their shards")
+            }
+            Ok(false) => announce!("new streams already use {shards}"),
+            Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
+                let message = "the contacted node runs a release that cannot add shards; upgrade every \
+                               node to 0.3.0 or later";
+                return Err(CommandFailure {
+                    exit_code: CommandExitCode::Rejected,
+                    message: message.to_owned(),
+                });
+            }
+            Err(error) => return Err(error.into()),
         }
-        Ok(false) => announce!("new streams already use {shards}"),
-        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
-            let message = "the contacted node runs a release that cannot add shards; upgrade every node to 0.3.0 or later";
-            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message: message.to_owned() });
-        }
-        Err(error) => return Err(error.into()),
-    }
-    Ok(CommandExitCode::Ok)});
+        Ok(CommandExitCode::Ok)
+    });
     growth.await
 }

@@ -13,7 +13,7 @@ use meridian_metadata::catalog::{
     AccessChange, AccessControlState, CatalogChange, CommandOutcome, HomeChange, ServiceAccountRow,
     ShardSetChange,
 };
-use meridian_types::{TenantName, Timestamp};
+use meridian_types::{TenantName, Timestamp, counted};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
@@ -240,8 +240,10 @@ impl AccessApi {
     }
 
     async fn delete_tenant(&self, name: &str) -> Result<v1::DeleteTenantResponse, ApiError> {
+        let name: TenantName = parse_arg(name)?;
+        Box::pin(self.0.check_assumed_confirmations(&name)).await?;
         Ok(v1::DeleteTenantResponse {
-            deleted: self.commit_access_change(AccessChange::DeleteTenant(parse_arg(name)?)).await?,
+            deleted: self.commit_access_change(AccessChange::DeleteTenant(name)).await?,
         })
     }
 
@@ -390,9 +392,9 @@ impl AccessApi {
         let expires_at = (request.expires_at_ms > 0).then_some(Timestamp(request.expires_at_ms));
         if let Some(expiry) = expires_at.filter(|expiry| *expiry <= now) {
             let message = format!(
-                "the API key's expiry time is in the past: expires_at_ms is {}, and the current time on \
-                 this node is {}. Specify a later time, and check the client's clock",
-                expiry.0, now.0
+                "the API key's expiry time is in the past, by {} on this node's clock. Specify a later time, and \
+                 check the client's clock",
+                counted((now.0 - expiry.0).div_ceil(1000), "second")
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }

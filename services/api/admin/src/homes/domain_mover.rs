@@ -18,7 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::domain_cut::{fenced_log_ends, find_domain_cut};
-use super::dry_run::settle_domain;
+use super::dry_run::{MoveSources, settle_domain};
 use super::mover::{
     HOME_MOVE_POLL_INTERVAL, MOVE_CANCEL_TIMEOUT, MOVE_RETRY_DELAY, MOVE_TIMEOUT,
     explain_catalog_unavailable, is_placement_leader,
@@ -100,6 +100,10 @@ pub(crate) async fn move_domain(admin: &Admin, tenant: TenantId, requested: Move
         DomainChange::BeginMove(domain_move_to_wire(requested)),
     );
     Box::pin(admin.gateway().propose_change(begin)).await.map_err(explain_catalog_unavailable)?;
+    let old_home = admin.catalog().state().homes().domain(tenant).map(|domain| domain.home.region);
+    if let Some(old_home) = old_home.filter(|_| admin.is_dry_run()) {
+        MoveSources::old_home(old_home, requested.to).check_available(admin).boxed().await?;
+    }
     let domain = wait_for_domain(admin, tenant, |_, domain| domain.pending_move.is_none()).await;
     if domain.is_some_and(|domain| domain.home.region == requested.to) {
         return Ok(());

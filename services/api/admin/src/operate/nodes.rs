@@ -283,9 +283,12 @@ impl Admin {
             ),
             ..restore_command
         };
-        tracing::warn!(%restore_command, "restoring a region at an operator's request");
+        if !self.is_dry_run() {
+            tracing::warn!(%restore_command, "restoring a region at an operator's request");
+        }
         self.enable_node_membership_changes(timeout / 4).await?;
-        let change_result = if state.restore_seals_logs(region_id) {
+        // A seal would stop the real logs, so a dry run restores its fork in one step.
+        let change_result = if state.restore_seals_logs(region_id) && !self.is_dry_run() {
             let pending = PendingRestore { restore: restore_command, unreachable_nodes };
             Box::pin(self.seal_and_restore_region(pending, timeout / 4)).await
         } else {

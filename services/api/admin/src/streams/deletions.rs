@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Catalog, Command, RecordDeletionProgress, StreamDeletion, StreamRow};
-use meridian_types::{Cursor, Lane, NodeId, Offset, RegionId, StreamId};
+use meridian_types::{Cursor, Lane, NodeId, Offset, RegionId, StreamId, TenantName, listed};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
@@ -89,6 +89,10 @@ impl Admin {
         let task = tokio::spawn(async move {
             let state = admin.catalog().state();
             let Some(deletion) = state.stream_deletion(stream).cloned() else { return };
+            if let Some(dry_run) = admin.gateway().dry_run() {
+                let nodes = deletion.unconfirmed_nodes.keys().copied();
+                dry_run.assumed_confirmations.lock().entry(deletion.stream.tenant).or_default().extend(nodes);
+            }
             let regions: BTreeSet<_> = unconfirmed_nodes
                 .iter()
                 .filter_map(|node| deletion.unconfirmed_nodes.get(node))
@@ -125,6 +129,27 @@ impl Admin {
             }
         });
         let _ = tokio::time::timeout(CATALOG_PROPOSAL_TIMEOUT, task).await;
+    }
+
+    /// In a dry run that has deleted a tenant's streams, fails if a real node would not have confirmed that. Only the
+    /// tenant's deletion depends on it, so no other dry run waits for the probes.
+    pub(crate) async fn check_assumed_confirmations(&self, name: &TenantName) -> Result<(), ApiError> {
+        let state = self.catalog().state();
+        let tenant = state.tenant_by_name(name).filter(|row| state.stream_count(row.id) == 0);
+        let Some((dry_run, tenant)) = self.gateway().dry_run().zip(tenant) else { return Ok(()) };
+        let mut nodes = dry_run.assumed_confirmations.lock().get(&tenant.id).cloned().unwrap_or_default();
+        let probe = self.reads().catalog().nodes_reachable_from(self.local_node().node, nodes.clone());
+        let reachable = probe.await.ok_or_else(|| self.not_ready_error())?;
+        nodes.retain(|node| !reachable.contains(node));
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "tenant {name} has a deleted stream that is still retained, because these nodes are unreachable and \
+             cannot confirm the deletion: {}; start or remove them first",
+            listed(nodes)
+        );
+        Err(ApiError::new(Reason::CatalogRefused, message))
     }
 
     async fn propose_deletion_settlement(&self, change: catalog::CatalogChange) -> Result<(), ApiError> {

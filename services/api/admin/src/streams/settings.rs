@@ -1,9 +1,11 @@
 //! Validates the stream settings in a request. Performs no I/O.
 
+use std::time::Duration;
+
 use meridian_metadata::catalog::{Catalog, StreamSettings};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting, SkipStalledAfter};
-use meridian_types::{RegionName, listed};
+use meridian_types::{RegionName, format_exact_duration, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
 /// Minimum retention time. A smaller value usually means that the caller mistook the unit.
@@ -102,15 +104,16 @@ fn store_settings_as_labels(settings: &mut v1::StreamSettings) -> Result<(), Api
 fn check_retention_limits(retention_ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
     if let Some(retention_ms) = retention_ms.filter(|retention_ms| *retention_ms < MIN_RETENTION_MS) {
         return Err(invalid_argument(format!(
-            "retention_ms {retention_ms} is less than a minute: use at least {MIN_RETENTION_MS}, such as 604800000 for 7 \
-             days. To retain events indefinitely, omit retention_ms. To delete existing events, trim the \
-             stream"
+            "a retention of {} is less than a minute: use 1m or longer, or no limit to retain events indefinitely. To \
+             delete existing events, trim the stream. In the API, retention_ms is at least {MIN_RETENTION_MS}, such as \
+             604800000 for 7 days",
+            format_exact_duration(Duration::from_millis(retention_ms))
         )));
     }
     if bytes == Some(0) {
         return Err(invalid_argument(
-            "retention_bytes 0 would retain nothing: specify the bytes to retain per lane, such as \
-             10737418240 for 10 GiB. For no limit, omit retention_bytes",
+            "a retention size of 0 would retain nothing: specify the size to retain per lane, or no limit. In the API, \
+             retention_bytes is a number such as 10737418240 for 10 GiB",
         ));
     }
     Ok(())

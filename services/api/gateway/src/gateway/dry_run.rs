@@ -1,6 +1,6 @@
 //! The private state of one dry run (docs/internals/dry-runs.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_access::{Grants, Identity, Permission, Resource};
@@ -8,7 +8,7 @@ use meridian_enforcement::SchemaCache;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_metadata::{PlacementHandle, ProposeError};
 use meridian_reads::context::NodeContext;
-use meridian_types::StreamId;
+use meridian_types::{NodeId, StreamId, TenantId};
 use meridian_wire::ApiError;
 use meridian_wire::v1::{self, consequence::Kind};
 use parking_lot::Mutex;
@@ -31,6 +31,8 @@ pub struct DryRun {
     /// A fork of this region's placement.
     pub placement: PlacementHandle,
     pub initial_catalog: Arc<Catalog>,
+    /// The nodes that the fork assumes to have confirmed the deletions of each tenant's streams.
+    pub assumed_confirmations: Mutex<BTreeMap<TenantId, BTreeSet<NodeId>>>,
     groups: Mutex<GroupTable>,
     consequences: Mutex<Vec<v1::Consequence>>,
     viewer_scope: Mutex<Option<Resource>>,
@@ -50,6 +52,7 @@ impl DryRun {
             context: node.with_catalog(catalog),
             schema_cache: SchemaCache::default(),
             placement: node.region().placement_group().fork(placement_barrier),
+            assumed_confirmations: Mutex::default(),
             groups: Mutex::default(),
             consequences: Mutex::default(),
             viewer_scope: Mutex::default(),

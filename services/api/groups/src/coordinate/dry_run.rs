@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use meridian_coordination::stored::GroupId;
 use meridian_gateway::gateway::dry_run::DryRun;
-use meridian_reads::residency::stores_tenant;
 use meridian_types::Cursor;
 use meridian_wire::{ApiError, Reason, v1};
 use v1::GroupScope;
@@ -38,9 +37,12 @@ pub(super) async fn answer(
     request: v1::AskGroupRequest,
 ) -> Result<Answer, ApiError> {
     manager.check_stores_tenant(id.tenant)?;
-    let (gateway, region) = (manager.gateway(), manager.shard_host().local_origin().region);
-    let may_exist = !gateway.is_proposed_stream(id.stream)
-        && stores_tenant(&manager.reads().catalog().state(), region, id.tenant);
+    let gateway = manager.gateway();
+    let may_exist = !gateway.is_proposed_stream(id.stream);
+    if may_exist {
+        // A region that only the fork has added knows none of the tenant's groups.
+        manager.reads().check_stores_tenant(id.tenant)?;
+    }
     let call = DryRunContext {
         manager,
         real: may_exist.then(|| manager.with_gateway(gateway.outside_dry_run())),
@@ -141,6 +143,15 @@ impl DryRunContext<'_> {
             Some(Ask::Reset(_)) => {
                 self.read_real_group("reset").await?;
                 Answer::Before(std::mem::replace(&mut group.cursor, self.start_cursor.clone()))
+            }
+            Some(Ask::Redrive(redrive)) => {
+                if group.queue.is_none() {
+                    return Err(not_a_queue_error(self.id));
+                }
+                // An upper bound: only reading a dead letter shows whether its event is gone.
+                let dead = group.queue_counts.as_ref().map_or(0, |counts| counts.dead);
+                let limit = if redrive.max_events == 0 { u32::MAX } else { redrive.max_events };
+                Answer::Redriven(v1::RedriveResponse { redriven: dead.min(u64::from(limit)) as u32, gone: 0 })
             }
             Some(Ask::Delete(_)) => {
                 if group.deletion_protection {

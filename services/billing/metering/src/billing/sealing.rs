@@ -188,6 +188,18 @@ impl InvoiceSealBatch {
     }
 }
 
+/// Makes a dry run inconclusive after a change of the terms, which the ledger never gets.
+fn check_ledger_has_terms(billing: &BillingManager) -> Result<(), ApiError> {
+    let Some(dry_run) = billing.gateway().dry_run() else { return Ok(()) };
+    let version = billing.catalog().state().billing().invoicing_terms_version();
+    if version == dry_run.initial_catalog.billing().invoicing_terms_version() {
+        return Ok(());
+    }
+    let message =
+        "cannot check an invoice or credit note after another billing change; make that change first";
+    Err(ApiError::new(Reason::NotReady, message))
+}
+
 impl BillingManager {
     pub(super) async fn seal_invoices(
         &self,
@@ -196,6 +208,7 @@ impl BillingManager {
         let v1::SealInvoicesRequest { month, organisation, early: allow_before_month_end, final_month } =
             request;
         self.check_serves_reads()?;
+        check_ledger_has_terms(self)?;
         let is_final_invoice = !final_month.is_empty();
         if is_final_invoice && (organisation.is_empty() || !month.is_empty()) {
             return Err(invalid_argument(
@@ -263,6 +276,7 @@ impl BillingManager {
         &self,
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
+        check_ledger_has_terms(self)?;
         retry_on_conflict(|| self.try_create_credit_note(request.clone())).await
     }
 

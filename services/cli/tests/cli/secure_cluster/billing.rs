@@ -146,6 +146,10 @@ fn seals_replays_explains_and_corrects_invoice() {
     fixture.assert_exit("invoice replay acme", 2, "is a draft");
     fixture.assert_exit("invoice seal acme --month this", 3, "MONTH_OPEN");
     let seal_command = "invoice seal acme --month this --early";
+    assert_eq!(
+        fixture.run_json(&format!("{seal_command} --dry-run"))["consequences"][0]["kind"],
+        "irreversible"
+    );
     let sealed_invoice = &fixture.run_json(seal_command)["sealed"][0];
     assert_eq!(
         [&sealed_invoice["number"], &sealed_invoice["total"]],

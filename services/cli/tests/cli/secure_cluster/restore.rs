@@ -263,6 +263,7 @@ fn trim_is_no_loss_and_dead_letters_outlive_their_events() {
     run("stream delete orders.mails.dead --yes");
 
     run("backup restore backups");
+    run("queue redrive orders mails --dry-run");
     assert_eq!(parse_json(&run("queue redrive orders mails --json"))["redriven"], 2);
     user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
     assert_eq!(

@@ -1,5 +1,6 @@
 import { useState } from 'react';
 import { type QueryResult, useNodeQueries, useRpcMutation } from '../api/calls';
+import { propose, useDryRun } from '../api/dry-run';
 import { atSentenceStart, formatList, type NodeNames } from '../cluster/node-names';
 import { nodeState } from '../cluster/node-state';
 import { ClusterService, type Node } from '../gen/meridian/v1/cluster_pb';
@@ -32,23 +33,27 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
     .filter((node) => ['live', 'draining'].includes(nodeState(node)))
     .filter(({ id }) => !reported.some(({ shards }) => shards.node === id))
     .map(({ id }) => nameOf(id));
-  const stillReachable = lost.filter((node) => reported.some(({ shards }) => shards.node === node));
+  // `past` can change with every poll, and the server surveys the nodes itself.
+  const dryRun = useDryRun(
+    restorePlan === undefined || lost.length === 0
+      ? []
+      : [
+          propose(ClusterService.method.restoreRegion, {
+            ...restorePlan.request,
+            past: [],
+            timeoutMs: 15_000n,
+          }),
+        ],
+  );
   return (
     <FormDialog
       title={`Restore region ${region.name}`}
       verb="Restore"
       command={lost.length === 0 ? undefined : ['region', 'restore', region.name, '--lost', lost.join(',')]}
       confirm={region.name}
-      isReady={
-        restorePlan !== undefined &&
-        // These nodes are live, so a slow response must not cause their data to be discarded.
-        pendingNodes.length === 0 &&
-        reported.length > 0 &&
-        lost.length > 0 &&
-        stillReachable.length === 0 &&
-        restorePlan.founders.length > 0 &&
-        !restorePlan.hasMajority
-      }
+      // Pending nodes are live, so a slow response must not cause their data to be discarded.
+      isReady={pendingNodes.length === 0 && reported.length > 0}
+      dryRun={dryRun}
       mutation={restore}
       onSubmit={() => {
         if (restorePlan !== undefined) restore.run({ ...restorePlan.request, timeoutMs: 25_000n }, onClose);
@@ -74,13 +79,6 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
           </label>
         ))}
       </fieldset>
-      {stillReachable.length > 0 && (
-        <p className="wrong">
-          {atSentenceStart(formatList(stillReachable.map(nameOf)))}{' '}
-          {stillReachable.length === 1 ? 'is' : 'are'} still reachable. Stop a node before you mark it as
-          lost.
-        </p>
-      )}
       {restorePlan === undefined ? (
         <p role="status">Checking which data the nodes hold…</p>
       ) : (
@@ -130,7 +128,7 @@ function describeLoss(missing: RestorePlan['missing']): string {
 
 function PlanText({
   region,
-  plan: { request, founders, shards, missing, unreachable, hasMajority },
+  plan: { request, founders, shards, missing, unreachable },
   nameOf,
 }: {
   region: string;
@@ -138,23 +136,13 @@ function PlanText({
   plan: RestorePlan;
 }) {
   if (request.lost.length === 0) return <p>Select the lost nodes to see which data can be recovered.</p>;
-  if (hasMajority) {
-    return (
-      <p className="wrong">
-        This request will be rejected: a majority of the voting nodes (
-        {formatList(request.voters.map(nameOf))}) remains, so the region can recover without a restore.
-      </p>
-    );
-  }
   const lostNames = formatList(request.lost.map(nameOf));
   const gone = shards.filter(({ node }) => node === undefined);
   return (
     <>
       <p>
         {atSentenceStart(lostNames)} will be permanently removed from the cluster.{' '}
-        {founders.length === 0
-          ? 'No nodes would remain. Add a node first.'
-          : `The region will resume with ${formatList(founders.map(nameOf))}.`}{' '}
+        {founders.length > 0 && `The region will resume with ${formatList(founders.map(nameOf))}. `}
         Each shard accepts new events once it is recovered.
       </p>
       <p>

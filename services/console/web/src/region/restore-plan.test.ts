@@ -57,12 +57,7 @@ test('recovers each shard from the node with the most entries', () => {
     [6n, 8],
   ]);
   expect(created.request).toMatchObject({ region: 'us', incarnation: 1, voters: [1, 2, 3], lost: [1, 2] });
-  expect([created.founders, created.missing?.events, created.unreachable, created.hasMajority]).toEqual([
-    [3, 4],
-    0n,
-    [4],
-    false,
-  ]);
+  expect([created.founders, created.missing?.events, created.unreachable]).toEqual([[3, 4], 0n, [4]]);
 });
 
 test('lists the holders of each ended incarnation', () => {
@@ -112,7 +107,6 @@ test('names a voter set with a majority if any survivor knows one', () => {
   const older = knows(3, [1, 2, 3]);
   expect(voters([1, 2], older)).toEqual([1, 2, 3]);
   expect(voters([1], older)).toEqual([1, 2, 3]);
-  expect(of([1], [older]).hasMajority).toBe(true);
   expect(voters([1, 2], older, knows(4, [1, 2, 3]))).toEqual([1, 2, 3]);
   expect(voters([1, 2], knows(4), older)).toEqual([1, 2, 3]);
   expect(voters([1, 2], knows(4))).toEqual([1, 2, 3, 4]);

@@ -42,11 +42,6 @@ export interface RestorePlan {
   missing: { events: bigint; bytes: bigint } | undefined;
   /** Nodes in any region that did not respond and may have more data. */
   unreachable: number[];
-  /**
-   * Whether a majority of voters survives. If so, the restore is rejected unless a shard has lost its own
-   * majority.
-   */
-  hasMajority: boolean;
 }
 
 export function planRestore(
@@ -76,7 +71,6 @@ export function planRestore(
     unreachable: topology.nodes
       .map((node) => node.id)
       .filter((node) => !respondents.has(node) && !lost.includes(node)),
-    hasMajority: !hasLostMajority(voters, lost),
   };
 }
 

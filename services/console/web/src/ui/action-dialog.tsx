@@ -8,8 +8,6 @@ interface ActionDialogProps<I extends DescMessage, O extends DescMessage>
   method: DescMethodUnary<I, O>;
   /** The request that submitting the form sends. `undefined` while the form is incomplete. */
   request: NoInfer<MessageInitShape<I>> | undefined;
-  /** Set to false for a method that `ValidateChanges` does not support. */
-  hasDryRun?: boolean;
   callOptions?: Omit<CallOptions, 'signal'>;
   /** Receives the response. By default, the dialog closes. */
   onSuccess?: (response: MessageShape<O>) => void;
@@ -17,19 +15,11 @@ interface ActionDialogProps<I extends DescMessage, O extends DescMessage>
 
 /** A form dialog that checks and sends one RPC. Use `FormDialog` directly to control the call yourself. */
 export function ActionDialog<I extends DescMessage, O extends DescMessage>(props: ActionDialogProps<I, O>) {
-  const { method, request, hasDryRun = true, callOptions, onSuccess, ...form } = props;
+  const { method, request, callOptions, onSuccess, ...form } = props;
   const mutation = useRpcMutation(method, callOptions);
   const isReady = request !== undefined && form.isReady !== false;
-  const proposals = request !== undefined && isReady && hasDryRun ? [propose<I, O>(method, request)] : [];
+  const proposals = request !== undefined && isReady ? [propose<I, O>(method, request)] : [];
   const dryRun = useDryRun(proposals, callOptions?.node);
   const submit = () => request !== undefined && mutation.run(request, onSuccess ?? form.onClose);
-  return (
-    <FormDialog
-      {...form}
-      isReady={isReady}
-      dryRun={hasDryRun ? dryRun : undefined}
-      mutation={mutation}
-      onSubmit={submit}
-    />
-  );
+  return <FormDialog {...form} isReady={isReady} dryRun={dryRun} mutation={mutation} onSubmit={submit} />;
 }

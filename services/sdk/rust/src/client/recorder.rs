@@ -43,6 +43,7 @@ pub(crate) struct Recording {
     pub changes: Vec<v1::ProposedChange>,
     pub consequences: Vec<v1::Consequence>,
     pub is_node_too_old: bool,
+    pub is_inconclusive: bool,
 }
 
 #[derive(Clone, Default)]
@@ -88,6 +89,9 @@ impl Recorder {
         for earlier in &response.results {
             earlier.outcome()?;
         }
+        // A temporary refusal is retried, or ends as `SdkError::Unreachable`.
+        let is_final = result.outcome().is_err_and(|error| !error.reason.is_passing());
+        recording.is_inconclusive |= result.inconclusive && is_final && !is_read(&change.method);
         let mut response = unary_response(&result.outcome()?);
         if let Some(node) = metadata.into_headers().remove(NODE_METADATA_KEY) {
             response.headers_mut().insert(NODE_METADATA_KEY, node);

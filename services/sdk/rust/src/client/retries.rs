@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use meridian_wire::Reason;
 use meridian_wire::backoff::Backoff;
 use meridian_wire::fault::{self, CallFailure};
 use tokio::time::Instant;
@@ -76,14 +77,17 @@ impl<'a> Retries<'a> {
                 self.errors.most_informative_message().unwrap_or("request timed out"),
             ),
         };
-        let CallFailure::Retryable { retry_after, ref description, .. } = fault else {
+        let CallFailure::Retryable { retry_after, reason, ref description } = fault else {
             return Err(SdkError::from_failure(fault, client.endpoints(), self.started_at.elapsed()));
         };
         if let Some(error) = client.fatal_connect_error() {
             return Err(error);
         }
         tracing::debug!(endpoints = client.endpoints(), fault = description, "call failed, retrying");
-        if Instant::now() >= self.deadline {
+        // A dry run reports an outage or a blocked move. Only the real change waits for it to end.
+        let ends_dry_run = client.recorder.is_some()
+            && matches!(reason, Some(Reason::CatalogUnavailable | Reason::DeadlineExceeded));
+        if ends_dry_run || Instant::now() >= self.deadline {
             let final_fault =
                 self.errors.most_informative_message().map_or(fault, CallFailure::from_transport_failure);
             return Err(SdkError::from_failure(final_fault, client.endpoints(), self.started_at.elapsed()));

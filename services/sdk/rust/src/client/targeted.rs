@@ -12,8 +12,9 @@ use bytes::Bytes;
 use meridian_types::NodeId;
 use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{ApiError, EncodedCodec, NODE_METADATA_KEY, Reason, v1};
+use meridian_wire::{ApiError, EncodedCodec, NODE_METADATA_KEY, Reason, Rpc as _, v1};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataMap;
@@ -74,10 +75,10 @@ impl TargetedClient for EncodedClient {
 async fn send_encoded(
     mut client: EncodedClient,
     path: PathAndQuery,
-    request: Bytes,
+    request: Request<Bytes>,
 ) -> Result<Response<Bytes>, Status> {
     client.ready().await.map_err(Status::from_error)?;
-    client.unary(Request::new(request), path, EncodedCodec).await
+    client.unary(request, path, EncodedCodec).await
 }
 
 /// Returns the ID of the node that served a response. Returns `None` for older releases, which do not report the ID.
@@ -245,8 +246,16 @@ impl Client {
             let message = format!("invalid method {:?}: expected the path of a gRPC method", call.method);
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        let send = |client: EncodedClient| send_encoded(client, path.clone(), call.request.clone());
-        let timeout = self.options().attempt_timeout + extra_time;
+        let (started_at, timeout) = (Instant::now(), self.options().attempt_timeout + extra_time);
+        let send = |client: EncodedClient| {
+            let mut request = Request::new(call.request.clone());
+            if call.method == v1::ValidateChangesRequest::PATH {
+                // The node then returns the results that it has before the attempt times out.
+                let time_left = self.options().retry_for.saturating_sub(started_at.elapsed());
+                request.set_timeout(time_left.clamp(extra_time, timeout));
+            }
+            send_encoded(client, path.clone(), request)
+        };
         let outcome = match targets {
             Some(targets) => {
                 self.call_with_min_attempt_timeout(timeout, extra_time, |node| {

@@ -10,8 +10,8 @@ use clap::{Args, Subcommand};
 use meridian_rating::Month;
 use meridian_sdk::v1;
 use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
-use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
-use meridian_terminal::{human, output, prompt};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
 use self::export::InvoiceOutputArgs;
@@ -83,14 +83,10 @@ pub struct SealInvoicesArgs {
     /// commitment.
     #[arg(long = "final", requires = "organisation")]
     is_final: bool,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
-    #[arg(long, short)]
-    yes: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
+    #[command(flatten)]
+    change: ChangeArgsWithJson,
 }
 
 /// Arguments for `invoice list`.
@@ -170,19 +166,16 @@ pub async fn run(command: Command) -> CommandOutcome {
 }
 
 async fn seal_invoices(
-    SealInvoicesArgs { organisation, month, early, is_final, json, yes, connection }: SealInvoicesArgs,
+    SealInvoicesArgs { organisation, month, early, is_final, change, connection }: SealInvoicesArgs,
 ) -> CommandOutcome {
     let admin = connection.admin()?;
     let invoices_description =
         organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
             format!("the {}invoice of {name}", if is_final { "final " } else { "" })
         });
-    prompt::confirm_unless_assume_yes(
-        yes,
-        &format!(
-            "seal {invoices_description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
-        ),
-    )?;
+    let confirm = Confirm::Always(format!(
+        "seal {invoices_description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
+    ));
     let organisation = organisation.unwrap_or_default();
     let mut request =
         v1::SealInvoicesRequest { organisation: organisation.clone(), early, ..Default::default() };
@@ -190,13 +183,19 @@ async fn seal_invoices(
         true => request.final_month = month.to_string(),
         false => request.month = month.to_string(),
     }
-    let response = add_name_suggestions(
-        &admin,
-        [ResourceName::Organisation(&organisation)],
-        admin.seal_invoices(request).await,
-    )
-    .await?;
-    if json {
+    let sealing = change.run(&admin, confirm, async |admin| {
+        let result = admin.seal_invoices(request.clone()).await;
+        let response =
+            add_name_suggestions(admin, [ResourceName::Organisation(&organisation)], result).await?;
+        if change.dry_run && !response.left_out.is_empty() {
+            let reasons = response.left_out.join("; ");
+            let message = format!("would skip: {}", human::escape_control_chars(&reasons));
+            return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
+        }
+        Ok(response)
+    });
+    let response: v1::SealInvoicesResponse = sealing.await?;
+    if change.json {
         let sealed_json: Value = response.sealed.iter().map(page::invoice_summary_json).collect();
         output::print_json(
             &json!({ "sealed": sealed_json, "sealed_before": response.sealed_before, "left_out": response.left_out }),

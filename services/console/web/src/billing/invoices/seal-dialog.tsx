@@ -43,7 +43,6 @@ export function SealDialog({ metering, initial, onClose }: SealDialogProps) {
       ]}
       confirm={month}
       method={BILLING.sealInvoices}
-      hasDryRun={false}
       callOptions={REPLAY_OPTIONS}
       request={{ month, organisation: organisation ?? '', early }}
       onSuccess={setDone}

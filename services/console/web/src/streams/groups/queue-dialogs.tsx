@@ -172,7 +172,6 @@ export function RedriveDialog({
       ]}
       isReady={error === undefined}
       method={QueueService.method.redrive}
-      hasDryRun={false}
       request={{ stream: { ...source }, group: name, maxEvents: Number(max) }}
       onSuccess={setDone}
       onClose={onClose}

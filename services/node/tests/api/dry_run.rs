@@ -133,6 +133,7 @@ async fn dry_runs_match_real_calls_and_change_nothing() {
     Box::pin(check_refusals(&owner)).await;
     Box::pin(check_recording(&owner)).await;
     Box::pin(check_permissions(&node, &owner)).await;
+    Box::pin(check_viewer(&node, &owner)).await;
 
     assert_eq!(owner.list_streams().await.unwrap(), streams);
     assert!(owner.list_tenants().await.unwrap().iter().all(|tenant| tenant.name != "ghost"));
@@ -250,6 +251,58 @@ async fn check_permissions(node: &TestNode, owner: &Admin) {
     );
     let result = assert_same_refusal(&developer, delete_group(QUEUE)).await;
     assert!(result.inconclusive && result.consequences.is_empty());
+}
+
+fn is_otherwise_valid(result: &ChangeResult) -> bool {
+    result.outcome().is_err_and(|error| error.metadata.contains_key("otherwise_valid"))
+}
+
+async fn check_viewer(node: &TestNode, owner: &Admin) {
+    let roles = [("viewer", "default/*"), ("developer", "default/own"), ("viewer", "shop/seen")];
+    let key = Box::pin(create_service_account(owner, "ci", &roles)).await;
+    let viewer = client_with_key(node, &key).admin();
+    let put_quota = |tenant: &str, principal: &str| {
+        let (tenant, principal) = (tenant.to_owned(), principal.to_owned());
+        let quota = Some(v1::Quota { tenant, principal, partitions: Some(100), ..Default::default() });
+        ProposedChange::new(&v1::PutQuotaRequest { quota })
+    };
+    let changes = [
+        protect_queue(ORDERS, false),
+        delete(ORDERS),
+        create(ORDERS, 1),
+        put_quota("default", ""),
+        create("shop/seen", 1),
+        // Permitted, but only after changes that are not.
+        create("default/own", 1),
+        create(ORDERS, 2),
+    ];
+    let mut results = validate(&viewer, &changes).await;
+    let last = results.pop().unwrap();
+    assert_eq!((reason(&last), last.inconclusive), (Some(Reason::StreamExists), false));
+    for result in &results {
+        assert_eq!(reason(result), Some(Reason::PermissionDenied));
+        assert!(result.inconclusive && is_otherwise_valid(result), "{result:?}");
+    }
+    assert_consequence(&results[1], Kind::DataErased, "stream default/orders");
+    assert!(is_otherwise_valid(&assert_same_refusal(&viewer, put_queue(ORDERS, false)).await));
+    let preview = viewer.dry_run(async |admin: Admin| admin.create_stream("ghost", stream_settings(1)).await);
+    assert!(preview.await.is_err());
+
+    execute(owner, &[put_quota("shop", "")]).await;
+    let grant =
+        v1::Grant { principal: "service:ci".into(), role: "owner".into(), resource: "default/*".into() };
+    let unchecked = [
+        ProposedChange::new(&v1::CreateGrantRequest { grant: Some(grant) }),
+        put_quota("", "service:ci"),
+        put_quota("shop", ""),
+        delete("shop/missing"),
+        // The refusal would show the tenant's quota.
+        create("shop/seen", 101),
+    ];
+    for result in validate(&viewer, &unchecked).await {
+        assert_eq!(reason(&result), Some(Reason::PermissionDenied), "{result:?}");
+        assert!(!is_otherwise_valid(&result) && result.response.is_empty() && result.consequences.is_empty());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

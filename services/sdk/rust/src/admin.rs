@@ -84,6 +84,8 @@ pub struct DryRun<T> {
     pub changes: Vec<v1::ProposedChange>,
     /// Whether the calls handled the refusal of a change that may still be valid, so that consequences can be missing.
     pub is_inconclusive: bool,
+    /// The missing permission for which the real calls would fail. Only [`Admin::dry_run_with`] sets it.
+    pub denial: Option<ApiError>,
 }
 
 impl Admin {
@@ -116,7 +118,20 @@ impl Admin {
         &self,
         calls: impl AsyncFnOnce(Self) -> Result<T, E>,
     ) -> Result<Option<DryRun<T>>, E> {
-        let recorder = Recorder::default();
+        self.dry_run_with(false, calls).await
+    }
+
+    /// Like [`Admin::dry_run`]. With `defer_denials`, a valid change to an object that the caller may only view does
+    /// not fail, but sets [`DryRun::denial`].
+    ///
+    /// # Errors
+    /// The error of `calls`.
+    pub async fn dry_run_with<T, E>(
+        &self,
+        defer_denials: bool,
+        calls: impl AsyncFnOnce(Self) -> Result<T, E>,
+    ) -> Result<Option<DryRun<T>>, E> {
+        let recorder = Recorder::new(defer_denials);
         let client = self.client.with_recorder(recorder.clone());
         let result = Box::pin(calls(Self { client, target_nodes: self.target_nodes.clone() })).await;
         let recording = recorder.take();
@@ -128,6 +143,7 @@ impl Admin {
             consequences: recording.consequences,
             changes: recording.changes,
             is_inconclusive: recording.is_inconclusive,
+            denial: recording.denial,
         }))
     }
 

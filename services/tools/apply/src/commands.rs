@@ -130,6 +130,9 @@ async fn read_manifest(args: &DiffArgs, paths: &[PathBuf]) -> Result<Manifest, C
 
 async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPlan), CommandFailure> {
     let manifest = Box::pin(read_manifest(args, &args.filename)).await?;
+    for warning in &manifest.warnings {
+        print_notice(&format!("warning: {warning}"));
+    }
     let mut previous = None;
     if !args.previous.is_empty() {
         let result = Box::pin(read_manifest(args, &args.previous)).await;
@@ -159,7 +162,7 @@ async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPl
         print_notice(notice);
     }
     let plan = ApplyPlan::new(&cluster, &manifest, &selection.deletions).await?;
-    for warning in plan.unchecked_notice().iter().chain(&plan.omissions) {
+    for warning in plan.unchecked_notice().iter().chain(&plan.denial_notice()).chain(&plan.omissions) {
         print_notice(&format!("warning: {warning}"));
     }
     Ok((cluster, plan))

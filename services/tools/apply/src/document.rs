@@ -46,6 +46,7 @@ pub(crate) struct ParsedFile {
     /// The `kind` of each document that is not for `meridian apply`.
     pub ignored_kinds: Vec<String>,
     pub errors: Vec<LineError>,
+    pub warnings: Vec<String>,
 }
 
 #[derive(Default)]
@@ -223,14 +224,39 @@ impl RawDocument {
     }
 }
 
+/// Warns of each field without a value, if `{}` and an omitted field have different meanings.
+fn warn_of_empty_fields(document: &Value, warnings: &mut Vec<String>) {
+    for item in document["items"].as_array().into_iter().flatten() {
+        warn_of_empty_fields(item, warnings);
+    }
+    let kind = document["kind"].as_str().unwrap_or_default();
+    let (field, effect, purpose) = match kind {
+        "MeridianStream" => ("home", "this declares an ordinary stream", "for a home stream"),
+        "MeridianGroup" => ("queue", "this declares a consumer group", "for a work queue"),
+        "MeridianTenant" => ("kafkaDefaults", "the tenant keeps its Kafka defaults", "to reset them"),
+        _ => return,
+    };
+    if document["spec"].get(field).is_some_and(Value::is_null) {
+        let name = document["metadata"]["name"].as_str().unwrap_or_default();
+        warnings.push(format!(
+            "{kind} {name}: spec.{field} has no value, so {effect}; write `{field}: {{}}` {purpose}, or remove the field"
+        ));
+    }
+}
+
 pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
     // Lift the YAML parser's size limits, which by default allow only 1,024 documents. The limits on aliases and
     // nesting remain.
-    let budget =
-        serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX };
-    let options = serde_saphyr::options! { budget: budget, with_snippet: false };
+    let options = || {
+        let budget = serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX };
+        serde_saphyr::options! { budget: budget, with_snippet: false }
+    };
     let mut contents = ParsedFile::default();
-    match serde_saphyr::from_multiple_with_options::<RawDocument>(text, options) {
+    // A typed spec does not distinguish an empty field from an omitted one.
+    for document in serde_saphyr::from_multiple_with_options::<Value>(text, options()).unwrap_or_default() {
+        warn_of_empty_fields(&document, &mut contents.warnings);
+    }
+    match serde_saphyr::from_multiple_with_options::<RawDocument>(text, options()) {
         Ok(documents) => documents.into_iter().for_each(|document| document.add_to(&mut contents)),
         Err(error) => {
             let line = error.location().map_or(1, |location| location.line());

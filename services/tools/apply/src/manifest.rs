@@ -22,6 +22,7 @@ pub(crate) struct ParsedDocuments {
     ignored_kinds: Vec<String>,
     /// The position and description of each syntax error.
     syntax_errors: Vec<(String, String)>,
+    warnings: Vec<String>,
 }
 
 /// The validated resources of all files.
@@ -30,17 +31,20 @@ pub(crate) struct Manifest {
     pub resources: Vec<Resource>,
     /// The position of each resource as `FILE:LINE`, keyed by its `ObjectId` as a string.
     pub source_locations: HashMap<String, String>,
+    pub warnings: Vec<String>,
 }
 
 impl ParsedDocuments {
     pub(crate) fn parse(files: &[SourceFile]) -> Self {
         let (mut documents, mut ignored_kinds, mut syntax_errors) = (Vec::new(), Vec::new(), Vec::new());
+        let mut warnings = Vec::new();
         for SourceFile { name, text } in files {
             let contents = document::parse_yaml_file(text);
             syntax_errors
                 .extend(contents.errors.into_iter().map(|(line, fault)| (format!("{name}:{line}"), fault)));
             documents.extend(contents.documents.into_iter().map(|row| (format!("{name}:{}", row.line), row)));
             ignored_kinds.extend(contents.ignored_kinds);
+            warnings.extend(contents.warnings.iter().map(|warning| format!("{name}: {warning}")));
         }
         let mut tenants_by_namespace: HashMap<String, Vec<TenantName>> = HashMap::new();
         for (_, document) in &documents {
@@ -52,7 +56,7 @@ impl ParsedDocuments {
                 }
             }
         }
-        Self { documents, tenants_by_namespace, ignored_kinds, syntax_errors }
+        Self { documents, tenants_by_namespace, ignored_kinds, syntax_errors, warnings }
     }
 
     pub(crate) fn ignored_documents_notice(&self) -> Option<String> {
@@ -125,7 +129,7 @@ impl ParsedDocuments {
                  are read\n{NOTHING_CHANGED_MESSAGE}"
             )));
         }
-        Ok(manifest)
+        Ok(Manifest { warnings: self.warnings.clone(), ..manifest })
     }
 }
 
@@ -157,6 +161,21 @@ mod tests {
         ]);
         let ids: Vec<String> = manifest.unwrap().resources.iter().map(|row| row.id().to_string()).collect();
         assert_eq!(ids, ["stream shop/a", "stream bank/a", "stream default/a", "tenant shop"]);
+    }
+
+    #[test]
+    fn empty_fields_count_as_omitted_with_a_warning() {
+        for (template, field, effect) in [
+            ("Stream {name: a}; \n  partitions: 1\n  FIELD", "home", "an ordinary stream"),
+            ("Group {name: a}; \n  stream: s\n  FIELD", "queue", "a consumer group"),
+            ("Tenant {name: a}; \n  regions: [eu]\n  FIELD", "kafkaDefaults", "keeps its Kafka defaults"),
+        ] {
+            let [omitted, empty, explicit] = [String::new(), format!("{field}:"), format!("{field}: {{}}")]
+                .map(|text| test_manifest(&[template.replace("FIELD", &text).as_str()]).unwrap());
+            assert_eq!(empty.resources[0].spec(), omitted.resources[0].spec());
+            assert!(empty.warnings.concat().contains(effect), "{:?}", empty.warnings);
+            assert!(omitted.warnings.is_empty() && explicit.warnings.is_empty());
+        }
     }
 
     #[test]

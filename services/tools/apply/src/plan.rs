@@ -112,6 +112,11 @@ impl ApplyPlan {
         Some(format!("{count} could not be checked: {}", reasons.first()?))
     }
 
+    pub(crate) fn denial_notice(&self) -> Option<String> {
+        let denial = self.changes().find_map(|row| row.denial.as_ref())?;
+        Some(format!("these credentials can check the changes, but not apply them: {denial}"))
+    }
+
     /// Counts the changes, with the given words for creations, updates and deletions.
     pub(crate) fn format_change_counts(&self, words: [&str; 3]) -> String {
         let counts = [ChangeAction::Create, ChangeAction::Update, ChangeAction::Delete]

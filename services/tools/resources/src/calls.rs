@@ -5,6 +5,10 @@ use meridian_wire::{Rpc, decode_message};
 
 use crate::object::ObjectId;
 
+/// Limits of one dry run. The size leaves room for the framing of the calls.
+const MAX_CALLS_PER_DRY_RUN: usize = 20_000;
+const MAX_BYTES_PER_DRY_RUN: usize = 8_000_000;
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Calls(pub Vec<v1::ProposedChange>);
 
@@ -51,5 +55,56 @@ impl Calls {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the result of each call's dry run, which is inconclusive if there was none.
+pub(crate) async fn validate_in_parts(
+    admin: &Admin,
+    mut calls: Vec<v1::ProposedChange>,
+) -> Vec<v1::ChangeResult> {
+    let mut results: Vec<v1::ChangeResult> = Vec::new();
+    while !calls.is_empty() {
+        let count = first_part_len(&calls);
+        let part: Vec<v1::ProposedChange> = calls.drain(..count).collect();
+        let mut answers = match admin.validate_changes(part).await {
+            Ok(Some(answers)) => answers,
+            Ok(None) => vec![unchecked_result("dry runs need a node of release 0.4.0 or later"); count],
+            Err(error) => vec![unchecked_result(&error.to_string()); count],
+        };
+        // A later part does not see the objects that the earlier ones create.
+        for answer in &mut answers {
+            answer.inconclusive |= !results.is_empty();
+        }
+        results.extend(answers);
+    }
+    results
+}
+
+fn unchecked_result(cause: &str) -> v1::ChangeResult {
+    let refusal = Some(ApiError::new(Reason::Internal, cause).into());
+    v1::ChangeResult { refusal, inconclusive: true, ..Default::default() }
+}
+
+fn first_part_len(calls: &[v1::ProposedChange]) -> usize {
+    let mut bytes: usize = 0;
+    let fitting = calls.iter().take(MAX_CALLS_PER_DRY_RUN).take_while(|call| {
+        bytes += call.method.len() + call.request.len();
+        bytes <= MAX_BYTES_PER_DRY_RUN
+    });
+    fitting.count().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_fit_into_a_dry_run() {
+        for (bytes, count, expected) in [(1, 3, 3), (1, 20_001, 20_000), (3_000_000, 3, 2), (9_000_000, 2, 1)]
+        {
+            let call = v1::ProposedChange { method: String::new(), request: vec![0_u8; bytes].into() };
+            assert_eq!(first_part_len(&vec![call; count]), expected);
+        }
     }
 }

@@ -63,6 +63,8 @@ pub struct Change {
     pub omitted_regions: Option<String>,
     /// The reason why the dry run could not check the change.
     pub unchecked_reason: Option<String>,
+    /// The missing permission, if the change is otherwise valid.
+    pub denial: Option<String>,
     consequences: Vec<v1::Consequence>,
     pub(crate) calls: Calls,
     pub(crate) desired_spec: Option<Spec>,
@@ -79,6 +81,7 @@ impl Change {
             field_changes,
             omitted_regions,
             unchecked_reason,
+            denial: None,
             consequences,
             calls,
             desired_spec,
@@ -131,7 +134,7 @@ impl Change {
         match &spec {
             Spec::Tenant(spec) => change.calls = spec.calls(&id.name, current!(Tenant))?,
             Spec::Schema(spec) => change.calls = spec.calls(&id.tenant, current!(Schema))?,
-            Spec::Stream(spec) => change.calls = spec.calls(id, current!(Stream), stream.version)?,
+            Spec::Stream(spec) => change.calls = spec.calls(id, current!(Stream), stream)?,
             Spec::Group(spec) => change.calls = spec.calls(id, current!(Group))?,
             Spec::ServiceAccount(spec) => change.calls = spec.calls(&id.tenant, current.is_none()),
             Spec::Grant(_) => {
@@ -185,7 +188,14 @@ impl Change {
     pub(crate) fn record_dry_run(&mut self, results: Vec<v1::ChangeResult>) -> Result<(), Error> {
         for result in results {
             match result.outcome() {
-                Err(error) if result.inconclusive => _ = self.unchecked_reason.get_or_insert(error.message),
+                Err(error) if error.metadata.contains_key("otherwise_valid") => {
+                    _ = self.denial.get_or_insert(error.message)
+                }
+                // An update of a stream raises the version of its dead-letter streams. Refusing the whole list for
+                // that would be permanent.
+                Err(error) if result.inconclusive || error.reason == Reason::VersionConflict => {
+                    _ = self.unchecked_reason.get_or_insert(error.message)
+                }
                 outcome => self.interpret(outcome.map(drop).map_err(SdkError::Refused))?,
             }
             self.consequences.extend(result.consequences);

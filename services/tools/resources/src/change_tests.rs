@@ -91,13 +91,13 @@ fn lock_and_kafka_defaults_are_removed_only_explicitly() {
 }
 
 #[test]
-fn ambiguous_empty_fields_are_rejected() {
-    for (kind, spec) in [
-        (Kind::Stream, json!({"home": null})),
-        (Kind::Group, json!({"stream": "a", "queue": null})),
-        (Kind::Tenant, json!({"kafkaDefaults": null})),
-    ] {
-        assert!(Spec::deserialize(kind, spec).unwrap_err().to_string().contains("write {}"));
+fn stream_on_shared_shards_keeps_its_regions_and_priority() {
+    let stream_metadata = StreamMetadata { shares_shards: true, ..StreamMetadata::default() };
+    for new in [json!({"regions": ["eu"]}), json!({"priority": "high"})] {
+        let current =
+            ExistingObject { spec: resource(Kind::Stream, json!({})).unwrap().spec, stream_metadata };
+        let error = Change::plan(&resource(Kind::Stream, new).unwrap(), Some(current)).unwrap_err();
+        assert_eq!(error.reason(), "ImmutableField");
     }
 }
 
@@ -212,6 +212,7 @@ fn invalid_specs_name_the_field() {
         (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "b", "group": "c"}), "role"),
         (Kind::Tenant, json!({"quota": {"storedBytes": "much"}}), "quota.storedBytes"),
         (Kind::Tenant, json!({"preferredRegions": ["us"]}), "survive"),
+        (Kind::Tenant, json!({"regions": ["*"], "regionsLocked": true}), "regions"),
     ] {
         let message = resource(kind, spec).unwrap_err().to_string();
         assert!(message.starts_with(&format!("spec.{field}: ")), "{message}");

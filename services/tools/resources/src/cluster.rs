@@ -9,6 +9,7 @@ use meridian_types::TenantName;
 use parking_lot::Mutex;
 
 use crate::account::ServiceAccounts;
+use crate::calls::validate_in_parts;
 use crate::change::{Change, ChangeAction, ExistingObject};
 use crate::concurrency::run_concurrently;
 use crate::error::{Error, empty_if_unsupported, none_if_not_found};
@@ -67,27 +68,15 @@ impl ClusterReconciler {
         refusal.map_or(Ok(Some(change)), |(_, error)| Err(error))
     }
 
-    /// Checks the changes, in order, with one dry run. Records the consequences in them, and returns the refusals.
+    /// Checks the changes, in order, with a dry run. Records the consequences in them, and returns the refusals.
     pub async fn validate(&self, changes: Vec<&mut Change>) -> Vec<(ObjectId, Error)> {
         let calls: Vec<v1::ProposedChange> =
             changes.iter().flat_map(|change| change.calls.0.clone()).collect();
         let (admin, mut refusals) = (self.0.client.admin(), Vec::new());
-        if calls.is_empty() {
-            return refusals;
-        }
-        let mut results = match admin.validate_changes(calls).await {
-            Ok(Some(results)) => Ok(results.into_iter()),
-            Ok(None) => Err("dry runs need a node of release 0.4.0 or later".to_owned()),
-            Err(error) => Err(error.to_string()),
-        };
+        let mut results = validate_in_parts(&admin, calls).await.into_iter();
         for change in changes {
-            match &mut results {
-                Ok(results) => {
-                    let own = results.by_ref().take(change.calls.0.len()).collect();
-                    refusals.extend(change.record_dry_run(own).err().map(|error| (change.id.clone(), error)));
-                }
-                Err(reason) => change.unchecked_reason = Some(reason.clone()),
-            }
+            let own = results.by_ref().take(change.calls.0.len()).collect();
+            refusals.extend(change.record_dry_run(own).err().map(|error| (change.id.clone(), error)));
         }
         refusals
     }

@@ -37,11 +37,7 @@ pub struct GroupSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub majority_lease: bool,
     /// Makes the group a work queue. `{}` selects the default settings.
-    #[serde(
-        default,
-        deserialize_with = "crate::units::reject_null",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<QueueSpec>,
     /// Whether deleting this resource deletes the group and its committed positions. Defaults to `Retain`.
     #[serde(skip_serializing_if = "Option::is_none")]

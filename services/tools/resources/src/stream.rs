@@ -59,11 +59,7 @@ pub struct StreamSpec {
     pub dead_letters_of: Option<String>,
     /// Makes a new stream a home stream, which one region writes, or an ordered stream. If omitted, an existing stream
     /// keeps its home.
-    #[serde(
-        default,
-        deserialize_with = "crate::units::reject_null",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub home: Option<HomeSpec>,
     /// Maximum size of an event, up to `8MiB`. Defaults to `1MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -161,6 +157,8 @@ pub enum Enforcement {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamMetadata {
     pub version: u64,
+    /// Whether the stream has no shards of its own.
+    pub shares_shards: bool,
     /// Whether the tenant's `survive` overrides the stream's automatic failover and the scope of its groups.
     pub fails_over_with_tenant: bool,
 }
@@ -269,15 +267,18 @@ impl StreamSpec {
         }
     }
 
-    /// Fails for an update that the server would accept, but ignore or make at the wrong time.
-    fn check_update(&self, current: &Self) -> Result<(), Error> {
+    /// Fails for an update that the server would ignore, make at the wrong time, or refuse without a specific reason.
+    fn check_update(&self, current: &Self, metadata: StreamMetadata) -> Result<(), Error> {
+        let changes_placement = (&self.regions, self.priority) != (&current.regions, current.priority);
         match (&self.home, &current.home) {
             (Some(_), None) => return Err(Error::immutable_field("home", "a stream without a home")),
             (Some(new), Some(old)) if new.global_order != old.global_order => {
                 return Err(Error::immutable_field("home.globalOrder", "a stream"));
             }
-            _ if current.dead_letters_of.is_some() && self.has_placement() => {
-                return Err(Error::immutable_field("regions or spec.priority", "a dead-letter stream"));
+            _ if changes_placement && (metadata.shares_shards || current.dead_letters_of.is_some()) => {
+                let fault = "cannot change the regions or priority of a stream that was created without them; \
+                             remove spec.regions and spec.priority, or create a new stream";
+                return Err(Error::UnsupportedChange(fault.to_owned()));
             }
             _ => {}
         }
@@ -294,10 +295,15 @@ impl StreamSpec {
         Ok(())
     }
 
-    pub(crate) fn calls(&self, id: &ObjectId, current: Option<&Self>, version: u64) -> Result<Calls, Error> {
+    pub(crate) fn calls(
+        &self,
+        id: &ObjectId,
+        current: Option<&Self>,
+        metadata: StreamMetadata,
+    ) -> Result<Calls, Error> {
         let (mut calls, mut settings, stream) = (Calls::default(), self.settings()?, id.stream_ref());
         if let Some(current) = current {
-            self.check_update(current)?;
+            self.check_update(current, metadata)?;
             if *self != (Self { contract: self.contract.clone(), home: self.home.clone(), ..current.clone() })
             {
                 // The server leaves deletion protection, regions and priority unchanged if they are unset, so a reset
@@ -313,7 +319,7 @@ impl StreamSpec {
                 calls.add(&v1::UpdateStreamRequest {
                     stream,
                     settings: Some(settings),
-                    expected_version: version,
+                    expected_version: metadata.version,
                     has_region_retention: true,
                     has_min_regions: true,
                 });

@@ -42,11 +42,7 @@ pub struct TenantSpec {
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub excluded_streams: Vec<String>,
     /// Defaults for the topics and groups that Kafka clients create. Unchanged if omitted; `{}` removes them.
-    #[serde(
-        default,
-        deserialize_with = "crate::units::reject_null",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka_defaults: Option<KafkaDefaults>,
     /// Limits of the tenant. An omitted limit is unlimited, and 0 allows nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -129,7 +125,7 @@ fn changed_value<T: Copy + Default + PartialEq>(desired: Option<T>, current: Opt
 impl TenantSpec {
     pub(crate) fn into_canonical(self, name: &TenantName) -> Result<Self, Error> {
         // Without a dry run, the server would refuse the lock only after the restriction had been lifted.
-        if self.regions_locked == Some(true) && self.regions.is_empty() {
+        if self.regions_locked == Some(true) && self.regions.iter().all(|region| region == "*") {
             return Err(Error::invalid_field("regions", "required with regionsLocked"));
         }
         if self.survive.is_none() && !(self.preferred_regions.is_empty() && self.excluded_streams.is_empty())

@@ -125,15 +125,6 @@ pub(crate) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Def
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// Rejects a field without a value, if `{}` and an omitted field have different meanings.
-pub(crate) fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    const FAULT: &str =
-        "home, queue and kafkaDefaults need a value: write {} for the default settings, or remove the field";
-    Option::<T>::deserialize(from)?.map(Some).ok_or_else(|| de::Error::custom(FAULT))
-}
-
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use meridian_sdk::v1::Consequence;
-use meridian_sdk::{Admin, Reason};
+use meridian_sdk::{Admin, Reason, SdkError};
 use serde_json::{Value, json};
 
 use crate::exit::{CommandExitCode, CommandFailure};
@@ -59,6 +59,8 @@ pub enum Confirm {
 
 enum Verdict {
     Accepted(Vec<Consequence>),
+    // Valid, but the caller may only view the object. Arises only with `--dry-run`.
+    Denied(CommandFailure, Vec<Consequence>),
     Refused { failure: CommandFailure, is_first_call: bool },
     Unchecked(CommandFailure),
 }
@@ -80,10 +82,10 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
         calls: impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
     ) -> Result<T, CommandFailure> {
         if self.dry_run {
-            print_verdict(validate(admin, &calls).await, self.json)?;
+            print_verdict(validate(admin, self.dry_run, &calls).await, self.json)?;
             return Err(CommandFailure { exit_code: CommandExitCode::Ok, message: String::new() });
         }
-        self.warn_and_confirm(validate_briefly(admin, &calls).await, confirm)?;
+        self.warn_and_confirm(validate_briefly(admin, self.dry_run, &calls).await, confirm)?;
         Box::pin(calls(admin)).await
     }
 
@@ -95,7 +97,7 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
         confirm: Confirm,
         calls: impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
     ) -> Result<Vec<Consequence>, CommandFailure> {
-        self.warn_and_confirm(validate_briefly(admin, &calls).await, confirm)
+        self.warn_and_confirm(validate_briefly(admin, self.dry_run, &calls).await, confirm)
     }
 
     fn warn_and_confirm(
@@ -107,6 +109,10 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
         let mut consequences = Vec::new();
         match verdict {
             Verdict::Accepted(reported) => consequences = reported,
+            Verdict::Denied(failure, reported) => {
+                eprintln!("meridian: warning: the change would be refused: {}", failure.message);
+                consequences = reported;
+            }
             Verdict::Unchecked(failure) => eprintln!("meridian: warning: {}", failure.message),
             Verdict::Refused { failure, .. } if self.dry_run => {
                 eprintln!("meridian: warning: the change would be refused: {}", failure.message);
@@ -135,8 +141,12 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
     }
 }
 
-async fn validate<T>(admin: &Admin, calls: &impl AsyncFn(&Admin) -> Result<T, CommandFailure>) -> Verdict {
-    let dry_run = admin.dry_run(async |admin: Admin| {
+async fn validate<T>(
+    admin: &Admin,
+    defer_denials: bool,
+    calls: &impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
+) -> Verdict {
+    let dry_run = admin.dry_run_with(defer_denials, async |admin: Admin| {
         let failure = Box::pin(calls(&admin)).await.err();
         Ok::<_, Infallible>(failure)
     });
@@ -148,7 +158,10 @@ async fn validate<T>(admin: &Admin, calls: &impl AsyncFn(&Admin) -> Result<T, Co
         None if outcome.is_inconclusive => {
             unchecked(CommandExitCode::Unreachable, "the node's catalog may be out of date")
         }
-        None => Verdict::Accepted(outcome.consequences),
+        None => match outcome.denial {
+            Some(denial) => Verdict::Denied(SdkError::Refused(denial).into(), outcome.consequences),
+            None => Verdict::Accepted(outcome.consequences),
+        },
         Some(failure)
             if failure.exit_code == CommandExitCode::Unreachable
                 || (outcome.is_inconclusive && !is_denied(&failure)) =>
@@ -165,9 +178,10 @@ fn is_denied(failure: &CommandFailure) -> bool {
 
 async fn validate_briefly<T>(
     admin: &Admin,
+    defer_denials: bool,
     calls: &impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
 ) -> Verdict {
-    let verdict = tokio::time::timeout(REVIEW_TIMEOUT, validate(admin, calls)).await;
+    let verdict = tokio::time::timeout(REVIEW_TIMEOUT, validate(admin, defer_denials, calls)).await;
     verdict.unwrap_or_else(|_| unchecked(CommandExitCode::Unreachable, "the dry run timed out"))
 }
 
@@ -179,26 +193,25 @@ fn unchecked(exit_code: CommandExitCode, reason: &str) -> Verdict {
 }
 
 fn print_verdict(verdict: Verdict, as_json: bool) -> Result<(), CommandFailure> {
-    let print_json = |refusal: Option<&str>, consequences: &[Consequence]| {
-        let consequences = consequences_to_json(consequences);
-        output::print_json(&json!({ "dry_run": true, "refusal": refusal, "consequences": consequences }))
+    let (refusal, consequences) = match verdict {
+        Verdict::Accepted(consequences) => (None, consequences),
+        Verdict::Denied(failure, consequences) => (Some(failure), consequences),
+        Verdict::Refused { failure, .. } => (Some(failure), Vec::new()),
+        Verdict::Unchecked(failure) => return Err(failure),
     };
-    match verdict {
-        Verdict::Accepted(consequences) if as_json => print_json(None, &consequences),
-        Verdict::Accepted(consequences) => {
-            for consequence in &consequences {
-                output::print_line(human::escape_control_chars(&consequence.message))?;
-            }
-            eprintln!("the change would succeed (dry run; nothing was changed)");
-            Ok(())
-        }
-        Verdict::Refused { failure, .. } if as_json => {
-            // A closed pipe must not hide the refusal's exit code.
-            let _ = print_json(Some(failure.message.as_str()), &[]);
-            Err(failure)
-        }
-        Verdict::Refused { failure, .. } | Verdict::Unchecked(failure) => Err(failure),
+    let printed = if as_json {
+        let message = refusal.as_ref().map(|failure| failure.message.as_str());
+        let consequences = consequences_to_json(&consequences);
+        output::print_json(&json!({ "dry_run": true, "refusal": message, "consequences": consequences }))
+    } else {
+        consequences.iter().try_for_each(|row| output::print_line(human::escape_control_chars(&row.message)))
+    };
+    // A closed pipe must not hide the refusal's exit code.
+    refusal.map_or(printed, Err)?;
+    if !as_json {
+        eprintln!("the change would succeed (dry run; nothing was changed)");
     }
+    Ok(())
 }
 
 pub fn consequences_to_json(consequences: &[Consequence]) -> Value {

@@ -86,13 +86,13 @@ func (d *dryRun) Invoke(ctx context.Context, method string, request, reply any, 
 		return err
 	}
 	for _, earlier := range response.GetResults()[:len(d.calls)] {
-		d.isUncertain = d.isUncertain || earlier.GetRefusal() != nil
+		d.isUncertain = d.isUncertain || !isValidChange(earlier)
 	}
 	result := response.GetResults()[len(d.calls)]
 	if isRead && result.GetInconclusive() {
 		return d.live.conn.Invoke(ctx, method, request, reply, options...)
 	}
-	if refusal := result.GetRefusal(); refusal != nil {
+	if refusal := result.GetRefusal(); !isValidChange(result) {
 		refused := &meridian.Error{Reason: refusal.GetReason(), Message: refusal.GetMessage(), Details: refusal.GetMetadata(), Code: codes.Code(refusal.GetCode())}
 		if !isRead {
 			d.refused = refusedCall{request, refused, result.GetInconclusive(), len(d.diagnostics)}
@@ -105,11 +105,19 @@ func (d *dryRun) Invoke(ctx context.Context, method string, request, reply any, 
 	if !isRead {
 		d.calls, d.isUncertain = calls, d.isUncertain || backgroundMethod.MatchString(method)
 	}
+	if denial := result.GetRefusal(); denial != nil {
+		d.warn("These credentials can check the change, but not apply it", denial.GetMessage())
+	}
 	for _, consequence := range result.GetConsequences() {
 		// The message is in the summary, because Terraform shows only one of the warnings that share a summary.
 		d.warn(strings.ReplaceAll(strings.TrimPrefix(consequence.GetKind().String(), "KIND_"), "_", " ")+": "+consequence.GetMessage(), "")
 	}
 	return proto.Unmarshal(result.GetResponse(), reply.(proto.Message))
+}
+
+// isValidChange reports whether a call is accepted, or lacks only a permission. The result then has its response and consequences.
+func isValidChange(result *v1.ChangeResult) bool {
+	return result.GetRefusal() == nil || result.GetRefusal().GetMetadata()["otherwise_valid"] != ""
 }
 
 func (d *dryRun) warn(summary, detail string) {

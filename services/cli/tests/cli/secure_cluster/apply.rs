@@ -144,6 +144,27 @@ fn files_are_applied_compared_exported_and_pruned() {
     run_ok("grant create service:admin viewer system/*");
     assert_contains(&run_ok("export --hcl --tenant system"), "service:admin viewer system/*");
     check_widening_needs_confirmation(&user);
+    check_read_only_key(&user);
+}
+
+fn check_read_only_key(user: &TestUser) {
+    run(user, 0, "grant create service:admin viewer shop/*", "");
+    run(user, 0, "api-key create service:admin --file viewer.key", "");
+    // A viewer cannot read service accounts.
+    let files = example().split("---\n").take(4).collect::<Vec<_>>().join("---\n");
+    for (old, new, code, expected) in [
+        ("partitions: 8", "partitions: 2", 3, "cannot shrink"),
+        ("integer", "string", 3, "the schema is incompatible"),
+        ("retention: 7d", "retention: 1d", 1, "warning: stream shop/orders will"),
+        ("streams: 100", "streams: 50", 1, "can check the changes, but not apply them"),
+        ("retention: 7d", "retention: 7d\n  home:", 0, "write `home: {}` for a home stream"),
+    ] {
+        let text = run(user, code, "diff -f - --api-key-file viewer.key", &files.replace(old, new));
+        assert!(text.contains(expected) && !text.contains("could not be checked"), "{text}");
+    }
+    let text = run(user, 3, "stream delete orders --tenant shop --dry-run --api-key-file viewer.key", "");
+    assert_contains(&text, "stream shop/orders will");
+    assert_contains(&text, "PERMISSION_DENIED");
 }
 
 fn check_widening_needs_confirmation(user: &TestUser) {

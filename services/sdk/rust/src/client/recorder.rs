@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use meridian_wire::dry_run::DRY_RUN_READS;
-use meridian_wire::{GRPC_PREFIX_BYTES, NODE_METADATA_KEY, v1};
+use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, NODE_METADATA_KEY, v1};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -44,6 +44,21 @@ pub(crate) struct Recording {
     pub consequences: Vec<v1::Consequence>,
     pub is_node_too_old: bool,
     pub is_inconclusive: bool,
+    /// Whether a change that lacks only a permission counts as accepted.
+    defers_denials: bool,
+    pub denial: Option<ApiError>,
+}
+
+impl Recording {
+    fn outcome(&mut self, result: &v1::ChangeResult) -> Result<Bytes, ApiError> {
+        match result.outcome() {
+            Err(error) if self.defers_denials && error.metadata.contains_key("otherwise_valid") => {
+                self.denial.get_or_insert(error);
+                Ok(result.response.clone())
+            }
+            outcome => outcome,
+        }
+    }
 }
 
 #[derive(Clone, Default)]
@@ -55,6 +70,10 @@ fn is_read(path: &str) -> bool {
 }
 
 impl Recorder {
+    pub(crate) fn new(defers_denials: bool) -> Self {
+        Self(Arc::new(Mutex::new(Recording { defers_denials, ..Recording::default() })))
+    }
+
     pub(crate) fn take(&self) -> Recording {
         std::mem::take(&mut *self.0.lock())
     }
@@ -87,12 +106,13 @@ impl Recorder {
         let result = response.results.pop().ok_or_else(|| Status::data_loss("the dry run has no result"))?;
         // The last result is meaningless if an earlier change is no longer accepted.
         for earlier in &response.results {
-            earlier.outcome()?;
+            recording.outcome(earlier)?;
         }
+        let outcome = recording.outcome(&result);
         // A temporary refusal is retried, or ends as `SdkError::Unreachable`.
-        let is_final = result.outcome().is_err_and(|error| !error.reason.is_passing());
+        let is_final = outcome.as_ref().is_err_and(|error| !error.reason.is_passing());
         recording.is_inconclusive |= result.inconclusive && is_final && !is_read(&change.method);
-        let mut response = unary_response(&result.outcome()?);
+        let mut response = unary_response(&outcome?);
         if let Some(node) = metadata.into_headers().remove(NODE_METADATA_KEY) {
             response.headers_mut().insert(NODE_METADATA_KEY, node);
         }

@@ -26,9 +26,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
   const topology = state.topology.data ?? reported[0]?.topology;
   const row = topology?.regions.find(({ name }) => name === region.name);
   const restorePlan =
-    topology === undefined || row === undefined || isQuerying
-      ? undefined
-      : planRestore(topology, row, lost, reported);
+    topology === undefined || row === undefined ? undefined : planRestore(topology, row, lost, reported);
   const pendingNodes = all
     .filter((node) => ['live', 'draining'].includes(nodeState(node)))
     .filter(({ id }) => !reported.some(({ shards }) => shards.node === id))
@@ -52,7 +50,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
       command={lost.length === 0 ? undefined : ['region', 'restore', region.name, '--lost', lost.join(',')]}
       confirm={region.name}
       // Pending nodes are live, so a slow response must not cause their data to be discarded.
-      isReady={pendingNodes.length === 0 && reported.length > 0}
+      isReady={!isQuerying && pendingNodes.length === 0 && reported.length > 0}
       dryRun={dryRun}
       mutation={restore}
       onSubmit={() => {
@@ -79,7 +77,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
           </label>
         ))}
       </fieldset>
-      {restorePlan === undefined ? (
+      {restorePlan === undefined || isQuerying ? (
         <p role="status">Checking which data the nodes hold…</p>
       ) : (
         <PlanText region={region.name} plan={restorePlan} nameOf={nameOf} />

@@ -359,11 +359,47 @@ async fn dry_runs_span_regions() {
     assert!(in_eu.dry_run(undrain).await.unwrap().is_some());
 
     Box::pin(check_region_lock(&admin)).await;
-    for node in &mut nodes[1..] {
-        node.request_stop();
-        node.wait_stopped().await;
-    }
+    Box::pin(check_widened_tenant(&admin)).await;
+
+    let update = Some(v1::LinkUpdate { paused: Some(true), ..Default::default() });
+    let (stream, region) = (named("default/home"), "eu".to_owned());
+    let changes = vec![
+        create_with("default/home", with_home(false)),
+        ProposedChange::new(&v1::UpdateLinkRequest { origin: "us".into(), region: "eu".into(), update }),
+        ProposedChange::new(&v1::MoveHomeRequest { stream, region, ..Default::default() }),
+    ];
+    wait_until("a move across a paused link is inconclusive", async || {
+        let result = admin.validate_changes(changes.clone()).await.unwrap().unwrap().remove(2);
+        result.inconclusive && result.outcome().unwrap_err().message.contains("eu cannot mirror from us")
+    })
+    .await;
+
+    nodes[2].request_stop();
+    nodes[2].wait_stopped().await;
+    Box::pin(check_unconfirmed_deletion(&admin)).await;
+    nodes[1].request_stop();
+    nodes[1].wait_stopped().await;
     Box::pin(check_catalog_outage(&admin)).await;
+}
+
+/// Region us cannot know whether the stream has a protected group.
+async fn check_widened_tenant(admin: &Admin) {
+    let set_regions = |regions: Vec<String>| {
+        ProposedChange::new(&v1::SetTenantRegionsRequest { name: "clinic".into(), regions })
+    };
+    execute(admin, &[create_tenant("clinic"), set_regions(vec!["eu".into()]), create("clinic/a", 1)]).await;
+    for change in [delete("clinic/a"), protect_queue("clinic/a", false)] {
+        let results = validate(admin, &[set_regions(vec!["eu".into(), "us".into()]), change]).await;
+        assert!(results[0].refusal.is_none() && results[1].inconclusive, "{results:?}");
+    }
+}
+
+async fn check_unconfirmed_deletion(admin: &Admin) {
+    let delete_tenant = ProposedChange::new(&v1::DeleteTenantRequest { name: "ghost".into() });
+    accepted(admin, &[create_tenant("ghost"), delete_tenant.clone()]).await;
+    let changes = [create_tenant("ghost"), create("ghost/a", 1), delete("ghost/a"), delete_tenant];
+    let error = validate(admin, &changes).await[3].outcome().unwrap_err();
+    assert!(error.message.contains("still retained"), "{error}");
 }
 
 async fn check_region_lock(admin: &Admin) {
@@ -400,6 +436,12 @@ async fn check_catalog_outage(admin: &Admin) {
         verdicts == expected && start.elapsed() < std::time::Duration::from_secs(2)
     })
     .await;
+    let preview = admin.dry_run(async |admin: Admin| admin.create_tenant("ghost").await).await;
+    let retry_for = ClientOptions::default().retry_for;
+    assert!(
+        matches!(preview, Err(SdkError::Unreachable { waited, .. }) if waited < retry_for),
+        "{preview:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

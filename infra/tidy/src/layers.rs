@@ -417,6 +417,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-wire",
             "meridian-sdk",
             "meridian-invoice",
+            "meridian-resources",
             "meridian-schema",
             "meridian-schema-store",
         ],

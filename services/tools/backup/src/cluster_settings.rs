@@ -168,7 +168,7 @@ impl ClusterSettings {
     }
 }
 
-fn to_rejection(setting: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
+pub(crate) fn to_rejection(setting: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
     match result {
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
             Ok(Some(format!("cannot restore {setting}: upgrade the cluster first")))

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use meridian_resources::empty_if_unsupported;
 use meridian_sdk::residency::{active_regions, is_stored_in};
 use meridian_sdk::{Client, ClientOptions, Reason, SdkError, v1};
 use meridian_types::feature_level::FeatureLevel;
@@ -130,27 +131,14 @@ pub async fn create_backup(
     .await?;
     let (mut tenants, mut tenant_regions) =
         (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
-    let mut kafka_defaults = std::mem::take(&mut previous_backup.kafka_defaults);
-    let mut survival = std::mem::take(&mut previous_backup.survival);
-    let mut locked_tenants = std::mem::take(&mut previous_backup.locked_tenants);
+    let mut tenant_settings = std::mem::take(&mut previous_backup.tenant_settings);
     let user_tenants = list_user_tenants(client).await?;
     // The streams are listed afterwards, so that the list has every stream of the cuts.
     let mut cuts = Box::pin(take_cuts(client, &user_tenants, &topology, idle_timeout)).await?;
-    for tenant in user_tenants {
-        // The manifest stores a tenant in parts. This pattern names every field, so that a new one cannot be forgotten.
-        let v1::Tenant {
-            name,
-            regions,
-            regions_locked,
-            kafka_defaults: defaults,
-            survival: goal,
-            survival_status: _,
-        } = tenant;
-        survival.insert(name.clone(), Base64Protobuf(goal.unwrap_or_default()));
-        kafka_defaults.insert(name.clone(), Base64Protobuf(defaults.unwrap_or_default()));
-        tenant_regions.insert(name.clone(), active_regions(&regions));
-        locked_tenants.remove(&name);
-        locked_tenants.extend(regions_locked.then(|| name.clone()));
+    for mut tenant in user_tenants {
+        let name = std::mem::take(&mut tenant.name);
+        tenant_regions.insert(name.clone(), active_regions(&std::mem::take(&mut tenant.regions)));
+        tenant_settings.insert(name.clone(), Base64Protobuf(v1::Tenant { survival_status: None, ..tenant }));
         tenants.insert(name);
     }
     let mut listed_streams = Vec::new();
@@ -226,11 +214,8 @@ pub async fn create_backup(
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
-    kafka_defaults
-        .retain(|tenant, defaults| tenants.contains(tenant) && *defaults != Base64Protobuf::default());
-    survival.retain(|tenant, setting| tenants.contains(tenant) && *setting != Base64Protobuf::default());
+    tenant_settings.retain(|tenant, saved| tenants.contains(tenant) && *saved != Base64Protobuf::default());
     tenant_regions.retain(|tenant, regions| tenants.contains(tenant) && !regions.is_empty());
-    locked_tenants.retain(|tenant| tenant_regions.contains_key(tenant));
 
     let mut summary = BackupSummary {
         backup_number,
@@ -508,13 +493,11 @@ pub async fn create_backup(
         regions,
         tenants: tenants.into_iter().collect(),
         tenant_regions,
-        locked_tenants,
+        tenant_settings,
         access_control: access,
         access_control_source_backup,
         billing_config: billing_terms,
         share_groups,
-        kafka_defaults,
-        survival,
         schemas,
         streams,
         audit,
@@ -645,11 +628,7 @@ async fn read_access_control(client: &Client) -> Result<Option<AccessControl>, B
         Err(error) => return Err(error.into()),
     };
     let grants = admin.list_grants().await?.into_iter();
-    let home_tenants = match admin.list_home_tenants().await {
-        // Older nodes have no home tenants.
-        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
-        home_tenants => home_tenants?,
-    };
+    let home_tenants = empty_if_unsupported(admin.list_home_tenants().await)?;
     let to_home_entry = |v1::HomeTenant { principal, tenant, automatic }| {
         (principal, crate::manifest::HomeTenantEntry { tenant, is_automatic: automatic })
     };

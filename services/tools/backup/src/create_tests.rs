@@ -59,21 +59,8 @@ fn test_manifest(backup_number: u64, begun_at_ms: u64, streams: &[&StreamEntry])
         release_version: "v".into(),
         regions: BTreeMap::new(),
         tenants: vec!["default".into()],
-        access_control: None,
-        access_control_source_backup: None,
-        tenant_regions: BTreeMap::new(),
-        locked_tenants: [].into(),
-        billing_config: None,
-        share_groups: BTreeMap::new(),
-        kafka_defaults: BTreeMap::new(),
-        survival: BTreeMap::new(),
-        audit: None,
-        restored_audit: None,
-        replication_factors: BTreeMap::new(),
-        cluster_settings: ClusterSettings::default(),
-        readers: BTreeMap::new(),
-        schemas: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
+        ..Manifest::default()
     }
 }
 

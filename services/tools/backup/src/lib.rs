@@ -39,7 +39,6 @@ mod groups;
 mod homes;
 mod http;
 mod in_place;
-mod kafka_defaults;
 mod key_order;
 mod lane_placer;
 mod location;
@@ -66,6 +65,7 @@ mod stream_copier;
 mod stream_cut;
 mod survival;
 mod tenant_cut;
+mod tenant_settings;
 mod usage;
 mod verify;
 

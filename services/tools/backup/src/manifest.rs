@@ -32,8 +32,11 @@ pub(crate) const USAGE_STREAM: &str = "usage";
 /// The regions of each restricted tenant.
 pub(crate) type TenantRegions = BTreeMap<String, Vec<String>>;
 
+/// Each tenant that has settings, without its name, regions and status.
+pub(crate) type TenantSettings = BTreeMap<String, Base64Protobuf<v1::Tenant>>;
+
 /// The stored description of one backup.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     #[serde(rename = "number")]
     pub backup_number: u64,
@@ -50,9 +53,8 @@ pub(crate) struct Manifest {
     pub tenants: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tenant_regions: TenantRegions,
-    /// The tenants whose regions are locked. Releases before 0.4.0 ignore it.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub locked_tenants: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenant_settings: TenantSettings,
     /// The service accounts and grants, or `None` if neither this backup nor an earlier one had permission to read
     /// them.
     #[serde(rename = "access")]
@@ -67,12 +69,6 @@ pub(crate) struct Manifest {
     /// The Kafka share group settings of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub share_groups: BTreeMap<String, ShareGroups>,
-    /// The defaults for Kafka clients of each tenant that has any.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
-    /// The setting of each tenant that survives the loss of a region. Releases before 0.4.0 ignore it.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub survival: BTreeMap<String, Base64Protobuf<v1::Survival>>,
     /// The schema registry of each tenant that uses it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, SchemaRegistry>,
@@ -496,12 +492,19 @@ struct ManifestFile<'a> {
     body_json: &'a RawValue,
 }
 
-/// The manifest field that holds the entry of the stream `system/usage`. The entry is kept out of the stream list,
-/// because releases before 0.3.0 would try to restore the stream.
-#[derive(Serialize, Deserialize)]
-struct ManifestUsageStream {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+/// The fields that a manifest file has for the sake of earlier releases.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct CompatibilityFields {
+    /// The stream `system/usage`, which releases before 0.3.0 would try to restore if it were in the stream list.
+    #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<StreamEntry>,
+    /// The part of `tenant_settings` that release 0.3.0 reads and writes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
+    /// Early builds of 0.4.0 wrote it.
+    #[serde(skip_serializing)]
+    survival: BTreeMap<String, Base64Protobuf<v1::Survival>>,
 }
 
 #[derive(Serialize)]
@@ -509,14 +512,20 @@ struct ManifestBody {
     #[serde(flatten)]
     manifest: Manifest,
     #[serde(flatten)]
-    usage: ManifestUsageStream,
+    extra: CompatibilityFields,
 }
 
 impl Manifest {
     pub fn to_bytes(&self) -> Bytes {
         let mut manifest = self.clone();
         let usage = manifest.streams.extract_if(.., |entry| entry.is_usage_stream()).next();
-        let body = ManifestBody { manifest, usage: ManifestUsageStream { usage } };
+        let mut extra = CompatibilityFields { usage, ..Default::default() };
+        for (name, tenant) in &self.tenant_settings {
+            extra
+                .kafka_defaults
+                .extend(tenant.0.kafka_defaults.map(|row| (name.clone(), Base64Protobuf(row))));
+        }
+        let body = ManifestBody { manifest, extra };
         let body_json = serde_json::to_string(&body).expect("a manifest serialises to JSON");
         let blake3 = blake3::hash(body_json.as_bytes()).to_hex().to_string();
         let backup = RawValue::from_string(body_json).expect("the text is valid JSON");
@@ -548,9 +557,15 @@ impl Manifest {
             return Err(ManifestError::Damaged("the file has changed since it was written".to_owned()));
         }
         let mut manifest: Self = serde_json::from_str(file.body_json.get()).map_err(to_damaged_error)?;
-        let ManifestUsageStream { usage } =
+        let CompatibilityFields { usage, kafka_defaults, survival } =
             serde_json::from_str(file.body_json.get()).map_err(to_damaged_error)?;
         manifest.streams.extend(usage);
+        for (name, defaults) in kafka_defaults {
+            manifest.tenant_settings.entry(name).or_default().0.kafka_defaults = Some(defaults.0);
+        }
+        for (name, survival) in survival {
+            manifest.tenant_settings.entry(name).or_default().0.survival = Some(survival.0);
+        }
         Ok(manifest)
     }
 }
@@ -639,20 +654,8 @@ mod tests {
             regions: [(RegionId(1), "us".to_owned())].into(),
             tenants: vec!["default".into()],
             access_control: Some(AccessControl::default()),
-            access_control_source_backup: None,
-            tenant_regions: BTreeMap::new(),
-            locked_tenants: BTreeSet::new(),
-            billing_config: None,
-            share_groups: BTreeMap::new(),
-            kafka_defaults: BTreeMap::new(),
-            survival: BTreeMap::new(),
-            audit: None,
-            restored_audit: None,
-            replication_factors: BTreeMap::new(),
-            cluster_settings: ClusterSettings::default(),
-            readers: BTreeMap::new(),
-            schemas: BTreeMap::new(),
             streams: vec![stream],
+            ..Manifest::default()
         }
     }
 
@@ -741,11 +744,27 @@ mod tests {
     }
 
     #[test]
-    fn region_lock_encoding_is_stable() {
-        let locked = Manifest { locked_tenants: ["default".to_owned()].into(), ..manifest() };
+    fn tenant_settings_encoding_is_stable_and_earlier_fields_are_read() {
+        let with_settings = |tenant: v1::Tenant| Manifest {
+            tenant_settings: [("shop".to_owned(), Base64Protobuf(tenant))].into(),
+            ..manifest()
+        };
+        let kafka_defaults = Some(v1::KafkaDefaults { home_topics: true, ..Default::default() });
+        let locked = with_settings(v1::Tenant { regions_locked: true, kafka_defaults, ..Default::default() });
         let bytes = locked.to_bytes();
-        assert!(String::from_utf8_lossy(&bytes).contains(r#""locked_tenants":["default"]"#));
         assert_eq!(Manifest::from_bytes(&bytes), Ok(locked));
+
+        let body = serde_json::from_slice::<ManifestFile<'_>>(&bytes).unwrap().body_json.get();
+        assert!(body.contains(r#""kafka_defaults":{"shop":"CAE="}"#), "{body}");
+        let body =
+            body.replace(r#""tenant_settings":{"shop":"ugMCCAHQAwE="}"#, r#""survival":{"shop":"CAE="}"#);
+        let file = format!(
+            r#"{{"format":1,"blake3":"{}","backup":{body}}}"#,
+            blake3::hash(body.as_bytes()).to_hex()
+        );
+        let survival = Some(v1::Survival { goal: v1::survival::Goal::Region.into(), ..Default::default() });
+        let earlier = with_settings(v1::Tenant { kafka_defaults, survival, ..Default::default() });
+        assert_eq!(Manifest::from_bytes(file.as_bytes()), Ok(earlier));
     }
 
     #[test]

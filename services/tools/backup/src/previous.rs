@@ -12,7 +12,7 @@ use meridian_types::StreamId;
 
 use crate::BackupError;
 use crate::billing::BillingConfig;
-use crate::manifest::{AccessControl, Base64Protobuf, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
+use crate::manifest::{AccessControl, Manifest, SchemaRegistry, StreamEntry, TenantRegions, TenantSettings};
 use crate::share_groups::ShareGroups;
 use crate::staleness::ItemReaders;
 
@@ -23,15 +23,13 @@ pub(crate) struct PreviousBackup {
     pub number: u64,
     pub tenants: Vec<String>,
     pub tenant_regions: TenantRegions,
-    pub locked_tenants: BTreeSet<String>,
+    pub tenant_settings: TenantSettings,
     /// The access control entries, and the number of the backup that read them.
     pub access_control_and_source_backup: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
     pub billing_config: Option<BillingConfig>,
     /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
-    pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
-    pub survival: BTreeMap<String, Base64Protobuf<v1::Survival>>,
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
     pub audit: Option<StreamEntry>,
@@ -51,14 +49,12 @@ impl PreviousBackup {
             number: latest_manifest.backup_number,
             tenants: latest_manifest.tenants,
             tenant_regions: latest_manifest.tenant_regions,
-            locked_tenants: latest_manifest.locked_tenants,
+            tenant_settings: latest_manifest.tenant_settings,
             access_control_and_source_backup: latest_manifest
                 .access_control
                 .map(|access| (access, access_backup_number)),
             billing_config: latest_manifest.billing_config,
             share_groups: latest_manifest.share_groups,
-            kafka_defaults: latest_manifest.kafka_defaults,
-            survival: latest_manifest.survival,
             schemas: latest_manifest.schemas,
             audit: latest_manifest.audit,
             restored_audit: latest_manifest.restored_audit,

@@ -290,6 +290,12 @@ pub async fn plan_restore(
     let mut skipped_tenant_messages = limits::remove_unsupported_tenants(&mut manifest, &regions);
     if options.stream.is_some() || options.restores_only_missing_streams {
         skipped_tenant_messages.clear();
+        // Of a tenant's settings, a partial restore sets only the lock, and only if it restricts the tenant.
+        manifest.tenant_settings.retain(|tenant, saved| {
+            saved.0 = v1::Tenant { regions_locked: saved.0.regions_locked, ..Default::default() };
+            regions.tenants_to_restrict.contains_key(tenant)
+                && manifest.streams.iter().any(|entry| entry.tenant == *tenant)
+        });
     }
     let own_links = Box::pin(read_links(&client.admin())).await?.unwrap_or_default();
     let exact_planner =
@@ -671,8 +677,7 @@ fn filter_manifest(
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
     manifest.tenant_regions.retain(|tenant, _| matches_tenant(tenant));
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
-    manifest.kafka_defaults.retain(|tenant, _| matches_tenant(tenant));
-    manifest.survival.retain(|tenant, _| matches_tenant(tenant));
+    manifest.tenant_settings.retain(|tenant, _| matches_tenant(tenant));
     manifest.schemas.retain(|tenant, _| matches_tenant(tenant));
     if let Some(name) = &options.stream {
         let tenants: Vec<&str> = manifest
@@ -701,8 +706,6 @@ fn filter_manifest(
         manifest.access_control = None;
         manifest.billing_config = None;
         manifest.share_groups.clear();
-        manifest.kafka_defaults.clear();
-        manifest.survival.clear();
     }
     if let Some(tenant) = &options.tenant {
         manifest.billing_config = manifest.billing_config.take().map(|terms| terms.of_tenant(tenant));

@@ -12,7 +12,7 @@ use meridian_types::{Cursor, Offset, StreamId};
 use super::forecast::reachable_region_clients;
 use super::{RestorePlan, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream_settings};
 use crate::audit_restore::{RESTORED_AUDIT_STREAM, restore_audit_log};
-use crate::billing::{BillingConfig, to_rejection_message};
+use crate::billing::BillingConfig;
 use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
 use crate::cut_reader::CutReader;
@@ -25,10 +25,9 @@ use crate::manifest::StreamEntry;
 use crate::merge::{MergedBatches, decode_records};
 use crate::schema_restore::restore_contract;
 use crate::size_limit::SizeLimitOverride;
+use crate::tenant_settings::restore_tenant_settings;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{
-    BackupError, BackupProgress, ProgressCallback, StreamProblem, homes, in_place, kafka_defaults, survival,
-};
+use crate::{BackupError, BackupProgress, ProgressCallback, StreamProblem, homes, in_place, survival};
 
 /// The outcome of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -115,13 +114,11 @@ pub async fn execute_restore(
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     let billing_tenants: BTreeSet<&String> =
         plan.manifest.billing_config.iter().flat_map(BillingConfig::tenants).collect();
-    let mut rejection_messages = Vec::new();
     for tenant in &plan.manifest.tenants {
         let is_tenant_needed = plan.manifest.access_control.is_some()
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
-            || plan.manifest.kafka_defaults.contains_key(tenant)
-            || plan.manifest.survival.contains_key(tenant)
+            || plan.manifest.tenant_settings.contains_key(tenant)
             || plan.schemas.changes_tenant(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
         if let Some(regions) = plan.tenants_to_restrict.get(tenant).filter(|_| is_tenant_needed) {
@@ -129,15 +126,8 @@ pub async fn execute_restore(
         } else if is_tenant_needed && !existing_tenants.contains(tenant) {
             admin.create_tenant(tenant).await?;
         }
-        // A restore without permissions is partial, and locks only a tenant that it restricts.
-        let may_lock =
-            plan.manifest.access_control.is_some() || plan.tenants_to_restrict.contains_key(tenant);
-        if is_tenant_needed && may_lock && plan.manifest.locked_tenants.contains(tenant) {
-            let result = Box::pin(admin.set_tenant_regions_lock(tenant, true)).await;
-            rejection_messages
-                .extend(to_rejection_message(&format!("the region lock of tenant {tenant}"), result)?);
-        }
     }
+    let mut rejection_messages = Box::pin(restore_tenant_settings(&admin, &plan.manifest)).await?;
     if let Some(access) = &plan.manifest.access_control {
         for (account, description) in &access.service_account_descriptions {
             admin.create_service_account(account, description).await?;
@@ -159,8 +149,6 @@ pub async fn execute_restore(
         }
     }
     rejection_messages.extend(Box::pin(plan.schemas.run(client, idle_timeout)).await?);
-    rejection_messages
-        .extend(Box::pin(kafka_defaults::restore_kafka_defaults(&admin, &plan.manifest)).await?);
     rejection_messages.extend(shard_rejection);
     rejection_messages.extend_from_slice(&plan.skipped_tenant_messages);
     let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };

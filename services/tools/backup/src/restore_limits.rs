@@ -25,8 +25,7 @@ pub(super) fn remove_unsupported_tenants(manifest: &mut Manifest, regions: &Rest
         };
         messages.push(format!("tenant {tenant} is skipped: {reason}"));
         manifest.share_groups.remove(&tenant);
-        manifest.kafka_defaults.remove(&tenant);
-        manifest.survival.remove(&tenant);
+        manifest.tenant_settings.remove(&tenant);
         manifest.schemas.remove(&tenant);
         if let Some(access) = &mut manifest.access_control {
             access
@@ -61,12 +60,12 @@ pub(super) fn expected_rejections(
             }
         }
     }
-    for name in &manifest.tenants {
+    for (name, saved) in &manifest.tenant_settings {
         let existing = tenants.iter().find(|tenant| tenant.name == *name);
-        if manifest.survival.contains_key(name) && existing.is_none_or(|tenant| tenant.survival.is_none()) {
+        if saved.0.survival.is_some() && existing.is_none_or(|tenant| tenant.survival.is_none()) {
             failover_settings.push(format!("--survive region for tenant {name}"));
         }
-        if manifest.kafka_defaults.get(name).is_some_and(|defaults| defaults.0.automatic_failover)
+        if saved.0.kafka_defaults.is_some_and(|defaults| defaults.automatic_failover)
             && existing.is_none_or(|tenant| tenant.kafka_defaults.is_none())
         {
             failover_settings.push(format!("automatic failover for the Kafka topics of tenant {name}"));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use meridian_resources::empty_if_unsupported;
 use meridian_sdk::{Admin, SdkError, v1};
 use serde::{Deserialize, Serialize};
 
@@ -19,10 +20,7 @@ pub(crate) struct ShareGroupEntry {
 /// Reads the share group settings of the client's tenant. The result is empty if the node runs an older release that
 /// lacks the call.
 pub(crate) async fn read_share_group_settings(admin: &Admin) -> Result<ShareGroups, SdkError> {
-    let group_settings = match admin.list_share_group_settings().await {
-        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
-        group_settings => group_settings?,
-    };
+    let group_settings = empty_if_unsupported(admin.list_share_group_settings().await)?;
     let to_named_entry = |v1::ShareGroupSettings { group, lease_ms, max_tries }| {
         (group, ShareGroupEntry { lease_ms, max_delivery_attempts: max_tries })
     };

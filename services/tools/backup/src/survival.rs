@@ -8,7 +8,7 @@ use meridian_sdk::{Client, SdkError, v1};
 
 use crate::BackupError;
 use crate::create::tenant_client;
-use crate::manifest::{Base64Protobuf, Manifest};
+use crate::manifest::Manifest;
 
 /// Gives a missing stream the home that it gets if its tenant survives the loss of a region. The error is the reason why
 /// the stream cannot be restored here.
@@ -52,14 +52,14 @@ pub(crate) async fn restore_survival(
     idle_timeout: Duration,
 ) -> Result<Vec<String>, BackupError> {
     let (admin, mut rejections) = (client.admin(), Vec::new());
-    if manifest.survival.is_empty() {
+    if manifest.tenant_settings.values().all(|saved| saved.0.survival.is_none()) {
         return Ok(rejections);
     }
     let topology = admin.topology().await?;
     for tenant in admin.list_tenants().await? {
         let name = &tenant.name;
-        let saved = manifest.survival.get(name).filter(|_| tenant.survival.is_none());
-        let Some(Base64Protobuf(mut survival)) = saved.cloned() else { continue };
+        let saved = manifest.tenant_settings.get(name).filter(|_| tenant.survival.is_none());
+        let Some(mut survival) = saved.and_then(|saved| saved.0.survival.clone()) else { continue };
         let mut regions = active_regions(&tenant.regions);
         if regions.is_empty() {
             regions.extend(topology.nodes.iter().map(|node| node.region.clone()));

@@ -79,6 +79,17 @@ fn survival_is_switched_off_only_explicitly() {
 }
 
 #[test]
+fn restore_sets_only_what_a_tenant_lacks() {
+    let kafka_defaults = Some(v1::KafkaDefaults { home_topics: true, ..Default::default() });
+    let saved = v1::Tenant { regions_locked: true, kafka_defaults, ..Default::default() };
+    let mut current = v1::Tenant { name: "shop".into(), ..Default::default() };
+    assert_eq!(TenantSpec::calls_to_restore(&saved, &current).unwrap().len(), 2);
+    current.kafka_defaults = Some(v1::KafkaDefaults { global_groups: true, ..Default::default() });
+    let lock = v1::SetTenantRegionsLockRequest { name: "shop".into(), regions_locked: true };
+    assert_eq!(TenantSpec::calls_to_restore(&saved, &current).unwrap(), [v1::ProposedChange::new(&lock)]);
+}
+
+#[test]
 fn lock_and_kafka_defaults_are_removed_only_explicitly() {
     let on = json!({"regions": ["eu"], "regionsLocked": true, "kafkaDefaults": {"globalGroups": true}});
     let off = json!({"regions": ["eu"], "regionsLocked": false, "kafkaDefaults": {}});

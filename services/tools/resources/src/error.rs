@@ -101,7 +101,7 @@ pub(crate) fn none_if_not_found<T>(result: Result<T, SdkError>) -> Result<Option
 }
 
 /// Returns an empty list if the node's release does not have the call.
-pub(crate) fn empty_if_unsupported<T>(result: Result<Vec<T>, SdkError>) -> Result<Vec<T>, SdkError> {
+pub fn empty_if_unsupported<T>(result: Result<Vec<T>, SdkError>) -> Result<Vec<T>, SdkError> {
     match result {
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(Vec::new()),
         result => result,

@@ -32,7 +32,7 @@ pub use account::ServiceAccountSpec;
 pub use change::{Change, ChangeAction, FieldChange};
 pub use cluster::ClusterReconciler;
 pub use concurrency::run_concurrently;
-pub use error::Error;
+pub use error::{Error, empty_if_unsupported};
 pub use export::{Export, TerraformResource};
 pub use grant::{GrantSpec, Role};
 pub use group::{GroupScopeSpec, GroupSpec, QueueSpec, StartPosition};

@@ -145,6 +145,18 @@ impl TenantSpec {
         to_spec(Self { quota, ..Self::default() }, tenant)
     }
 
+    /// Returns the calls that give a tenant each `saved` setting that it has left at its default.
+    ///
+    /// # Errors
+    /// A saved value is out of range.
+    pub fn calls_to_restore(
+        saved: &v1::Tenant,
+        current: &v1::Tenant,
+    ) -> Result<Vec<v1::ProposedChange>, Error> {
+        let merged = to_spec(Self::from_wire(saved, &[])?, current)?;
+        Ok(merged.calls(&current.name, Some(&Self::from_wire(current, &[])?))?.0)
+    }
+
     fn wire_quota(&self, tenant: &str) -> Result<v1::Quota, Error> {
         Ok(v1::Quota { tenant: tenant.to_owned(), ..to_message::<v1::Quota>("quota.", &self.quota)? })
     }

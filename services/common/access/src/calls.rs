@@ -116,17 +116,12 @@ mod tests {
     fn every_change_has_a_dry_run_or_a_reason() {
         use meridian_wire::dry_run::{DRY_RUN_CHANGES, DRY_RUN_READS};
         const WITHOUT_DRY_RUN: &[&str] = &[
-            // Delivers events, like the unaudited calls of the data path.
-            "Redrive",
-            // Needs the ledger to follow the catalog. `GetInvoice` returns the draft.
-            "SealInvoices",
             // Steps of a restore or a repair, which depend on the data that the earlier steps wrote.
             "BeginStreamRestore",
             "EndStreamRestore",
             "RestoreQueue",
             "RestoreAuditRecords",
             "RestoreInvoiceNumbers",
-            "RestoreRegion",
             "RepairMirrors",
         ];
         for call in CALLS {

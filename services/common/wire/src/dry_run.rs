@@ -56,6 +56,9 @@ pub const DRY_RUN_CHANGES: &[&str] = &[
     v1::MoveShardRequest::PATH,
     v1::SetReplicationRequest::PATH,
     v1::FinalizeUpgradeRequest::PATH,
+    v1::SealInvoicesRequest::PATH,
+    v1::RedriveRequest::PATH,
+    v1::RestoreRegionRequest::PATH,
     // These run with their own `dry_run` field set, independently of the other changes.
     v1::FailOverRegionRequest::PATH,
     v1::FailBackRegionRequest::PATH,

@@ -84,7 +84,7 @@ pub async fn export(
     }
     let text = match format {
         ExportFormat::Yaml => to_yaml(&export.yaml)?,
-        ExportFormat::Terraform => hcl::to_hcl(&export.terraform, &export.schema_versions),
+        ExportFormat::Terraform => hcl::to_hcl(&export.terraform),
     };
     output::write_bytes_to_stdout(text.as_bytes())?;
     Ok(CommandExitCode::Ok)

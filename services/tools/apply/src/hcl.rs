@@ -7,8 +7,8 @@ use meridian_resources::TerraformResource;
 use meridian_types::listed;
 use serde_json::Value;
 
-/// Writes each resource, preceded by its import block. `schema_versions` has the version of each schema, by import ID.
-pub(crate) fn to_hcl(resources: &[TerraformResource], schema_versions: &BTreeMap<String, u32>) -> String {
+/// Writes each resource, preceded by its import block.
+pub(crate) fn to_hcl(resources: &[TerraformResource]) -> String {
     let (mut addresses, mut taken) = (BTreeMap::new(), HashSet::new());
     for TerraformResource { kind, import_id, .. } in resources {
         let name = match *kind {
@@ -28,7 +28,7 @@ pub(crate) fn to_hcl(resources: &[TerraformResource], schema_versions: &BTreeMap
     let mut text =
         "# Add a `terraform` block that configures the provider; see docs/operate/terraform.md.\n".to_owned();
     for resource in resources {
-        Block { resource, addresses: &addresses, schema_versions }.write(&mut text);
+        Block { resource, addresses: &addresses }.write(&mut text);
     }
     text
 }
@@ -38,12 +38,11 @@ struct Block<'a> {
     resource: &'a TerraformResource,
     /// The address of each resource, by kind and import ID.
     addresses: &'a BTreeMap<(&'static str, String), String>,
-    schema_versions: &'a BTreeMap<String, u32>,
 }
 
 impl Block<'_> {
     fn write(&self, text: &mut String) {
-        let TerraformResource { kind, import_id, attributes } = self.resource;
+        let TerraformResource { kind, import_id, attributes, .. } = self.resource;
         let address = &self.addresses[&(*kind, import_id.clone())];
         let _ = writeln!(text, "\nimport {{\n  to = {address}\n  id = {}\n}}\n", quote_string(import_id));
         let _ = writeln!(text, "resource \"{}\" {{", address.replace('.', "\" \""));
@@ -54,14 +53,22 @@ impl Block<'_> {
         let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         text.extend(lines.iter().map(|(name, value)| format!("  {name:width$} = {value}\n")));
         text.extend(maps.iter().map(|(name, value)| format!("  {name} = {value}\n")));
+        if *kind == "tenant" && self.addresses.contains_key(&("tenant survival", import_id.clone())) {
+            // An import reads these attributes, although the other resource manages them.
+            text.push_str(
+                "  lifecycle {\n    ignore_changes = [survive, preferred_regions, excluded_streams]\n  }\n",
+            );
+        }
         text.push_str("}\n");
     }
 
-    /// Orders a schema config after the schemas and configs that it covers, because its mode can forbid creating them.
     fn depends_on(&self) -> Option<(&'static str, String)> {
-        let own = (self.resource.kind == "schema config").then_some(&self.resource.import_id)?;
-        let mut covered: Vec<&str> = Vec::new();
-        for kind in ["schema", "schema config"] {
+        let own = &self.resource.import_id;
+        let explicit = self.resource.depends_on.iter().filter_map(|key| self.addresses.get(key));
+        let mut covered: Vec<&str> = explicit.map(String::as_str).collect();
+        // A schema config follows the schemas and configs that it covers, because its mode can forbid creating them.
+        for kind in ["schema", "schema config"].into_iter().filter(|_| self.resource.kind == "schema config")
+        {
             let following = self.addresses.range((kind, own.clone())..);
             for ((_, id), address) in
                 following.take_while(|(key, _)| key.0 == kind && key.1.starts_with(own.as_str()))
@@ -73,7 +80,7 @@ impl Block<'_> {
         (!covered.is_empty()).then(|| ("depends_on", format!("[{}]", covered.join(", "))))
     }
 
-    /// Returns the import ID of a stream or subject in this resource's tenant.
+    /// Returns the import ID of a stream in this resource's tenant.
     fn sibling_id(&self, name: &str) -> String {
         format!("{}/{name}", self.resource.import_id.split('/').next().unwrap_or_default())
     }
@@ -84,7 +91,9 @@ impl Block<'_> {
             "tenant" | "home_tenant" => ("tenant", text.to_owned(), "name"),
             "organisation" => ("organisation", text.to_owned(), "name"),
             "rate_card" => ("rate card", text.to_owned(), "name"),
-            "stream" | "dead_letters" => ("stream", self.sibling_id(text), "name"),
+            "stream" | "dead_letters" | "dead_letters_of" | "excluded_streams" => {
+                ("stream", self.sibling_id(text), "name")
+            }
             "principal" | "owners" => {
                 ("service account", text.strip_prefix("service:")?.to_owned(), "principal")
             }
@@ -99,13 +108,6 @@ impl Block<'_> {
             _ => return None,
         };
         Some(format!("{}.{target}", self.addresses.get(&(kind, id))?))
-    }
-
-    /// Returns an expression for the version in a schema's reference, which may have another number in a new cluster.
-    fn referenced_version(&self, reference: &Value) -> Option<String> {
-        let id = self.sibling_id(reference["subject"].as_str()?);
-        self.schema_versions.get(&id).filter(|latest| reference["version"] == **latest)?;
-        Some(format!("{}.version", self.addresses.get(&("schema", id))?))
     }
 
     fn render(&self, name: &str, value: &Value) -> String {
@@ -140,14 +142,9 @@ impl Block<'_> {
                 format!("[{}]", listed(items.iter().map(|item| self.render_inline(name, item))))
             }
             Value::Object(fields) if !fields.is_empty() => {
-                let fields = fields.iter().map(|(key, field)| {
-                    match (name, key.as_str(), self.referenced_version(value)) {
-                        ("labels", ..) => {
-                            format!("{} = {}", quote_string(key), self.render_inline("", field))
-                        }
-                        ("references", "version", Some(version)) => format!("version = {version}"),
-                        _ => format!("{key} = {}", self.render_inline(key, field)),
-                    }
+                let fields = fields.iter().map(|(key, field)| match name {
+                    "labels" => format!("{} = {}", quote_string(key), self.render_inline("", field)),
+                    _ => format!("{key} = {}", self.render_inline(key, field)),
                 });
                 format!("{{ {} }}", listed(fields))
             }
@@ -214,10 +211,11 @@ mod tests {
     #[test]
     fn resources_have_import_blocks_and_refer_to_each_other() {
         let resource = |kind: &'static str, id: &str, attributes: Vec<(&'static str, Value)>| {
-            TerraformResource { kind, import_id: id.to_owned(), attributes }
+            TerraformResource { kind, import_id: id.to_owned(), attributes, depends_on: Vec::new() }
         };
         let tenants = json!([{"name": "default"}, {"name": "shop", "labels": {"tenant": "shop"}}]);
-        let references = json!([{"subject": "a", "version": 2}, {"subject": "a", "version": 1}]);
+        let earlier = vec![("earlier_versions", json!([null, {"references": [], "text": "x"}]))];
+        let depends_on = vec![("schema", "shop/a".to_owned()), ("schema", "shop/absent".to_owned())];
         let stream = vec![
             ("name", json!("orders.v2")),
             ("labels", json!({"a": "1", "team": "${x}"})),
@@ -237,11 +235,12 @@ mod tests {
                 vec![("owners", json!(["service:erp", "user:ada"])), ("tenants", tenants)],
             ),
             resource("schema", "shop/a", vec![]),
-            resource("schema", "shop/ab", vec![("references", references)]),
+            TerraformResource { depends_on, ..resource("schema", "shop/ab", earlier) },
+            resource("tenant survival", "default", vec![("excluded_streams", json!(["orders.v2"]))]),
             resource("schema config", "shop/", vec![]),
             resource("schema config", "shop/a", vec![]),
         ];
-        let text = to_hcl(&resources, &BTreeMap::from([("shop/a".to_owned(), 2)]));
+        let text = to_hcl(&resources);
         let stream = r#"
 
 import {
@@ -276,7 +275,8 @@ import {
             organisation,
             "\"orders_v2_mails\" {\n  stream = meridian_stream.orders_v2.name\n",
             r#"resource = "${meridian_tenant.shop.name}/$${x}*""#,
-            r#"[{ subject = "a", version = meridian_schema.shop_a.version }, { subject = "a", version = 1 }]"#,
+            "[null, { references = [], text = \"x\" }]\n  depends_on       = [meridian_schema.shop_a]\n",
+            "excluded_streams = [meridian_stream.orders_v2.name]",
             "depends_on = [meridian_schema.shop_a, meridian_schema.shop_ab, meridian_schema_config.shop_a]",
             "depends_on = [meridian_schema.shop_a]",
         ] {

@@ -1,7 +1,7 @@
 //! Plans the changes that make a cluster match the YAML files, prints them as a diff and applies them in dependency
 //! order.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write as _;
 
 use meridian_resources::{
@@ -43,6 +43,32 @@ fn group_in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>>
     steps
 }
 
+/// Like [`group_in_dependency_order`], but switches a tenant's `survive` on between creating the streams that it excludes
+/// and those that it covers.
+fn group_in_stages(mut changes: Vec<(&Resource, Change)>) -> Vec<Vec<Change>> {
+    let created = changes.iter().filter(|(_, change)| change.action == ChangeAction::Create);
+    let created: BTreeSet<ObjectId> = created.map(|(_, change)| change.id.clone()).collect();
+    let (mut early_ids, mut deferred) = (BTreeSet::<ObjectId>::new(), Vec::new());
+    changes.retain_mut(|(_, change)| {
+        let Some((streams, later)) = change.defer_survival(&created) else { return true };
+        early_ids.extend(streams);
+        deferred.push(later);
+        change.action == ChangeAction::Create || !change.field_changes.is_empty()
+    });
+    for (resource, _) in &changes {
+        if resource.id().kind < Kind::Stream || early_ids.contains(resource.id()) {
+            early_ids.insert(resource.id().clone());
+            early_ids.extend(resource.dependencies());
+        }
+    }
+    let (early, late): (Vec<_>, Vec<_>) =
+        changes.into_iter().partition(|(_, change)| early_ids.contains(&change.id));
+    let mut stages = group_in_dependency_order(early);
+    stages.extend((!deferred.is_empty()).then_some(deferred));
+    stages.extend(group_in_dependency_order(late));
+    stages
+}
+
 /// Names an object, after its position in the files.
 fn locate(manifest: &Manifest, id: &ObjectId) -> String {
     format!("{}: {id}", manifest.source_locations.get(&id.to_string()).map_or("--prune", String::as_str))
@@ -77,7 +103,7 @@ impl ApplyPlan {
         problems.fail_if_any(NOTHING_CHANGED_MESSAGE)?;
 
         let unchanged_count = manifest.resources.len() - changes.len();
-        let mut changes_by_stage = group_in_dependency_order(changes);
+        let mut changes_by_stage = group_in_stages(changes);
         let deletions: Vec<_> = deletions.iter().map(|row| (row, Change::deletion(row.id()))).collect();
         changes_by_stage.extend(group_in_dependency_order(deletions).into_iter().rev());
         let changes: Vec<&mut Change> = changes_by_stage.iter_mut().flatten().collect();
@@ -212,13 +238,16 @@ mod tests {
             "Stream {name: s}",
             &schema("a", "b"),
             &schema("b", "elsewhere"),
-            &schema("cycle", "cycle"),
+            &schema("own", "own"),
+            &schema("x", "z"),
+            &schema("z", "x"),
             "Tenant {name: default}",
         ]);
         let resources = manifest.unwrap().resources;
         let steps =
             group_in_dependency_order(resources.iter().map(|row| (row, row.id().name.as_str())).collect());
-        assert_eq!(steps, [["default"], ["b"], ["a"], ["cycle"], ["s"], ["dead"], ["s@g"]]);
+        let steps: Vec<String> = steps.iter().map(|step: &Vec<&str>| step.join(" ")).collect();
+        assert_eq!(steps, ["default", "b own", "a", "x z", "s", "dead", "s@g"]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ impl Calls {
     }
 
     /// Returns the request at `index`, if it is an `R`.
-    fn get<R: Rpc>(&self, index: usize) -> Option<R> {
+    pub(crate) fn get<R: Rpc>(&self, index: usize) -> Option<R> {
         decode_message(self.0.get(index).filter(|call| call.method == R::PATH)?.request.clone()).ok()
     }
 

@@ -112,6 +112,7 @@ impl Change {
                 new.start = None;
             }
             (Spec::Tenant(new), Some(Spec::Tenant(old))) => new.keep_omitted_settings(old),
+            (Spec::Schema(new), Some(Spec::Schema(old))) => new.keep_current_history(old)?,
             // An existing grant never needs an update, because its ID includes all its fields.
             (Spec::Grant(_), Some(_)) => return Ok(None),
             _ => {}
@@ -144,6 +145,27 @@ impl Change {
         Ok(Some(Self { desired_spec: Some(spec), ..change }))
     }
 
+    /// Splits a tenant's change if it excludes `created` streams from `survive`, because only an existing stream can be
+    /// excluded. Returns those streams, and the change that must follow their creation.
+    pub fn defer_survival(&mut self, created: &BTreeSet<ObjectId>) -> Option<(Vec<ObjectId>, Self)> {
+        let Some(Spec::Tenant(spec)) = &self.desired_spec else { return None };
+        let ids = spec.excluded_streams.iter().map(|name| ObjectId::new(Kind::Stream, &self.id.tenant, name));
+        let streams: Vec<ObjectId> = ids.filter(|id| created.contains(id)).collect();
+        let last = self.calls.0.len().checked_sub(1).filter(|_| !streams.is_empty())?;
+        let mut request = self.calls.get::<v1::SetSurvivalRequest>(last)?;
+        if self.action == ChangeAction::Create {
+            request.survival.as_mut()?.excluded_streams = streams.iter().map(|id| id.name.clone()).collect();
+        }
+        let mut later = Self::new(&self.id, ChangeAction::Update);
+        self.calls.0.truncate(last);
+        later.calls.add(&request);
+        let paths = ["survive", "preferredRegions", "excludedStreams"];
+        later
+            .field_changes
+            .extend(self.field_changes.extract_if(.., |field| paths.contains(&field.path.as_str())));
+        Some((streams, later))
+    }
+
     /// Plans the deletion of an object, which need not exist. The tenant `default` is never deleted.
     pub fn deletion(id: &ObjectId) -> Self {
         let (mut calls, name, stream) = (Calls::default(), id.name.clone(), id.stream_ref());
@@ -173,7 +195,9 @@ impl Change {
             (Some(INCOMPATIBLE_SCHEMA_CODE), SdkError::Refused(error), _) => {
                 Error::IncompatibleSchema(error.message)
             }
-            (Some(INVALID_SCHEMA_CODE), error, Some(Spec::Schema(spec))) if spec.references.is_empty() => {
+            (Some(INVALID_SCHEMA_CODE), error, Some(Spec::Schema(spec)))
+                if spec.references.is_empty() && spec.earlier_versions.is_empty() =>
+            {
                 Error::invalid_field("text", error)
             }
             // The count is within the model's range, so it is lower than the current one.

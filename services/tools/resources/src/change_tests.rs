@@ -79,6 +79,37 @@ fn survival_is_switched_off_only_explicitly() {
 }
 
 #[test]
+fn survival_waits_for_the_new_streams_that_it_excludes() {
+    let declared = resource(Kind::Tenant, json!({"survive": "region", "excludedStreams": ["a", "absent"]}));
+    let mut change = Change::plan(&declared.unwrap(), None).unwrap().unwrap();
+    assert_eq!(change.defer_survival(&BTreeSet::new()), None);
+    let created = BTreeSet::from([ObjectId::new(Kind::Stream, &tenant("orders"), "a")]);
+    let (streams, later) = change.defer_survival(&created).unwrap();
+    assert_eq!((streams.len(), change.calls.0.len()), (1, 1));
+    let request = later.calls.get::<v1::SetSurvivalRequest>(0).unwrap();
+    assert_eq!(request.survival.unwrap().excluded_streams, ["a"]);
+}
+
+#[test]
+fn earlier_versions_are_registered_only_in_a_new_or_interrupted_subject() {
+    let schema = |text: &str| json!({"format": "json", "text": text});
+    let declared = json!({"format": "json", "text": "c", "earlierVersions": [{}, schema("b")]});
+    let calls =
+        Change::plan(&resource(Kind::Schema, declared.clone()).unwrap(), None).unwrap().unwrap().calls;
+    assert_eq!(calls.get::<v1::RegisterSchemaRequest>(3).unwrap().version, 3);
+    assert_eq!(calls.get::<v1::DeleteSchemaVersionsRequest>(4).unwrap().version, Some(1));
+    let settings = calls.get::<v1::UpdateSchemaSettingsRequest>(5).unwrap().settings;
+    assert_eq!(settings, Some(v1::SchemaSettings::default()));
+
+    let calls_from =
+        |old: Value| plan(Kind::Schema, old, declared.clone()).unwrap().map(|change| change.calls);
+    assert_eq!(calls_from(schema("c")), None);
+    assert_eq!(calls_from(schema("b")).unwrap().0.len(), 1, "compatibility is checked");
+    let interrupted = json!({"format": "json", "text": "b", "compatibility": "NONE", "normalize": false});
+    assert_eq!(calls_from(interrupted), Some(calls));
+}
+
+#[test]
 fn restore_sets_only_what_a_tenant_lacks() {
     let kafka_defaults = Some(v1::KafkaDefaults { home_topics: true, ..Default::default() });
     let saved = v1::Tenant { regions_locked: true, kafka_defaults, ..Default::default() };

@@ -13,7 +13,7 @@ use crate::error::{Error, empty_if_unsupported};
 use crate::grant::grant_name;
 use crate::listing::{Listing, stream_name};
 use crate::model::{ExportFormat, Fields};
-use crate::object::Kind;
+use crate::object::{Kind, ObjectId};
 use crate::resource::Resource;
 use crate::stream::move_labels_to_fields;
 
@@ -24,6 +24,8 @@ pub struct TerraformResource {
     pub kind: &'static str,
     pub import_id: String,
     pub attributes: Vec<(&'static str, Value)>,
+    /// The kinds and import IDs of resources to create first, besides those that the attributes refer to.
+    pub depends_on: Vec<(&'static str, String)>,
 }
 
 /// A cluster's configuration. It has either `yaml` or `terraform` resources.
@@ -32,8 +34,6 @@ pub struct Export {
     format: ExportFormat,
     pub yaml: Vec<Resource>,
     pub terraform: Vec<TerraformResource>,
-    /// The latest version of each subject, by import ID.
-    pub schema_versions: BTreeMap<String, u32>,
     /// Describes each omission, and lists the objects that it affects.
     pub omissions: BTreeMap<String, Vec<String>>,
 }
@@ -65,6 +65,20 @@ fn billing_import_id(row: &impl Message) -> String {
     parts.collect::<Vec<_>>().join("/")
 }
 
+/// Returns the subjects that cannot be created one after the other, given the dependencies of each.
+fn subjects_blocked_by_cycles(dependencies: &BTreeMap<String, Vec<ObjectId>>) -> HashSet<String> {
+    let mut blocked: HashSet<String> = dependencies.keys().cloned().collect();
+    loop {
+        let before = blocked.clone();
+        blocked.retain(|subject| {
+            dependencies[subject].iter().any(|id| id.kind == Kind::Schema && before.contains(&id.name))
+        });
+        if blocked.len() == before.len() {
+            return blocked;
+        }
+    }
+}
+
 impl Export {
     /// Reads the whole cluster, or `only` one tenant.
     ///
@@ -76,8 +90,8 @@ impl Export {
         only: Option<&TenantName>,
         with_regional_groups: bool,
     ) -> Result<Self, Error> {
-        let (yaml, terraform, schema_versions, omissions) = Default::default();
-        let mut export = Self { format, yaml, terraform, schema_versions, omissions };
+        let (yaml, terraform, omissions) = Default::default();
+        let mut export = Self { format, yaml, terraform, omissions };
         let mut tenants = cluster.tenants().await?;
         tenants.retain(|tenant| only.is_none_or(|only| only == tenant));
         // Terraform manages the grants on the system tenant, but not its other objects.
@@ -107,7 +121,10 @@ impl Export {
                 if format == ExportFormat::Yaml {
                     export.yaml.extend(listing.resources(tenant, kind)?);
                 }
-                export.add_tenant_objects(&listing, tenant.as_str(), kind);
+                match kind {
+                    Kind::Schema => export.add_schemas(&listing, tenant)?,
+                    _ => export.add_tenant_objects(&listing, tenant.as_str(), kind),
+                }
             }
             let share_groups = empty_if_unsupported(Box::pin(admin.list_share_group_settings()).await);
             for row in export.if_readable(share_groups, "share group", &scope, true)?.unwrap_or_default() {
@@ -174,55 +191,88 @@ impl Export {
         if self.format == ExportFormat::Terraform {
             let identity = identity.iter().filter(|(_, text)| !text.is_empty());
             let attributes = identity.map(|&(name, text)| (name, Value::from(text))).chain(values).collect();
-            self.terraform.push(TerraformResource { kind, import_id, attributes });
+            self.terraform.push(TerraformResource { kind, import_id, attributes, depends_on: Vec::new() });
+        }
+    }
+
+    fn add_schemas(&mut self, listing: &Listing, tenant: &TenantName) -> Result<(), Error> {
+        let in_tenant = ("tenant", tenant.as_str());
+        let dependencies: BTreeMap<String, Vec<ObjectId>> = listing
+            .resources(tenant, Kind::Schema)?
+            .iter()
+            .map(|row| (row.id.name.clone(), row.dependencies()))
+            .collect();
+        let cyclic = subjects_blocked_by_cycles(&dependencies);
+        for row in &listing.schemas {
+            let (id, mut earlier_versions) = (format!("{tenant}/{}", row.subject), Vec::new());
+            for earlier in listing.earlier_schemas.get(&row.subject).into_iter().flatten() {
+                earlier_versions.push(earlier.as_ref().map_or(Value::Null, |schema| {
+                    let (fields, mut object) = (Fields::of(self.format, schema), json!({"references": []}));
+                    for (name, value) in fields.values {
+                        object[name] = value;
+                    }
+                    for field in fields.omitted {
+                        self.omit(&format!("`{field}` of earlier versions of schemas"), id.clone());
+                    }
+                    object
+                }));
+            }
+            if row.version > 1 && earlier_versions.is_empty() {
+                self.omit("earlier versions of schemas", id.clone());
+            }
+            let is_cyclic = cyclic.contains(&row.subject);
+            if is_cyclic {
+                self.omit(
+                    "the order of subjects that reference each other (an empty cluster needs a backup)",
+                    id.clone(),
+                );
+            }
+            self.add("schema", id, &[in_tenant], row, true);
+            let Some(schema) = self.terraform.last_mut() else { continue };
+            if !earlier_versions.is_empty() {
+                schema.attributes.push(("earlier_versions", Value::Array(earlier_versions)));
+            }
+            let others = dependencies[&row.subject].iter().filter(|id| id.kind == Kind::Schema && !is_cyclic);
+            schema.depends_on.extend(others.map(|id| ("schema", format!("{tenant}/{}", id.name))));
+        }
+        for (subject, settings) in &listing.schema_settings {
+            let (id, identity) = (format!("{tenant}/{subject}"), [in_tenant, ("subject", subject.as_str())]);
+            self.add("schema config", id, &identity, settings, dependencies.contains_key(subject));
+        }
+        Ok(())
+    }
+
+    fn add_tenant(&mut self, mut row: v1::Tenant) {
+        let (name, is_yaml) = (row.name.clone(), self.format == ExportFormat::Yaml);
+        // Only existing streams can be excluded, so the setting becomes a resource that depends on them.
+        let survival = row.survival.take_if(|survival| !is_yaml && !survival.excluded_streams.is_empty());
+        if is_yaml || name != TenantName::default().as_str() {
+            self.add("tenant", name.clone(), &[], &row, true);
+        } else if Fields::of(self.format, &row).values.len() > 1 {
+            self.omit("settings of the built-in tenant (import it as a meridian_tenant)", name.clone());
+        }
+        if let Some(survival) = survival {
+            self.add("tenant survival", name.clone(), &[("tenant", name.as_str())], &survival, true);
+        }
+        for stream in row.survival.iter().flat_map(|survival| &survival.excluded_streams) {
+            self.omit(
+                "exclusions from `survive`, if the Kubernetes operator creates the tenant",
+                format!("{name}/{stream}"),
+            );
         }
     }
 
     fn add_tenant_objects(&mut self, listing: &Listing, tenant: &str, kind: Kind) {
-        let in_tenant = ("tenant", tenant);
+        let (in_tenant, own_row) =
+            (("tenant", tenant), listing.tenants.iter().find(|row| row.name == tenant));
         match kind {
-            Kind::Tenant => {
-                let Some(row) = listing.tenants.iter().find(|row| row.name == tenant) else { return };
-                if self.format == ExportFormat::Yaml || tenant != TenantName::default().as_str() {
-                    self.add("tenant", row.name.clone(), &[], row, true);
-                } else if Fields::of(self.format, row).values.len() > 1 {
-                    self.omit(
-                        "settings of the built-in tenant (import it as a meridian_tenant)",
-                        row.name.clone(),
-                    );
-                }
-                for stream in row.survival.iter().flat_map(|survival| &survival.excluded_streams) {
-                    self.omit(
-                        "exclusions from `survive`, if the tenant is created anew",
-                        format!("{tenant}/{stream}"),
-                    );
+            Kind::Tenant => own_row.into_iter().for_each(|row| self.add_tenant(row.clone())),
+            Kind::Stream => {
+                let survival = own_row.and_then(|row| row.survival.clone()).unwrap_or_default();
+                for (row, contract) in &listing.streams {
+                    self.add_stream(tenant, row.clone(), contract, &survival.excluded_streams);
                 }
             }
-            Kind::Schema => {
-                for row in &listing.schemas {
-                    let id = format!("{tenant}/{}", row.subject);
-                    if row.version > 1 {
-                        self.omit("earlier versions of schemas", id.clone());
-                    }
-                    self.schema_versions.insert(id.clone(), row.version);
-                    self.add("schema", id, &[in_tenant], row, true);
-                }
-                for (subject, settings) in &listing.schema_settings {
-                    let id = format!("{tenant}/{subject}");
-                    let has_schema = self.schema_versions.contains_key(&id);
-                    self.add(
-                        "schema config",
-                        id,
-                        &[in_tenant, ("subject", subject.as_str())],
-                        settings,
-                        has_schema,
-                    );
-                }
-            }
-            Kind::Stream => listing
-                .streams
-                .iter()
-                .for_each(|(row, contract)| self.add_stream(tenant, row.clone(), contract)),
             Kind::Group => {
                 for row in &listing.groups {
                     let kind = if row.queue.is_some() { "queue" } else { "consumer group" };
@@ -236,12 +286,18 @@ impl Export {
                     );
                 }
             }
-            Kind::ServiceAccount | Kind::Grant => {}
+            Kind::Schema | Kind::ServiceAccount | Kind::Grant => {}
         }
     }
 
     /// Adds a stream with the attributes that `terraform import` sets, so that the next plan is empty.
-    fn add_stream(&mut self, tenant: &str, mut row: v1::Stream, contract: &v1::StreamContract) {
+    fn add_stream(
+        &mut self,
+        tenant: &str,
+        mut row: v1::Stream,
+        contract: &v1::StreamContract,
+        excluded: &[String],
+    ) {
         let settings = row.settings.get_or_insert_default();
         if settings.home.as_ref().is_some_and(|home| home.global_order) {
             settings.home = Some(v1::HomeSettings { global_order: true, ..Default::default() });
@@ -253,9 +309,19 @@ impl Export {
         let needs_empty_labels = had_labels && settings.labels.is_empty();
         let name = stream_name(&row.name);
         let id = format!("{tenant}/{name}");
+        let is_excluded = excluded.iter().any(|other| other == name);
+        // A request cannot have both a home and a source, and an excluded stream cannot wait for a covered one.
+        if self.format == ExportFormat::Terraform
+            && !settings.dead_letters_of.is_empty()
+            && (settings.home.is_some() || (is_excluded && !excluded.contains(&settings.dead_letters_of)))
+        {
+            settings.dead_letters_of.clear();
+            self.omit("`dead_letters_of` of streams", id.clone());
+        }
         self.add("stream", id.clone(), &[("tenant", tenant), ("name", name)], &row, true);
-        if let Some(stream) = self.terraform.last_mut().filter(|_| needs_empty_labels) {
-            stream.attributes.push(("labels", json!({})));
+        if let Some(stream) = self.terraform.last_mut() {
+            stream.attributes.extend(needs_empty_labels.then(|| ("labels", json!({}))));
+            stream.depends_on.extend((!is_excluded).then(|| ("tenant survival", tenant.to_owned())));
         }
         if row.has_contract {
             self.add("stream contract", id, &[("tenant", tenant), ("stream", name)], contract, true);

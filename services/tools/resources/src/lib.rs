@@ -39,7 +39,9 @@ pub use group::{GroupScopeSpec, GroupSpec, QueueSpec, StartPosition};
 pub use model::ExportFormat;
 pub use object::{API_VERSION, DeletionPolicy, Kind, ObjectId};
 pub use resource::{Resource, Spec};
-pub use schema::{Compatibility, CompatibilityPolicy, SchemaFormat, SchemaReference, SchemaSpec};
+pub use schema::{
+    Compatibility, CompatibilityPolicy, EarlierSchema, SchemaFormat, SchemaReference, SchemaSpec,
+};
 pub use stream::{Contract, Enforcement, HomeSpec, Priority, RegionRetention, StreamSpec};
 pub use tenant::{KafkaDefaults, Quota, RegionRef, SurvivalGoal, TenantSpec};
 pub use units::{ByteSizeText, DurationText};

@@ -10,12 +10,16 @@ use crate::concurrency::run_concurrently;
 use crate::error::{Error, empty_if_unsupported, none_if_not_found};
 use crate::grant::{GrantSpec, grant_name};
 use crate::group::GroupSpec;
+use crate::model::to_spec;
 use crate::object::{Kind, ObjectId};
 use crate::object_reader::{list_quotas, list_removed_regions, with_contract};
 use crate::resource::{Resource, Spec};
-use crate::schema::SchemaSpec;
+use crate::schema::{EarlierSchema, SchemaSpec, referenced_subject};
 use crate::stream::{StreamSpec, forget_regions};
 use crate::tenant::TenantSpec;
+
+/// An import can number a version in the billions.
+const MAX_EARLIER_SCHEMAS: usize = 1000;
 
 /// The cluster's tenants, accounts and grants, and one tenant's schemas, streams and groups.
 #[derive(Default)]
@@ -26,6 +30,8 @@ pub(crate) struct Listing {
     pub grants: Vec<v1::Grant>,
     /// The latest version of each subject.
     pub schemas: Vec<v1::SchemaVersion>,
+    /// The earlier versions of each subject that is referenced, from version 1. A deleted one is `None`.
+    pub earlier_schemas: BTreeMap<String, Vec<Option<v1::SchemaDefinition>>>,
     /// Keyed by subject, by context, or by the empty string for the tenant.
     pub schema_settings: BTreeMap<String, v1::SchemaSettings>,
     pub streams: Vec<(v1::Stream, v1::StreamContract)>,
@@ -45,7 +51,35 @@ async fn read_group(admin: &Admin, row: v1::GroupSummary) -> Result<Option<v1::G
     none_if_not_found(Box::pin(admin.get_group(stream_name(&row.stream), &row.group)).await)
 }
 
+fn referenced_subjects(row: &v1::SchemaVersion) -> Vec<String> {
+    let references = row.schema.iter().flat_map(|schema| &schema.references);
+    references.map(|reference| referenced_subject(&row.subject, &reference.subject)).collect()
+}
+
 impl Listing {
+    async fn read_earlier_schemas(&mut self, admin: &Admin) -> Result<(), SdkError> {
+        self.earlier_schemas.clear();
+        let mut unread: BTreeMap<String, usize> = self
+            .schemas
+            .iter()
+            .map(|row| (row.subject.clone(), row.version.saturating_sub(1) as usize))
+            .collect();
+        let mut pending: Vec<String> = self.schemas.iter().flat_map(referenced_subjects).collect();
+        while let Some(subject) = pending.pop() {
+            let Some(count @ 1..=MAX_EARLIER_SCHEMAS) = unread.remove(&subject) else { continue };
+            let request = v1::ListSchemaVersionsRequest { subject: subject.clone(), ..Default::default() };
+            let mut earlier: Vec<Option<v1::SchemaDefinition>> = vec![None; count];
+            for row in rows_if_any(admin.list_schema_versions(request).await)? {
+                if let Some(slot) = earlier.get_mut(row.version.saturating_sub(1) as usize) {
+                    pending.extend(referenced_subjects(&row));
+                    *slot = row.schema;
+                }
+            }
+            self.earlier_schemas.insert(subject, earlier);
+        }
+        Ok(())
+    }
+
     /// Replaces the objects of one kind. For schemas, streams and groups, `admin` selects the tenant.
     pub(crate) async fn read(&mut self, admin: &Admin, kind: Kind) -> Result<(), SdkError> {
         match kind {
@@ -61,6 +95,7 @@ impl Listing {
                     ..Default::default()
                 };
                 self.schemas = rows_if_any(admin.list_schema_versions(request).await)?;
+                Box::pin(self.read_earlier_schemas(admin)).await?;
                 let response = admin.list_schema_settings(v1::ListSchemaSettingsRequest::default()).await;
                 let settings = rows_if_any(response.map(|response| Vec::from_iter(response.settings)))?;
                 self.schema_settings = settings.into_iter().collect();
@@ -99,7 +134,12 @@ impl Listing {
             Kind::Schema => {
                 for row in &self.schemas {
                     let settings = self.schema_settings.get(&row.subject).copied();
-                    specs.insert(row.subject.clone(), SchemaSpec::from_wire(row, settings)?.into());
+                    let mut spec = SchemaSpec::from_wire(row, settings)?;
+                    for earlier in self.earlier_schemas.get(&row.subject).into_iter().flatten() {
+                        spec.earlier_versions
+                            .push(to_spec(EarlierSchema::default(), &earlier.clone().unwrap_or_default())?);
+                    }
+                    specs.insert(row.subject.clone(), spec.into());
                 }
             }
             Kind::Stream => {

@@ -82,6 +82,7 @@ fn specs_have_every_field_and_enum_value() {
     check::<v1::StreamContract, Contract>();
     check::<v1::Group, GroupSpec>();
     check::<v1::SchemaVersion, SchemaSpec>();
+    check::<v1::SchemaDefinition, crate::EarlierSchema>();
     check::<v1::SchemaSettings, SchemaSpec>();
     check::<v1::ServiceAccount, ServiceAccountSpec>();
 }

@@ -170,10 +170,12 @@ impl Resource {
 
     /// Returns the objects that must exist before this one can be created.
     pub fn dependencies(&self) -> Vec<ObjectId> {
+        let subjects: Vec<String>;
         let (kind, names): (Kind, Vec<&str>) = match &self.spec {
             Spec::Tenant(_) => return Vec::new(),
             Spec::Schema(spec) => {
-                (Kind::Schema, spec.references.iter().map(|row| row.subject.as_str()).collect())
+                subjects = spec.referenced_subjects();
+                (Kind::Schema, subjects.iter().map(String::as_str).collect())
             }
             Spec::Stream(spec) => (Kind::Stream, spec.dead_letters_of.as_deref().into_iter().collect()),
             Spec::Group(spec) => (Kind::Stream, vec![spec.stream.as_str()]),

@@ -9,7 +9,7 @@ use crate::calls::Calls;
 use crate::error::{Error, none_if_not_found};
 use crate::model::{to_message, to_spec};
 use crate::object::DeletionPolicy;
-use crate::units::is_default;
+use crate::units::{is_default, sorted_unique};
 
 /// A subject of the schema registry, with its current schema.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -38,6 +38,10 @@ pub struct SchemaSpec {
     pub references: Vec<SchemaReference>,
     /// Source of the schema. It is registered as a new version, unless the subject already has it.
     pub text: String,
+    /// Versions 1, 2 and so on, which a new subject gets before `text`, without compatibility checks. `{}` stands for a
+    /// deleted version. Ignored if the subject exists.
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
+    pub earlier_versions: Vec<EarlierSchema>,
     /// Whether deleting this resource soft-deletes all versions of the subject. Defaults to `Retain`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deletion_policy: Option<DeletionPolicy>,
@@ -84,12 +88,41 @@ pub struct SchemaReference {
     pub version: u32,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct EarlierSchema {
+    /// Language of the schema. Defaults to `avro`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub format: Option<SchemaFormat>,
+    /// Schemas that `text` refers to.
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
+    pub references: Vec<SchemaReference>,
+    /// Source of the schema.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub text: String,
+}
+
+/// Returns the full name of a subject that a schema of subject `from` references, by default in its own context.
+pub(crate) fn referenced_subject(from: &str, subject: &str) -> String {
+    match from.strip_prefix(":.").and_then(|rest| rest.split_once(':')) {
+        Some((context, _)) if !subject.starts_with(":.") => format!(":.{context}:{subject}"),
+        _ => subject.trim_start_matches(":.:").to_owned(),
+    }
+}
+
+/// Returns the settings under which any sequence of versions is stored unchanged.
+fn settings_for_history() -> v1::SchemaSettings {
+    let compatibility = v1::SchemaCompatibility::None.into();
+    v1::SchemaSettings { compatibility, normalize: Some(false), ..Default::default() }
+}
+
 impl SchemaSpec {
     pub(crate) fn into_canonical(self, subject: &str) -> Result<Self, Error> {
         if subject.is_empty() || subject.ends_with(':') || subject.contains(char::is_control) {
             return Err(Error::invalid_field("subject", format!("invalid subject {subject:?}")));
         }
-        self.definition()?;
+        self.definitions()?;
         Ok(Self { subject: Some(subject.to_owned()), tenant: None, deletion_policy: None, ..self })
     }
 
@@ -120,6 +153,36 @@ impl SchemaSpec {
         to_message("", self)
     }
 
+    /// Returns the versions of a new subject. A placeholder uses up the number of each deleted one.
+    fn definitions(&self) -> Result<Vec<v1::SchemaDefinition>, Error> {
+        let earlier = self.earlier_versions.iter().enumerate().map(|(index, row)| {
+            if !is_default(row) {
+                return to_message::<v1::SchemaDefinition>("earlierVersions.", row);
+            }
+            let text = format!(r#"{{"title":"deleted version {}"}}"#, index + 1);
+            Ok(v1::SchemaDefinition { format: v1::SchemaFormat::Json.into(), text, ..Default::default() })
+        });
+        earlier.chain([self.definition()]).collect()
+    }
+
+    /// Returns the other subjects that any version references.
+    pub(crate) fn referenced_subjects(&self) -> Vec<String> {
+        let (own, earlier) = (self.subject(), self.earlier_versions.iter().flat_map(|row| &row.references));
+        let subjects = earlier.chain(&self.references).map(|row| referenced_subject(&own, &row.subject));
+        sorted_unique(subjects.filter(|subject| *subject != own).collect())
+    }
+
+    /// Drops the earlier versions, unless an interrupted apply has left the subject at one of them.
+    pub(crate) fn keep_current_history(&mut self, current: &Self) -> Result<(), Error> {
+        let is_interrupted = current.settings()? == settings_for_history()
+            && current.definition() != self.definition()
+            && self.definitions()?.contains(&current.definition()?);
+        if !is_interrupted {
+            self.earlier_versions.clear();
+        }
+        Ok(())
+    }
+
     fn settings(&self) -> Result<v1::SchemaSettings, Error> {
         to_message("", self)
     }
@@ -143,19 +206,43 @@ impl SchemaSpec {
 
     pub(crate) fn calls(&self, tenant: &TenantName, current: Option<&Self>) -> Result<Calls, Error> {
         let mut calls = Calls::default();
-        // Apply the settings first, because they determine whether the schema is accepted.
-        if self.settings()? != current.map(Self::settings).transpose()?.unwrap_or_default() {
-            calls.add(&v1::UpdateSchemaSettingsRequest {
-                tenant: tenant.to_string(),
-                subject: self.subject(),
-                settings: Some(self.settings()?),
+        let configure = |settings: v1::SchemaSettings| {
+            let (tenant, subject, settings) = (tenant.to_string(), self.subject(), Some(settings));
+            v1::UpdateSchemaSettingsRequest {
+                tenant,
+                subject,
+                settings,
                 clear_config: true,
                 ..Default::default()
-            });
+            }
+        };
+        let register = |version: u32, schema: v1::SchemaDefinition| {
+            let (tenant, subject, schema) = (tenant.to_string(), self.subject(), Some(schema));
+            v1::RegisterSchemaRequest { tenant, subject, schema, version, ..Default::default() }
+        };
+        if !self.earlier_versions.is_empty() {
+            calls.add(&configure(settings_for_history()));
+            for (version, schema) in (1..).zip(self.definitions()?) {
+                calls.add(&register(version, schema));
+            }
+            for (version, _) in (1u32..).zip(&self.earlier_versions).filter(|(_, row)| is_default(*row)) {
+                let (tenant, subject, version) = (tenant.to_string(), self.subject(), Some(version));
+                calls.add(&v1::DeleteSchemaVersionsRequest {
+                    tenant,
+                    subject,
+                    version,
+                    ..Default::default()
+                });
+            }
+            calls.add(&configure(self.settings()?));
+            return Ok(calls);
+        }
+        // Apply the settings first, because they determine whether the schema is accepted.
+        if self.settings()? != current.map(Self::settings).transpose()?.unwrap_or_default() {
+            calls.add(&configure(self.settings()?));
         }
         if current.is_none_or(|current| current.definition() != self.definition()) {
-            let (tenant, subject, schema) = (tenant.to_string(), self.subject(), Some(self.definition()?));
-            calls.add(&v1::RegisterSchemaRequest { tenant, subject, schema, ..Default::default() });
+            calls.add(&register(0, self.definition()?));
         }
         Ok(calls)
     }

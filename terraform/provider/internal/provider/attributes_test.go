@@ -128,6 +128,8 @@ var resourceCases = slices.Concat(schemaCases, []resourceCase{
 		{name: "tenant", config: always("meridian_tenant.it.name"), cluster: always("table")},
 		{name: "name", field: "stream", config: always(`"topic"`), cluster: always("topic")},
 		{name: "deletion_protection", config: always("false"), local: true},
+		// TestExportReproducesARandomCluster sets it.
+		{name: "dead_letters_of", local: true},
 		{name: "max_message_bytes", field: "effective_max_message_bytes", config: stages{"2000000", "3000000"}, cluster: stages{"2000000", "3000000"}},
 		{name: "cleanup_policy", field: "effective_cleanup_policy", config: stages{`"compact"`, `"compact,delete"`},
 			cluster: stages{"CLEANUP_POLICY_COMPACT", "CLEANUP_POLICY_COMPACT_DELETE", "CLEANUP_POLICY_DELETE"}},

@@ -178,6 +178,7 @@ func (p *meridianProvider) Resources(context.Context) []func() resource.Resource
 		func() resource.Resource { return &groupResource{} },
 		func() resource.Resource { return &queueResource{} },
 		func() resource.Resource { return &tenantResource{} },
+		func() resource.Resource { return &survivalResource{} },
 		func() resource.Resource { return &accountResource{} },
 		func() resource.Resource { return &keyResource{} },
 		func() resource.Resource { return &grantResource{} },

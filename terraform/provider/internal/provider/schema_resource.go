@@ -43,8 +43,9 @@ type SchemaFields struct {
 
 type schemaModel struct {
 	SchemaFields
-	HardDelete    types.Bool  `tfsdk:"hard_delete"`
-	LatestVersion types.Int64 `tfsdk:"latest_version"`
+	EarlierVersions types.List  `tfsdk:"earlier_versions"`
+	HardDelete      types.Bool  `tfsdk:"hard_delete"`
+	LatestVersion   types.Int64 `tfsdk:"latest_version"`
 }
 
 // subjectRow is the state of a subject that has at least one version.
@@ -77,6 +78,9 @@ func (*schemaModel) schema() schema.Schema {
 					"subject": schema.StringAttribute{Required: true, MarkdownDescription: "Subject of the referenced schema."},
 					"version": schema.Int64Attribute{Required: true, Validators: versionValidators, MarkdownDescription: "Version of the referenced schema."},
 				}}},
+			"earlier_versions": schema.ListAttribute{Optional: true, Computed: true, ElementType: earlierVersionType, PlanModifiers: []planmodifier.List{createOnly{}},
+				MarkdownDescription: "Versions 1, 2 and so on, which a new subject gets before `text`, without compatibility checks. Each has `format`, `text` and " +
+					"`references`, or is `null` for a deleted version. Ignored once the subject exists."},
 			"hard_delete": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether deleting the resource removes the versions permanently, which fails while retained events may use them. " +
 					"By default, the versions are soft-deleted, and consumers can still fetch them by ID."},
@@ -123,6 +127,8 @@ func (f *SchemaFields) setVersion(version *v1.SchemaVersion) {
 func (m *schemaModel) parseKey(key string) (isValid bool) {
 	m.Tenant, m.Subject, isValid = cutTenant(key)
 	m.References = types.ListNull(referenceType)
+	// With a value in the state, configured versions are not a change.
+	m.EarlierVersions = types.ListValueMust(earlierVersionType, nil)
 	return isValid && m.Subject.ValueString() != ""
 }
 
@@ -176,6 +182,9 @@ func (m *schemaModel) put(ctx context.Context, c *clusterClient, before *schemaM
 		if m.LatestVersion = before.LatestVersion; isRegistered {
 			return nil
 		}
+	}
+	if before == nil && len(m.EarlierVersions.Elements()) > 0 {
+		return m.createWithHistory(ctx, c)
 	}
 	response, err := c.schemas.RegisterSchema(ctx, &v1.RegisterSchemaRequest{Tenant: m.Tenant.ValueString(), Subject: m.Subject.ValueString(), Schema: m.definition()})
 	if err != nil {

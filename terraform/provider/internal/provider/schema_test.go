@@ -41,6 +41,13 @@ var schemaCases = []resourceCase{
 		{name: "text", field: "version", config: stages{`jsonencode({ type = "integer" })`, `jsonencode({ type = "number" })`, `jsonencode({ type = "number" })`},
 			cluster: stages{"1", "2", "2"}},
 	}},
+	{kind: "schema", label: "history", read: schemaVersionFields("history"), attributes: []attributeCase{
+		inTableTenant,
+		{name: "subject", config: always(`"history"`), cluster: always("history")},
+		{name: "format", config: always(`"json"`), local: true},
+		{name: "text", config: always(`jsonencode({ type = "integer" })`), local: true},
+		{name: "earlier_versions", field: "version", config: stages{`[null, { format = "json", text = "{}", references = [] }]`, "[]"}, cluster: always("3")},
+	}},
 	{kind: "schema", read: schemaVersionFields("orders-value"), attributes: []attributeCase{
 		inTableTenant,
 		{name: "subject", config: always(`"orders-value"`), cluster: always("orders-value")},

@@ -56,6 +56,7 @@ type streamModel struct {
 	Labels              types.Map    `tfsdk:"labels"`
 	RegionRetention     types.Map    `tfsdk:"region_retention"`
 	Regions             types.Set    `tfsdk:"regions"`
+	DeadLettersOf       types.String `tfsdk:"dead_letters_of"`
 	Order               types.String `tfsdk:"order"`
 	HomeRegion          types.String `tfsdk:"home_region"`
 	AutomaticFailover   types.Bool   `tfsdk:"automatic_failover"`
@@ -118,6 +119,8 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 			"automatic_failover": automaticFailover(),
 			"max_message_bytes":  maxMessageBytes(),
 			"cleanup_policy":     cleanupPolicy(),
+			"dead_letters_of": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{createOnly{}},
+				MarkdownDescription: "Makes a new stream follow the regions and priority of this stream, as a dead-letter stream does. Ignored once the stream exists."},
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
 				MarkdownDescription: "Whether Terraform and the cluster refuse to delete the stream and its events. Defaults to `true`. " +
 					"To delete the stream, set this to `false` and apply first. " +
@@ -249,6 +252,9 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 	if imported || !m.Regions.IsNull() {
 		m.Regions = regionSet(settings.GetRegions().GetNames())
 	}
+	if imported {
+		m.DeadLettersOf = refreshedText(m.DeadLettersOf, settings.GetDeadLettersOf())
+	}
 	m.setHomeFrom(stream, imported)
 	diags.Append(m.setOverridesFrom(ctx, settings, imported)...)
 	return diags
@@ -291,7 +297,7 @@ func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest,
 	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.Tenant, &resp.Diagnostics) {
 		return
 	}
-	settings := &v1.StreamSettings{Partitions: defaultPartitions, Home: plan.initialHome()}
+	settings := &v1.StreamSettings{Partitions: defaultPartitions, Home: plan.initialHome(), DeadLettersOf: plan.DeadLettersOf.ValueString()}
 	if !appendOK(&resp.Diagnostics, plan.applyTo(ctx, settings)) {
 		return
 	}

@@ -22,7 +22,24 @@ var survivalCases = []resourceCase{{kind: "tenant", importID: "survivor", read: 
 	{name: "home_region", field: "home", config: stages{`"eu"`, `"us"`}, cluster: stages{"eu", "us", "us"}, isNotImported: true},
 	// TestSurvivalCausesNoDrift excludes a stream that exists.
 	{name: "excluded_streams", config: stages{`["absent"]`}},
+}}, {kind: "tenant", label: "mixed", read: mixedTenantFields, attributes: []attributeCase{
+	{name: "name", config: always(`"mixed"`), cluster: always("mixed")},
+}}, {kind: "stream", read: mixedTenantFields, attributes: []attributeCase{
+	{name: "tenant", config: always("meridian_tenant.mixed.name"), local: true},
+	{name: "name", config: always(`"clicks"`), local: true},
+	{name: "deletion_protection", config: always("false"), local: true},
+}}, {kind: "tenant_survival", importID: "mixed", identifier: "tenant", read: mixedTenantFields, attributes: []attributeCase{
+	{name: "tenant", field: "name", config: always("meridian_tenant.mixed.name"), cluster: always("mixed")},
+	{name: "survive", field: "goal", config: always(`"region"`), cluster: always("GOAL_REGION")},
+	{name: "preferred_regions", config: stages{`["us"]`, `["eu"]`}, cluster: stages{"[us]", "[eu]"}},
+	{name: "home_region", field: "home", config: stages{`"us"`}, cluster: always("us")},
+	{name: "excluded_streams", config: always("[meridian_stream.it.name]"), cluster: always("[clicks]")},
 }}}
+
+func mixedTenantFields(ctx context.Context, c *clusterClient) (map[string]any, error) {
+	tenant, err := c.tenants.get(ctx, "mixed")
+	return fieldsOf(err, tenant, tenant.GetSurvival(), tenant.GetSurvivalStatus())
+}
 
 func TestSurvivalReachesTheCluster(t *testing.T) {
 	t.Parallel()

@@ -352,3 +352,22 @@ impl Export {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::referenced_subject;
+
+    #[test]
+    fn finds_cycles_of_references_within_and_across_contexts() {
+        let references = [("a", "b"), ("b", "absent"), ("c", ":.x:a"), (":.x:a", "b"), (":.x:b", ":.:c")];
+        let dependencies = references.map(|(from, to)| {
+            (
+                from.to_owned(),
+                vec![ObjectId::new(Kind::Schema, &TenantName::default(), &referenced_subject(from, to))],
+            )
+        });
+        let blocked = subjects_blocked_by_cycles(&BTreeMap::from(dependencies));
+        assert_eq!(blocked, HashSet::from(["c", ":.x:a", ":.x:b"].map(str::to_owned)));
+    }
+}

@@ -14,14 +14,13 @@ use crate::dev_cluster::DevCluster;
 const MODEL: &str = include_str!("../../../../tools/resources/model.txt");
 const CHANGES: &str = include_str!("../../../../tools/resources/changes.txt");
 /// The fields that no export reproduces in an empty cluster, and that the changes therefore leave unset.
-const UNSET_FIELDS: [&str; 7] = [
+const UNSET_FIELDS: [&str; 6] = [
     "LinkSettings.paused",
     "LinkSettings.paused_until_ms",
     "SchemaDefinition.metadata_json",
     "ShareGroupSettings.group",
     "ShareGroupSettings.lease_ms",
     "ShareGroupSettings.max_tries",
-    "Survival.excluded_streams",
 ];
 
 struct Cluster<'a> {
@@ -136,6 +135,12 @@ fn export_and_backup_reproduce_a_random_cluster() {
     std::fs::write(user.0.path().join("all.yaml"), &yaml).unwrap();
     source.read("diff -f all.yaml --prune", &[0]);
     source.read("backup create backups", &[0]);
+    // An existing home stream is restored only in its home.
+    source.run("stream move b --tenant clinic --to us", &[0]);
+    let exports = || ["export --yaml", "export --hcl"].map(|line| source.read(line, &[0]));
+    let before = exports();
+    source.read("backup restore backups", &[0]);
+    assert_eq!(exports(), before);
     source.process.stop();
 
     let applied = Cluster::start(&user, "applied");

@@ -549,15 +549,20 @@ fn flip_bit((path, offset): &(PathBuf, u64)) {
     file.sync_all().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waits_for_repair_then_reports_damage() {
+/// Returns a stopped node, which has no frames cached, and the location of its second event.
+async fn stopped_node_with_three_events() -> (TestNode, (PathBuf, u64)) {
     let mut node = TestNode::start().await;
     node.create_stream("a", 2).await;
     node.publish_values("a", 0, &["one", "two-is-to-be-damaged", "three"]).await;
-    // Restart the node, so that the frame is not cached in memory.
     node.request_stop();
     node.wait_stopped().await;
     let location = find_in_volume(&node, b"two-is-to-be-damaged");
+    (node, location)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waits_for_repair() {
+    let (mut node, location) = stopped_node_with_three_events().await;
     flip_bit(&location);
     node.restart().await;
 
@@ -575,7 +580,13 @@ async fn waits_for_repair_then_reports_damage() {
         Cursor::from_bytes(&cursor).unwrap().next(Origin::first(RegionId(1)), Partition(0)),
         Offset(3)
     );
+}
 
+/// Needs its own node, because a node moves the frames out of a file that was once damaged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_damage_that_is_not_repaired() {
+    let (mut node, location) = stopped_node_with_three_events().await;
+    node.restart().await;
     flip_bit(&location);
     let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
     let start = std::time::Instant::now();

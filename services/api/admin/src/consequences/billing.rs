@@ -1,7 +1,10 @@
 //! Consequences for metering, organisations and quotas.
 
+use std::sync::Arc;
+
 use meridian_metadata::catalog::CommandOutcome;
 use meridian_types::counted;
+use meridian_wire::v1::Quota;
 use meridian_wire::v1::consequence::Kind;
 
 use super::change::{Change, changed_keys};
@@ -28,8 +31,12 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
         };
         report.add(Kind::Irreversible, &Object::new("organisation", &row.organisation.name), effect);
     }
+    for (name, quota) in new.principal_quotas() {
+        compare_zero_limits(old.principal_quota(name), quota, &Object::new("principal", name), report);
+    }
     for tenant in changed_keys(old.tenant_quotas(), new.tenant_quotas()) {
         let (previous, Some(quota)) = (old.tenant_quota(tenant), new.tenant_quota(tenant)) else { continue };
+        compare_zero_limits(previous, quota, &Object::new("tenant", &quota.tenant), report);
         for (noun, old_limit, limit, used) in [
             (
                 "stream",
@@ -51,6 +58,25 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
                 );
                 report.add(Kind::ClientsStopped, &Object::new("tenant", &quota.tenant), effect);
             }
+        }
+    }
+}
+
+/// Reports the limits that become 0, which is easily mistaken for "unlimited".
+fn compare_zero_limits(old: Option<&Arc<Quota>>, new: &Quota, object: &Object, report: &mut Report) {
+    let limits = |quota: &Quota| {
+        [
+            ("ingress", quota.ingress_bytes_per_second),
+            ("egress", quota.egress_bytes_per_second),
+            ("requests", quota.requests_per_second),
+            ("connections", quota.connections),
+            ("stored bytes", quota.stored_bytes),
+            ("mirrored bytes", quota.mirrored_bytes),
+        ]
+    };
+    for (noun, limit) in limits(new) {
+        if limit == Some(0) && old.is_none_or(|old| !limits(old.as_ref()).contains(&(noun, limit))) {
+            report.add(Kind::ClientsStopped, object, format!("be blocked by a quota of 0 for {noun}"));
         }
     }
 }

@@ -220,6 +220,13 @@ fn tenant_regions_and_quotas() {
     };
     check(&catalog, &[quota(12)], &[]);
     check(&catalog, &[quota(11)], &[(ClientsStopped, "quota of 11 with 12 streams")]);
+    let no_connections = |streams| {
+        let quota =
+            v1::Quota { tenant: "default".to_owned(), connections: Some(0), streams, ..Default::default() };
+        CatalogChange::from_billing_change(BillingChange::PutQuota(quota), None)
+    };
+    check(&catalog, &[no_connections(None)], &[(ClientsStopped, "quota of 0 for connections")]);
+    check(&catalog, &[no_connections(None), no_connections(Some(20))], &[]);
 }
 
 #[test]

@@ -6,6 +6,8 @@ mod settings;
 mod why;
 mod work;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
@@ -162,6 +164,8 @@ async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
     // A failed lookup must not stop the command, which reports its own errors.
     let existing_settings = Box::pin(admin.get_group(stream, queue)).await.ok().and_then(|group| group.queue);
     let kept_settings = existing_settings.map(|settings| args.settings.clone().apply_to(settings));
+    // The dry run warns, so that the user can still decline. The real call warns only if the dry run did not.
+    let has_warned = AtomicBool::new(false);
     let creation = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
         let result = admin.put_queue(stream, queue, requested_settings.clone(), args.from.clone()).await;
         let (settings, was_created) = suggest::with_stream_suggestions(admin, stream, result).await?;
@@ -169,11 +173,13 @@ async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
             Some(kept) => describe_reset_settings(kept, &settings),
             None if was_created => Vec::new(),
             None => {
-                vec!["all omitted settings, including --ordered-by-key, now have their defaults".to_owned()]
+                vec!["all omitted settings, including --ordered-by-key, return to their defaults".to_owned()]
             }
         };
-        for warning in warnings {
-            announce!("warning: queue {queue} already exists: {warning}");
+        if !warnings.is_empty() && !has_warned.swap(true, Ordering::Relaxed) {
+            for warning in warnings {
+                eprintln!("meridian: warning: queue {queue} already exists: {warning}");
+            }
         }
         if let Some(scope) = args.scope {
             let result = admin.set_group_scope(stream, queue, scope.into()).await;

@@ -56,7 +56,7 @@ impl QueueSettingsArgs {
     }
 }
 
-/// Describes each setting that `queue create` has reset. `kept` are the settings that `queue update` would have stored.
+/// Describes each setting that `queue create` resets. `kept` are the settings that `queue update` would have stored.
 pub fn describe_reset_settings(kept: &QueueSettings, stored: &QueueSettings) -> Vec<String> {
     let options = |settings: &QueueSettings| {
         let QueueSettings { lease_ms, max_tries, dead_letters, ordered_by_key, retry_after_ms, delay_ms } =
@@ -74,9 +74,7 @@ pub fn describe_reset_settings(kept: &QueueSettings, stored: &QueueSettings) -> 
     let changes = options(kept).into_iter().zip(options(stored)).filter(|(old, new)| old != new);
     changes
         .map(|((option, old), (_, new))| {
-            format!(
-                "{option} was omitted, so it changed from {old} to {new}; to undo this, pass {option}={old}"
-            )
+            format!("omitting {option} resets it from {old} to {new}; for the old value, pass {option}={old}")
         })
         .collect()
 }
@@ -136,7 +134,7 @@ mod tests {
         let kept = apply_command_line("--max-tries 3", sample_settings()).unwrap();
         assert!(describe_reset_settings(&kept, &kept).is_empty());
         let stored = QueueSettings { max_tries: 3, ordered_by_key: false, ..sample_settings() };
-        let expected = "--ordered-by-key was omitted, so it changed from true to false; to undo this, pass \
+        let expected = "omitting --ordered-by-key resets it from true to false; for the old value, pass \
                         --ordered-by-key=true";
         assert_eq!(describe_reset_settings(&kept, &stored), [expected]);
     }

@@ -100,7 +100,7 @@ fn parse_retention_limit(
     keyword_for_unlimited: &str,
     parse: fn(&str) -> Result<u64, String>,
 ) -> Result<u64, String> {
-    if text == keyword_for_unlimited { Ok(UNLIMITED_RETENTION) } else { parse(text) }
+    if text == keyword_for_unlimited || text == "unlimited" { Ok(UNLIMITED_RETENTION) } else { parse(text) }
 }
 
 fn parse_region_retention_limit(

@@ -134,6 +134,20 @@ fn parse_named_condition(target: Target, text: &str) -> SearchCondition {
     condition(target, text, Comparison::Exists, "")
 }
 
+/// Explains how a condition was read, if it seems to use an operator that does not exist, as in `id!=42`.
+fn describe_unknown_operator(condition: &SearchCondition) -> Option<String> {
+    let (name, text) = (&condition.name, String::from_utf8_lossy(&condition.text));
+    let is_suspect =
+        name.contains(['!', '<', '>', ':']) || name.ends_with(' ') || text.starts_with(['=', '~']);
+    let test = match condition.comparison() {
+        Comparison::Exists => "exists".to_owned(),
+        Comparison::Contains => format!("contains {text:?}"),
+        _ => format!("equals {text:?}"),
+    };
+    (is_suspect && !name.is_empty())
+        .then(|| format!("searched for events in which {name:?} {test}; the only operators are = and ~"))
+}
+
 /// The totals of the pages that have been printed.
 #[derive(Default)]
 struct SearchSummary {
@@ -181,6 +195,11 @@ pub async fn run(args: Args) -> CommandOutcome {
     let outcome = Box::pin(print_matches(&args, &mut summary)).await;
     let is_stdout_closed = matches!(outcome, Err(CommandFailure { exit_code: CommandExitCode::Ok, .. }));
     if !is_stdout_closed && let Some(cursor) = &summary.cursor {
+        if summary.matches == 0 {
+            for note in args.to_request().conditions.iter().filter_map(describe_unknown_operator) {
+                eprintln!("meridian: note: {note}");
+            }
+        }
         eprintln!("{}", summary.describe());
         if summary.end != Some(End::Complete) {
             eprintln!("to continue, repeat the command with {}", args.continuation_options(cursor));
@@ -250,6 +269,19 @@ mod tests {
                 condition(Target::Field, name, comparison, text)
             );
         }
+    }
+
+    #[test]
+    fn explains_unknown_operators() {
+        let note = |text: &str| describe_unknown_operator(&parse_named_condition(Target::Field, text));
+        for (text, expected) in [
+            ("id!=42", r#""id!" equals "42";"#),
+            ("id==42", r#""id" equals "=42";"#),
+            ("id>42", r#""id>42" exists;"#),
+        ] {
+            assert!(note(text).unwrap().contains(expected), "{text}");
+        }
+        assert_eq!(note("url~http://a?b=c"), None);
     }
 
     #[test]

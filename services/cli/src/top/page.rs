@@ -121,7 +121,7 @@ fn format_sole_copies(at_risk: &AtRisk) -> Option<String> {
         Some((events, 0)) => human::format_count(events),
         Some((events, _)) => format!("{}+", human::format_count(events)),
     };
-    Some(format!("stored only here: {count}"))
+    Some(format!("events stored only here: {count}"))
 }
 
 /// Formats the number, size and age of the events at risk.

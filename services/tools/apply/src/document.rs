@@ -264,6 +264,12 @@ pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
                 serde_saphyr::Error::InvalidScalar { ty: "u32" | "u64", .. } => {
                     "invalid number: expected a whole number that is not negative or too large".to_owned()
                 }
+                serde_saphyr::Error::Unexpected { expected: "sequence start", .. } => {
+                    "expected a list, such as [a, b]".to_owned()
+                }
+                serde_saphyr::Error::Unexpected { expected: "mapping start", .. } => {
+                    "expected nested fields, such as {field: value}".to_owned()
+                }
                 _ => UserMessageFormatter.format_message(&error).into_owned(),
             };
             contents.errors.push((line, fault));
@@ -314,6 +320,8 @@ mod tests {
             ("  partitions", "partitions", 6, "partitions"),
             ("8", "many", 6, "whole number"),
             ("8\n", "8\n  partitions: 9\n", 7, "partitions"),
+            ("partitions: 8", "regions: eu", 6, "a list"),
+            ("partitions: 8", "home: us", 6, "nested fields"),
             ("name:", "nmae:", 4, "nmae"),
             ("MeridianStream", "MeridianSteam", 2, "MeridianStream"),
             ("v1alpha1", "v2", 1, "v1alpha1"),

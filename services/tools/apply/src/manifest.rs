@@ -125,7 +125,7 @@ impl ParsedDocuments {
         problems.fail_if_any(NOTHING_CHANGED_MESSAGE)?;
         if manifest.resources.is_empty() {
             return Err(CommandFailure::bad_input(format!(
-                "the files contain no Meridian resources; check --filename. In a directory, only .yaml and .yml files \
+                "the files contain no Meridian resources; check the path. In a directory, only .yaml and .yml files \
                  are read\n{NOTHING_CHANGED_MESSAGE}"
             )));
         }

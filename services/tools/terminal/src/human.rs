@@ -2,7 +2,19 @@
 
 use std::time::Duration;
 
-pub use meridian_types::{format_bytes, format_exact_duration, parse_bytes, parse_duration};
+pub use meridian_types::{format_bytes, format_exact_duration, parse_duration};
+
+/// Parses a size as in YAML resources, such as `64KiB` or `1.5Gi`. Without a unit, it must be a whole number.
+///
+/// # Errors
+/// A message for the user, if the text is not a size.
+pub fn parse_bytes(text: &str) -> Result<u64, String> {
+    if text.contains(char::is_alphabetic) {
+        meridian_types::parse_byte_quantity(text)
+    } else {
+        meridian_types::parse_bytes(text)
+    }
+}
 
 /// Formats a number with thousands separators, such as `336,776`.
 pub fn format_count(number: u64) -> String {
@@ -102,6 +114,14 @@ pub fn escape_multiline_text(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fractional_sizes_need_a_unit() {
+        for text in ["1536", "1536B", "1.5Ki", "1.5 KiB"] {
+            assert_eq!(parse_bytes(text), Ok(1536), "{text}");
+        }
+        assert!(parse_bytes("1.536").is_err());
+    }
 
     #[test]
     fn formats_counts_sizes_and_durations() {

@@ -26,6 +26,10 @@ pub fn confirm(question: &str) -> Result<(), CommandFailure> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
     let read_result = stdin().read_line(&mut answer);
+    if !answer.ends_with('\n') {
+        // Ctrl-D leaves the cursor after the question.
+        eprintln!();
+    }
     match read_result {
         Ok(_) if is_yes(&answer) => Ok(()),
         _ => Err(CommandFailure::bad_input(

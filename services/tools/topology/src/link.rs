@@ -12,7 +12,7 @@ use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::table::table_page;
 use meridian_terminal::{human, output, timestamp};
-use meridian_types::{Timestamp, parse_bytes};
+use meridian_types::Timestamp;
 use serde_json::{Value, json};
 
 /// Subcommands of `meridian link`.
@@ -91,7 +91,8 @@ struct BandwidthLimit(Option<u64>);
 fn parse_bandwidth_limit(text: &str) -> Result<BandwidthLimit, String> {
     match text {
         "none" | "unlimited" => Ok(BandwidthLimit(None)),
-        _ => parse_bytes(text.strip_suffix("/s").unwrap_or(text)).map(|bytes| BandwidthLimit(Some(bytes))),
+        _ => human::parse_bytes(text.strip_suffix("/s").unwrap_or(text))
+            .map(|bytes| BandwidthLimit(Some(bytes))),
     }
 }
 

@@ -28,8 +28,8 @@ pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use share::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets, list_queue_settings,
-    load_share_group_settings, prepare_queue_for_settings, put_queue_settings, share_acknowledge,
-    share_fetch, share_group_describe, share_group_heartbeat, store_share_group_settings,
+    load_share_group_settings, prepare_queue_for_settings, share_acknowledge, share_fetch,
+    share_group_describe, share_group_heartbeat,
 };
 pub(crate) use transactional::txn_offset_commit;
 

@@ -6,12 +6,9 @@ use meridian_coordination::queue_settings::{check_lease_duration, check_max_trie
 use meridian_wire::{Reason, v1};
 
 use super::TopicError;
-use super::permissions::check_permission;
 use super::settings::{CONFIG_OPERATION_DELETE, CONFIG_OPERATION_SET, ConfigEntry, ConfigType};
-use crate::groups::{
-    list_queue_settings, load_share_group_settings, prepare_queue_for_settings, put_queue_settings,
-    store_share_group_settings,
-};
+use super::stream_catalog::{call_or_validate, stream_ref};
+use crate::groups::{list_queue_settings, load_share_group_settings, prepare_queue_for_settings};
 use crate::topic::internal::SHARE_GROUP_STATE_STREAM;
 use crate::{Caller, group_ids};
 
@@ -19,8 +16,6 @@ const OFFSET_RESET_CONFIG: &str = "share.auto.offset.reset";
 const LOCK_DURATION_CONFIG: &str = "share.record.lock.duration.ms";
 const DELIVERY_LIMIT_CONFIG: &str = "share.delivery.count.limit";
 const ISOLATION_LEVEL_CONFIG: &str = "share.isolation.level";
-/// The permission required to change a work queue's settings.
-const CONSUME_PERMISSION: &str = "consume";
 /// The only supported offset reset policy for new queues.
 const EARLIEST_RESET_POLICY: &str = "earliest";
 /// The only isolation level that queues support.
@@ -113,26 +108,21 @@ pub(super) async fn alter_group_configs<C: Caller>(
     // can store the settings in a placeholder queue instead, which needs a grant on `SHARE_GROUP_STATE_STREAM`.
     let may_use_placeholder_queue =
         needs_initial_settings && caller.cached_stream(SHARE_GROUP_STATE_STREAM).is_some();
-    if validate_only {
-        for (stream, _) in &queues {
-            check_permission(caller, CONSUME_PERMISSION, &format!("{stream}@{name}")).await?;
-        }
-        if may_use_placeholder_queue {
-            check_permission(caller, CONSUME_PERMISSION, &format!("{SHARE_GROUP_STATE_STREAM}@{name}"))
-                .await?;
-        } else if queues.is_empty() && (needs_initial_settings || preset_settings.is_some()) {
-            check_permission(caller, CONSUME_PERMISSION, "*").await?;
-        }
-        return Ok(());
-    }
     if needs_initial_settings || preset_settings.is_some() {
         let mut preset_settings = preset_settings.unwrap_or_default();
         queue_changes.apply_to(&mut preset_settings);
-        let result = store_share_group_settings(caller, &name, preset_settings).await;
+        let v1::QueueSettings { lease_ms, max_tries, .. } = preset_settings;
+        let settings = Some(v1::ShareGroupSettings { group: name.to_string(), lease_ms, max_tries });
+        let request = v1::PutShareGroupSettingsRequest { tenant: String::new(), settings };
+        let result = call_or_validate(caller, request, validate_only).await.map(drop);
         let reason = result.as_ref().err().map(|error| error.reason);
         let (is_denied, has_old_nodes) =
             (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
         let result = if needs_initial_settings && has_old_nodes || may_use_placeholder_queue && is_denied {
+            if validate_only && caller.cached_stream(SHARE_GROUP_STATE_STREAM).is_none() {
+                // A validation must not create the placeholder's stream.
+                return Ok(());
+            }
             prepare_queue_for_settings(caller).await.map(|placeholder| queues.push(placeholder))
         } else if is_denied && !queues.is_empty() {
             // The client may not store the preset (the settings for the group's future queues). Ignore the denial,
@@ -152,8 +142,13 @@ pub(super) async fn alter_group_configs<C: Caller>(
             TopicError::from_settings_error(error)
         })?;
     }
-    queues.iter_mut().for_each(|(_, settings)| queue_changes.apply_to(settings));
-    put_queue_settings(caller, name.as_str(), queues).await.map_err(TopicError::from_settings_error)
+    for (stream, mut settings) in queues {
+        queue_changes.apply_to(&mut settings);
+        let (stream, group, settings) = (Some(stream_ref(&stream)), name.to_string(), Some(settings));
+        let request = v1::PutQueueRequest { stream, group, settings, ..Default::default() };
+        call_or_validate(caller, request, validate_only).await.map_err(TopicError::from_settings_error)?;
+    }
+    Ok(())
 }
 
 /// Changes to queue settings. `None` keeps a value, and 0 restores its default.
@@ -217,16 +212,15 @@ impl QueueSettingsChanges {
 
 #[cfg(test)]
 mod tests {
+    use meridian_wire::{ApiError, decode_message};
+
     use super::*;
     use crate::fake::FakeBackend;
 
     #[tokio::test]
     async fn validate_only_needs_the_permission_of_the_change() {
-        for (granted_resource, is_allowed) in [("shop/orders@mails", true), ("shop/orders@other", false)] {
+        for is_allowed in [true, false] {
             let backend = FakeBackend::default();
-            backend.on_rpc(|_: v1::WhoAmIRequest| {
-                Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..Default::default() })
-            });
             backend.on_rpc(|_: v1::ListGroupsRequest| {
                 let stream = Some(v1::StreamRef { stream: "orders".into(), ..Default::default() });
                 let groups = vec![v1::GroupSummary { stream, is_queue: true, ..Default::default() }];
@@ -237,13 +231,18 @@ mod tests {
                 Ok(v1::GetGroupResponse { group: Some(group) })
             });
             backend.on_rpc(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
-            backend.on_rpc(move |request: v1::CheckAccessRequest| {
-                let allowed = request.permission == "consume" && request.resource == granted_resource;
-                Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
+            backend.on_rpc(move |request: v1::ValidateChangesRequest| {
+                let put: v1::PutQueueRequest = decode_message(request.changes[0].request.clone())?;
+                assert_eq!((put.stream, put.group.as_str()), (Some(stream_ref("orders")), "mails"));
+                let refusal = (!is_allowed).then(|| ApiError::new(Reason::PermissionDenied, "denied").into());
+                Ok(v1::ValidateChangesResponse {
+                    results: vec![v1::ChangeResult { refusal, ..Default::default() }],
+                })
             });
             let changes = [(LOCK_DURATION_CONFIG.into(), CONFIG_OPERATION_SET, Some("15000".into()))];
             let result = alter_group_configs(&backend.caller(), "mails", &changes, false, true).await;
-            assert_eq!(result.is_ok(), is_allowed, "{granted_resource}");
+            assert_eq!(result.is_ok(), is_allowed);
+            assert!(!backend.called_rpc_paths().iter().any(|path| path.ends_with("/PutQueue")));
         }
     }
 
@@ -258,7 +257,7 @@ mod tests {
             backend.on_rpc(move |request: v1::PutShareGroupSettingsRequest| {
                 assert_eq!(request.settings.unwrap().lease_ms, 15_000);
                 if has_old_nodes {
-                    return Err(meridian_wire::ApiError::new(Reason::CatalogRefused, "upgrade the node"));
+                    return Err(ApiError::new(Reason::CatalogRefused, "upgrade the node"));
                 }
                 Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });

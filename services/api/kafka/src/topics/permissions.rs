@@ -1,10 +1,8 @@
 //! Computes the `authorized_operations` fields of Kafka responses: bit masks of the operations that the client may
 //! perform.
 
-use kafka_protocol::ResponseError;
 use meridian_wire::v1;
 
-use super::TopicError;
 use super::names::Topic;
 use super::operations::{
     OPERATION_ALTER, OPERATION_ALTER_CONFIGS, OPERATION_CREATE, OPERATION_DELETE, OPERATION_DESCRIBE,
@@ -116,28 +114,6 @@ impl<'a, C: Caller> AuthorizedOperations<'a, C> {
         };
         let response = self.caller.call_rpc(request).await;
         response.is_ok_and(|response| response.allowed)
-    }
-}
-
-/// Checks a permission on `STREAM` or `STREAM@GROUP` of the client's tenant, for a validate-only request.
-///
-/// # Errors
-/// TOPIC_AUTHORIZATION_FAILED, with a message that names the remedy.
-pub(super) async fn check_permission<C: Caller>(
-    caller: &C,
-    permission: &str,
-    resource: &str,
-) -> Result<(), TopicError> {
-    let identity = caller.call_rpc(v1::WhoAmIRequest {}).await?;
-    let request = v1::CheckAccessRequest {
-        principal: String::new(),
-        permission: permission.to_owned(),
-        resource: format!("{}/{resource}", identity.tenant),
-    };
-    let response = caller.call_rpc(request).await?;
-    match response.allowed {
-        true => Ok(()),
-        false => Err(TopicError::new(ResponseError::TopicAuthorizationFailed, response.why)),
     }
 }
 

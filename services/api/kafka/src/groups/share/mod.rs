@@ -19,10 +19,7 @@ pub(crate) use membership::{share_group_describe, share_group_heartbeat};
 pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
-pub(crate) use settings::{
-    list_queue_settings, load_share_group_settings, prepare_queue_for_settings, put_queue_settings,
-    store_share_group_settings,
-};
+pub(crate) use settings::{list_queue_settings, load_share_group_settings, prepare_queue_for_settings};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;

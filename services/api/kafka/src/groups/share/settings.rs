@@ -39,7 +39,7 @@ pub(crate) async fn list_queue_settings<C: Caller>(
 ///
 /// # Errors
 /// The error of the first call that fails.
-pub(crate) async fn put_queue_settings<C: Caller>(
+pub(super) async fn put_queue_settings<C: Caller>(
     caller: &C,
     name: &str,
     entries: Vec<(String, v1::QueueSettings)>,
@@ -69,22 +69,7 @@ pub(crate) async fn load_share_group_settings<C: Caller>(
     }))
 }
 
-/// Replaces the share group's preset in the catalog. The preset holds the settings with which the group's new queues
-/// start.
-///
-/// # Errors
-/// The errors of `PutShareGroupSettings`.
-pub(crate) async fn store_share_group_settings<C: Caller>(
-    caller: &C,
-    name: &StreamName,
-    preset: v1::QueueSettings,
-) -> Result<(), ApiError> {
-    let v1::QueueSettings { lease_ms, max_tries, .. } = preset;
-    let settings = Some(v1::ShareGroupSettings { group: name.to_string(), lease_ms, max_tries });
-    caller.call_rpc(v1::PutShareGroupSettingsRequest { tenant: String::new(), settings }).await.map(drop)
-}
-
-/// Returns the stream and default settings to pass to [`put_queue_settings`] for a share group that has no queues yet.
+/// Returns the stream and default settings of the placeholder queue of a share group that has no queues yet.
 /// The stream is `SHARE_GROUP_STATE_STREAM`, which is created if necessary.
 ///
 /// # Errors

@@ -23,6 +23,7 @@ use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
 
+use super::settings::put_queue_settings;
 use super::*;
 use crate::Caller as _;
 use crate::coordinator::GroupRegistry;

@@ -9,7 +9,7 @@ import { ResultFooter } from '../../ui/result-footer';
 import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
 import { useTenantArgs } from '../tenants';
-import { describeReset, formatMemberCount, kindOf, startOf, toAbsolutePosition, undoArgs } from './groups';
+import { describeReset, kindOf, startOf, toAbsolutePosition, undoArgs } from './groups';
 import { GROUP_START_PRESETS } from './start-presets';
 
 interface GroupDialogProps {
@@ -30,7 +30,6 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
   const { stream } = source;
   const name = group.group;
   const preview = useRpcMutation(GroupService.method.resetGroup);
-  const reset = useRpcMutation(GroupService.method.resetGroup);
   const [from, setFrom] = useState('start');
   const [plan, setPlan] = useState<ResetPreview>();
   const [isDone, setIsDone] = useState(false);
@@ -60,28 +59,25 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
     );
   }
   if (plan !== undefined) {
+    // Use the previewed cursor, so that events published since then do not change the result.
+    const { after } = plan.answer;
+    const position =
+      after.length > 0 ? { from: { case: 'cursor', value: after } as const } : startOf(plan.to);
     return (
-      <FormDialog
+      <ActionDialog
         key="sure"
         title={`Reset ${name}?`}
         verb="Reset"
         command={[kind, 'reset', stream, name, '--to', plan.to, ...tenantArgs]}
-        isReady={group.members.length === 0}
-        mutation={reset}
-        onSubmit={() => {
-          // Use the previewed cursor, so that events published since then do not change the result.
-          const { after } = plan.answer;
-          const position =
-            after.length > 0 ? { from: { case: 'cursor', value: after } as const } : startOf(plan.to);
-          if (position !== undefined) reset.run({ ...requested, to: position }, () => setIsDone(true));
-        }}
+        method={GroupService.method.resetGroup}
+        request={position && { ...requested, to: position }}
+        onSuccess={() => setIsDone(true)}
         onClose={onClose}
       >
         {describeReset(name, plan.answer).map((text) => (
           <p key={text}>{text}</p>
         ))}
-        <InUseWarning group={group} />
-      </FormDialog>
+      </ActionDialog>
     );
   }
   return (
@@ -105,7 +101,6 @@ export function ResetGroupDialog({ source, group, onClose }: GroupDialogProps) {
     >
       <p>Choose a new position for the {kind}. Nothing changes until you confirm the preview.</p>
       <FromField from={from} presets={GROUP_START_PRESETS} onChange={setFrom} />
-      <InUseWarning group={group} />
     </FormDialog>
   );
 }
@@ -143,15 +138,5 @@ export function DeleteGroupDialog({
         </p>
       )}
     </ActionDialog>
-  );
-}
-
-/** Warns that the request will be rejected while the group has members. */
-function InUseWarning({ group }: { group: Group }) {
-  if (group.members.length === 0) return null;
-  return (
-    <p className="wrong">
-      Still in use by {formatMemberCount(group)}. Stop them and wait until they disappear from the list.
-    </p>
   );
 }

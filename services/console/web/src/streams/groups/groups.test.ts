@@ -8,7 +8,6 @@ import {
   describeReset,
   formatConsumerLag,
   formatLastCommit,
-  formatMemberCount,
   formatOldestAge,
   kindOf,
   memberRows,
@@ -101,10 +100,8 @@ test('the undo command restores the previous position', () => {
 });
 
 test('uses queue terms for a queue', () => {
-  const members = [{ member: 'a' }, { member: 'b' }];
-  const group = create(GroupSchema, { group: 'mails', members });
-  const queue = create(GroupSchema, { group: 'mails', members, queue: create(QueueSettingsSchema) });
+  const group = create(GroupSchema, { group: 'mails' });
+  const queue = create(GroupSchema, { group: 'mails', queue: create(QueueSettingsSchema) });
   expect([kindOf(group), kindOf(queue)]).toEqual(['group', 'queue']);
-  expect([formatMemberCount(group), formatMemberCount(queue)]).toEqual(['2 members', '2 workers']);
   expect(undoArgs('orders', queue, new Uint8Array(24))?.slice(0, 2)).toEqual(['queue', 'reset']);
 });

@@ -33,11 +33,6 @@ export function kindOf(group: Pick<Group, 'queue'> | undefined): 'group' | 'queu
   return group?.queue === undefined ? 'group' : 'queue';
 }
 
-/** For example `3 members` or `3 workers`. */
-export function formatMemberCount(group: Pick<Group, 'queue' | 'members'>): string {
-  return pluralise(group.members.length, kindOf(group) === 'queue' ? 'worker' : 'member');
-}
-
 type Lag = Pick<GroupLag, 'events' | 'bytes' | 'oldestMs'>;
 
 /** For example `1,200 events, 1.5 MiB`. */

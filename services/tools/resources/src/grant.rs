@@ -5,6 +5,7 @@ use meridian_sdk::v1;
 use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::account::{SERVICE_PRINCIPAL_PREFIX, ServiceAccounts, service_account_principal};
 use crate::error::Error;
@@ -49,16 +50,6 @@ pub enum Role {
     Owner,
 }
 
-const ACCESS_ROLE_BY_SPEC_ROLE: [(Role, meridian_access::Role); 7] = [
-    (Role::Viewer, meridian_access::Role::Viewer),
-    (Role::Publisher, meridian_access::Role::Publisher),
-    (Role::Consumer, meridian_access::Role::Consumer),
-    (Role::Developer, meridian_access::Role::Developer),
-    (Role::Operator, meridian_access::Role::Operator),
-    (Role::Auditor, meridian_access::Role::Auditor),
-    (Role::Owner, meridian_access::Role::Owner),
-];
-
 /// Returns the name of a grant in its `ObjectId`.
 pub(crate) fn grant_name(grant: &v1::Grant) -> String {
     format!("{} {} {}", grant.principal, grant.role, grant.resource)
@@ -99,10 +90,8 @@ impl GrantSpec {
         let group = self.group.as_ref().map(|group| format!("@{group}")).unwrap_or_default();
         let resource = format!("{tenant}/{}{group}", self.stream).parse::<Resource>();
         let resource = resource.map_err(|error| Error::invalid_field("stream", error))?;
-        let role = ACCESS_ROLE_BY_SPEC_ROLE
-            .iter()
-            .find(|row| row.0 == self.role)
-            .map_or(meridian_access::Role::Viewer, |row| row.1);
+        let role = json!(self.role).as_str().unwrap_or_default().parse::<meridian_access::Role>();
+        let role = role.map_err(|error| Error::invalid_field("role", error))?;
         let grant = Grant { principal, resource, role };
         grant.check_scope().map_err(|error| Error::invalid_field("role", error))?;
         Ok(grant.to_string())
@@ -115,10 +104,9 @@ impl GrantSpec {
         let target = grant.resource.strip_prefix(tenant.as_str())?.strip_prefix('/')?;
         let (stream, group) =
             target.split_once('@').map_or((target, None), |(stream, group)| (stream, Some(group)));
-        let role: meridian_access::Role = grant.role.parse().ok()?;
         Some(Self {
             principal: Some(grant.principal.clone()),
-            role: ACCESS_ROLE_BY_SPEC_ROLE.iter().find(|row| row.1 == role)?.0,
+            role: serde_json::from_value(json!(grant.role)).ok()?,
             stream: stream.to_owned(),
             group: group.map(str::to_owned),
             ..Self::default()

@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::{Catalog, FailoverDomain, StreamRow, majority_of_domain, regions_of_domain};
+use meridian_reads::residency::stores_stream;
 use meridian_types::home::StreamHome;
-use meridian_types::{RegionId, ShardNo, TenantId, Timestamp};
+use meridian_types::{RegionId, TenantId, Timestamp};
 use meridian_wire::v1::{self, consequence::Kind};
 
 use super::change::Change;
@@ -39,20 +40,16 @@ impl PausedLink<'_> {
         (from, to) != (self.from, self.to) && !self.catalog.link_settings(from, to).is_paused(self.now)
     }
 
-    fn stores(&self, region: RegionId, stream: &StreamRow) -> bool {
-        self.catalog
-            .may_store_shard(region, ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first)))
-    }
-
     /// Whether the stream's events cross the link.
     pub fn carries(&self, stream: &StreamRow) -> bool {
-        self.stores(self.from, stream) && self.stores(self.to, stream)
+        stores_stream(self.catalog, self.from, stream) && stores_stream(self.catalog, self.to, stream)
     }
 
     /// Whether too few regions are left to acknowledge the origin's publishes to `stream`.
     pub fn blocks_publishes(&self, stream: &StreamRow) -> bool {
         let regions = self.catalog.active_regions();
-        let receivers = regions.filter(|row| self.stores(row.id, stream) && self.reaches(self.from, row.id));
+        let receivers = regions
+            .filter(|row| stores_stream(self.catalog, row.id, stream) && self.reaches(self.from, row.id));
         stream.settings.min_regions > 1 && receivers.count() < stream.settings.min_regions as usize
     }
 

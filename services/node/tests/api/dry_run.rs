@@ -452,14 +452,15 @@ async fn kafka_validate_only_applies_quotas() {
     let quota = v1::Quota { tenant: "default".into(), partitions: Some(2), ..Default::default() };
     execute(&admin, &[ProposedChange::new(&v1::PutQuotaRequest { quota: Some(quota) })]).await;
     let mut client = KafkaClient::connect(&node).await;
-    for (partitions, is_valid) in [(2, true), (3, false)] {
-        let topic = CreatableTopic::default()
-            .with_name(TopicName("orders".into()))
+    let topics = [("too-large", 3), ("fits", 2), ("fits-only-alone", 1)].map(|(name, partitions)| {
+        CreatableTopic::default()
+            .with_name(TopicName(name.into()))
             .with_num_partitions(partitions)
-            .with_replication_factor(-1);
-        let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_validate_only(true);
-        let response = client.call(5, request).await;
-        assert_eq!(response.topics[0].error_code == 0, is_valid, "{response:?}");
-    }
+            .with_replication_factor(-1)
+    });
+    let request = CreateTopicsRequest::default().with_topics(topics.to_vec()).with_validate_only(true);
+    let response = client.call(5, request).await;
+    let accepted: Vec<bool> = response.topics.iter().map(|topic| topic.error_code == 0).collect();
+    assert_eq!(accepted, [false, true, false], "{response:?}");
     assert!(admin.list_streams().await.unwrap().is_empty());
 }

@@ -1,5 +1,6 @@
 //! The calls that make one change. A dry run validates the same list that is then executed.
 
+use meridian_sdk::v1::consequence::Kind::DataLeavesRegion;
 use meridian_sdk::{Admin, ApiError, Reason, SdkError, v1};
 use meridian_wire::{Rpc, decode_message};
 
@@ -78,7 +79,24 @@ pub(crate) async fn validate_in_parts(
         }
         results.extend(answers);
     }
+    mark_wrong_region_conclusive(&mut results);
     results
+}
+
+/// The calls are executed in the region of their dry run, so one that only other regions serve is certain to fail,
+/// unless an earlier call may add this region.
+fn mark_wrong_region_conclusive(results: &mut [v1::ChangeResult]) {
+    for result in results {
+        let refusal = result.outcome().err();
+        if refusal.as_ref().is_some_and(|error| error.allowed_regions().is_some()) {
+            result.inconclusive = false;
+        }
+        let is_unchecked = result.inconclusive
+            && refusal.is_some_and(|error| !error.metadata.contains_key("otherwise_valid"));
+        if is_unchecked || result.consequences.iter().any(|row| row.kind() == DataLeavesRegion) {
+            return;
+        }
+    }
 }
 
 fn unchecked_result(cause: &str) -> v1::ChangeResult {
@@ -98,6 +116,23 @@ fn first_part_len(calls: &[v1::ProposedChange]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wrong_region_is_a_refusal_unless_it_may_be_added() {
+        let error = ApiError::new(Reason::PlacementRefused, "not stored in eu").with("allowed_regions", "us");
+        let refused =
+            v1::ChangeResult { refusal: Some(error.into()), inconclusive: true, ..Default::default() };
+        let copied = v1::Consequence { kind: DataLeavesRegion.into(), ..Default::default() };
+        for (earlier, is_inconclusive) in [
+            (v1::ChangeResult::default(), false),
+            (v1::ChangeResult { consequences: vec![copied], ..Default::default() }, true),
+            (unchecked_result("no leader"), true),
+        ] {
+            let mut results = [earlier, refused.clone()];
+            mark_wrong_region_conclusive(&mut results);
+            assert_eq!(results[1].inconclusive, is_inconclusive, "{results:?}");
+        }
+    }
 
     #[test]
     fn parts_fit_into_a_dry_run() {

@@ -1,6 +1,7 @@
 //! Two versions of the catalog, and cheap tests for what may differ between them.
 
 use meridian_metadata::catalog::{Catalog, CommandOutcome};
+use meridian_types::RegionId;
 
 #[derive(Clone, Copy)]
 pub(super) struct Change<'a> {
@@ -13,6 +14,13 @@ impl Change<'_> {
     /// Whether a command may have had such an outcome. This only saves scanning tables that cannot have changed.
     pub fn may_include(self, is_match: fn(&CommandOutcome) -> bool) -> bool {
         self.after.outcomes_since(self.before).is_none_or(|outcomes| outcomes.into_iter().any(is_match))
+    }
+
+    pub fn begins_restore_of(self, region: RegionId) -> bool {
+        self.before.region(region).zip(self.after.region(region)).is_some_and(|(old, new)| {
+            old.pending_restore.is_none()
+                && (new.pending_restore.is_some() || new.incarnation > old.incarnation)
+        })
     }
 
     pub fn affects_topology(self) -> bool {

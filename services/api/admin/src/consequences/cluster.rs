@@ -35,14 +35,10 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
     }
 }
 
-fn compare_region(
-    Change { before, after }: Change<'_>,
-    old: &RegionRow,
-    new: &RegionRow,
-    report: &mut Report,
-) {
+fn compare_region(change: Change<'_>, old: &RegionRow, new: &RegionRow, report: &mut Report) {
+    let Change { before, after } = change;
     let region = Object::new(if old.state == RegionState::Witness { "witness" } else { "region" }, &old.name);
-    if old.pending_restore.is_none() && (new.pending_restore.is_some() || new.incarnation > old.incarnation) {
+    if change.begins_restore_of(old.id) {
         report.add(Kind::DataErased, &region, "be restored without any events that only its lost nodes have");
     }
     if let Some(removal) = new.removal {

@@ -51,11 +51,12 @@ impl Residency {
 }
 
 pub(super) fn compare_residency(
-    Change { before, after }: Change<'_>,
+    change: Change<'_>,
     [old_shards, new_shards]: [Option<ShardRange>; 2],
     object: &Object,
     report: &mut Report,
 ) {
+    let Change { before, after } = change;
     let (old, new) = (Residency::of(before, old_shards), Residency::of(after, new_shards));
     if let Some(effect) = old.describe_widening(&new, after) {
         report.add(Kind::DataLeavesRegion, object, effect);
@@ -64,10 +65,19 @@ pub(super) fn compare_residency(
     let stays_in_cluster = |id: &RegionId| after.region(*id).is_some_and(|row| row.removal.is_none());
     let erasing = region_names(after, old.lasting.difference(&new.lasting).copied().filter(stays_in_cluster));
     if !erasing.is_empty() {
-        report.add(Kind::DataErased, object, format!("be erased in {erasing}, which cannot be added again"));
+        let effect = format!(
+            "be erased in {erasing}, which cannot be added again; clients there stop, and their regional groups \
+             and queues end"
+        );
+        report.add(Kind::DataErased, object, effect);
     }
     if !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
         let effect = format!("lose all data, which is stored only in {}", region_names(before, old.storing));
+        report.add(Kind::DataErased, object, effect);
+    } else if old.storing.len() == 1 && old.storing.iter().all(|id| change.begins_restore_of(*id)) {
+        let region = region_names(before, old.storing);
+        let effect =
+            format!("lose all data that no surviving node of {region} has, as no other region has a copy");
         report.add(Kind::DataErased, object, effect);
     } else if !old.lasting.is_empty() && new.lasting.is_empty() {
         let draining = region_names(after, new.storing);

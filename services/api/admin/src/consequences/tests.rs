@@ -6,7 +6,7 @@ use meridian_access::{ApiKeyHash, Grant, KeyId, PrincipalName, Role, StoredApiKe
 use meridian_metadata::catalog::{
     AccessChange, AddRegion, BillingChange, BootstrapCluster, Catalog, CatalogChange, Command, CreateStream,
     DomainChange, HomeChange, MAX_FEATURE_LEVEL, NodeRow, RegionChange, RegionRemovalStep, RegionRetention,
-    RegionRow, ServiceAccountRow, ShardSetChange, StreamSettings, UpdateLink, UpdateStream,
+    RegionRow, RestoreRegion, ServiceAccountRow, ShardSetChange, StreamSettings, UpdateLink, UpdateStream,
 };
 use meridian_types::{
     ClusterUuid, Cursor, DiskUuid, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId,
@@ -176,6 +176,7 @@ fn stream_updates() {
         ),
         (everywhere(), plain(), Some((DataLeavesRegion, "added later"))),
         (everywhere(), stored_in(&["us", "eu"]), Some((DataErased, "erased in uk"))),
+        (everywhere(), stored_in(&["us", "uk"]), Some((DataErased, "regional groups and queues end"))),
     ] {
         let update = UpdateStream { id: STREAM, settings: new, expected_version: None };
         check(&three_regions(), &[create(old), CatalogChange::UpdateStream(update)], expected.as_slice());
@@ -253,6 +254,27 @@ fn topology_changes() {
 
     let finalise = CatalogChange::RaiseFeatureLevel(MAX_FEATURE_LEVEL);
     check(&cluster_at(MAX_FEATURE_LEVEL - 1, &["us"]), &[finalise], &[(Irreversible, "downgraded")]);
+}
+
+#[test]
+fn restore_names_streams_without_a_mirror() {
+    let restore = RestoreRegion {
+        region: EU,
+        expected_incarnation: Origin::first(EU).incarnation,
+        voters_without_quorum: vec![NodeId(2)],
+        lost_nodes: vec![NodeId(2)],
+        past_incarnations: Vec::new(),
+        continues_offsets: false,
+    };
+    let changes = [
+        create(stored_in(&["eu"])),
+        create_named("mirrored", stored_in(&["eu", "us"])),
+        create_named("elsewhere", stored_in(&["us"])),
+        CatalogChange::RegisterNode(node(9, EU)),
+        CatalogChange::RestoreRegion(restore),
+    ];
+    let sole_copy = (DataErased, "stream default/a will lose all data that no surviving node of eu has");
+    check(&three_regions(), &changes, &[sole_copy, (DataErased, "region eu"), (Irreversible, "node 2")]);
 }
 
 #[test]

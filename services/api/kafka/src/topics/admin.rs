@@ -45,6 +45,29 @@ fn propagation_timeout_ms(timeout_ms: i32) -> u64 {
     u64::try_from(timeout_ms).unwrap_or_default()
 }
 
+/// The response for one topic of a request, and the change that it made or validated.
+type TopicOutcome<T> = Result<(T, v1::ProposedChange), TopicError>;
+
+/// Rejects the changes that are valid alone, but not after the earlier ones, such as those that exceed a quota.
+///
+/// The changes must first be validated alone, because one denied change makes the rest of a dry run inconclusive.
+async fn validate_together<C: Caller, T: Send>(caller: &C, outcomes: &mut [TopicOutcome<T>]) {
+    let changes: Vec<v1::ProposedChange> = outcomes.iter().flatten().map(|valid| valid.1.clone()).collect();
+    let count = changes.len();
+    if count < 2 {
+        return;
+    }
+    let refusals: Vec<_> = match caller.call_rpc(v1::ValidateChangesRequest { changes }).await {
+        Ok(response) => response.results.iter().map(|result| result.outcome().err()).collect(),
+        Err(error) => vec![Some(error); count],
+    };
+    for (outcome, refusal) in outcomes.iter_mut().filter(|outcome| outcome.is_ok()).zip(refusals) {
+        if let Some(error) = refusal {
+            *outcome = Err(error.into());
+        }
+    }
+}
+
 /// Handles CreateTopics.
 pub(crate) async fn create_topics<C: Caller>(
     session: &Session<C>,
@@ -56,18 +79,21 @@ pub(crate) async fn create_topics<C: Caller>(
 
 async fn create_all_topics<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
-    let create_results = join_with_concurrency_limit(
+    let mut create_results = join_with_concurrency_limit(
         request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect(),
     )
     .await;
-    let topic_results = request.topics.iter().zip(create_results).map(|(topic, result)| {
-        result
-            .unwrap_or_else(|rejection| {
-                CreatableTopicResult::default()
-                    .with_error_code(rejection.controller_error_code())
-                    .with_error_message(rejection.into_message())
-            })
-            .with_name(topic.name.clone())
+    if request.validate_only {
+        validate_together(caller, &mut create_results).await;
+    }
+    let topic_results = request.topics.iter().zip(create_results).map(|(topic, outcome)| {
+        let result = match outcome {
+            Ok((created, _)) => created,
+            Err(rejection) => CreatableTopicResult::default()
+                .with_error_code(rejection.controller_error_code())
+                .with_error_message(rejection.into_message()),
+        };
+        result.with_name(topic.name.clone())
     });
     CreateTopicsResponse::default().with_topics(topic_results.collect())
 }
@@ -90,7 +116,7 @@ async fn create_topic<C: Caller>(
     caller: &C,
     requested_topic: &CreatableTopic,
     timeout_ms: Option<u64>,
-) -> Result<CreatableTopicResult, TopicError> {
+) -> TopicOutcome<CreatableTopicResult> {
     let (cluster, name) = (caller.cluster_info(), requested_topic.name.as_str());
     StreamName::new(name)
         .map_err(|error| TopicError::new(ResponseError::InvalidTopicException, error.to_string()))?;
@@ -121,6 +147,7 @@ async fn create_topic<C: Caller>(
         settings: Some(v1::StreamSettings { home, ..settings.clone() }),
         timeout_ms: timeout_ms.unwrap_or_default(),
     };
+    let change = v1::ProposedChange::new(&request);
     let response = stream_catalog::call_or_validate(caller, request, timeout_ms.is_none())
         .await
         .map_err(TopicError::from_settings_error)?;
@@ -138,12 +165,13 @@ async fn create_topic<C: Caller>(
                 .with_config_source(config_source(&entry))
                 .with_value(Some(StrBytes::from_string(entry.value)))
         });
-    Ok(CreatableTopicResult::default()
+    let created = CreatableTopicResult::default()
         .with_error_message(None)
         .with_topic_id(id)
         .with_num_partitions(settings.partitions.cast_signed())
         .with_replication_factor(i16::try_from(replica_count(&cluster)).unwrap_or(i16::MAX))
-        .with_configs(Some(configs.collect())))
+        .with_configs(Some(configs.collect()));
+    Ok((created, change))
 }
 
 fn already_exists_error(name: &str) -> TopicError {
@@ -244,19 +272,22 @@ async fn add_partitions_to_all_topics<C: Caller>(
     caller: &C,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    let add_outcome =
+    let add_outcome: Vec<_> =
         request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
-    let results =
-        request.topics.iter().zip(join_with_concurrency_limit(add_outcome).await).map(|(topic, outcome)| {
-            let (error, message) = outcome.map_or_else(
-                |rejection| (rejection.controller_error_code(), rejection.into_message()),
-                |()| (0, None),
-            );
-            CreatePartitionsTopicResult::default()
-                .with_name(topic.name.clone())
-                .with_error_code(error)
-                .with_error_message(message)
-        });
+    let mut outcomes = join_with_concurrency_limit(add_outcome).await;
+    if request.validate_only {
+        validate_together(caller, &mut outcomes).await;
+    }
+    let results = request.topics.iter().zip(outcomes).map(|(topic, outcome)| {
+        let (error, message) = outcome.map_or_else(
+            |rejection| (rejection.controller_error_code(), rejection.into_message()),
+            |_| (0, None),
+        );
+        CreatePartitionsTopicResult::default()
+            .with_name(topic.name.clone())
+            .with_error_code(error)
+            .with_error_message(message)
+    });
     CreatePartitionsResponse::default().with_results(results.collect())
 }
 
@@ -264,7 +295,7 @@ async fn add_partitions<C: Caller>(
     caller: &C,
     requested_topic: &CreatePartitionsTopic,
     validate_only: bool,
-) -> Result<(), TopicError> {
+) -> TopicOutcome<()> {
     let topic = find::topic_by_name(caller, &requested_topic.name).await?;
     if !topic.is_writable_by_clients() {
         return Err(TopicError::read_only_topic(
@@ -295,7 +326,10 @@ async fn add_partitions<C: Caller>(
         assignments.iter().try_for_each(|entry| check_assigned_brokers(&entry.broker_ids, &cluster))?;
     }
     settings.partitions = new_count;
-    stream_catalog::update_settings(caller, stream, settings, validate_only).await.map_err(TopicError::from)
+    let request = stream_catalog::update_request(stream, settings);
+    let change = v1::ProposedChange::new(&request);
+    stream_catalog::call_or_validate(caller, request, validate_only).await?;
+    Ok(((), change))
 }
 
 /// Handles DeleteTopics.

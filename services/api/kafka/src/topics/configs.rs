@@ -283,8 +283,9 @@ async fn alter_resource_configs<C: Caller>(
     if settings == previous_settings && !validate_only {
         return Ok(());
     }
-    stream_catalog::update_settings(caller, stream, settings, validate_only)
+    stream_catalog::call_or_validate(caller, stream_catalog::update_request(stream, settings), validate_only)
         .await
+        .map(drop)
         .map_err(TopicError::from_settings_error)
 }
 

@@ -26,24 +26,15 @@ pub(super) async fn get_stream<C: Caller>(
     Ok((stream, settings))
 }
 
-/// Replaces the settings of a stream returned by `get_stream`.
-///
-/// # Errors
-/// VERSION_CONFLICT if the stream has changed since it was read; otherwise as `UpdateStream`.
-pub(super) async fn update_settings<C: Caller>(
-    caller: &C,
-    stream: v1::Stream,
-    settings: v1::StreamSettings,
-    validate_only: bool,
-) -> Result<(), ApiError> {
-    let request = v1::UpdateStreamRequest {
+/// Builds the request that replaces the settings of a stream returned by `get_stream`, unless it has changed since.
+pub(super) fn update_request(stream: v1::Stream, settings: v1::StreamSettings) -> v1::UpdateStreamRequest {
+    v1::UpdateStreamRequest {
         stream: stream.name,
         settings: Some(settings),
         expected_version: stream.version,
         has_region_retention: true,
         has_min_regions: true,
-    };
-    call_or_validate(caller, request, validate_only).await.map(drop)
+    }
 }
 
 /// Makes a call, or its dry run.

@@ -298,6 +298,14 @@ impl BillingManager {
                 note.kind(),
                 self.commit_billing_change(change, Some(terms_version)).await?.first_invoice_number,
             );
+            if let Some(dry_run) = self.gateway().dry_run() {
+                let effect = "get a credit note, which cannot be withdrawn";
+                dry_run.report(
+                    v1::consequence::Kind::Irreversible,
+                    &format!("invoice {}", note.corrects),
+                    effect,
+                );
+            }
         }
         Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created: is_new_note })
     }

@@ -200,6 +200,8 @@ fn seals_replays_explains_and_corrects_invoice() {
     assert!(std::fs::read(fixture.user.0.path().join("invoice.pdf")).unwrap().starts_with(b"%PDF-"));
     assert!(fixture.run_ok("invoice show acme --format focus").contains("BilledCost"));
     let credit_command = "invoice credit INV-000001 --line 1 --amount 0.50 --reason outage";
+    let credit_preview = fixture.run_json(&format!("{credit_command} --dry-run"));
+    assert_eq!(credit_preview["consequences"][0]["object"], "invoice INV-000001");
     let credit_note = fixture.run_json(credit_command);
     assert_eq!([&credit_note["number"], &credit_note["total"]], ["CN-000001", "-0.50"]);
     assert_eq!(

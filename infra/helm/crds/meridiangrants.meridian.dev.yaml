@@ -181,6 +181,13 @@ spec:
                   type: object
                 maxItems: 8
                 type: array
+              consequences:
+                description: >-
+                  The consequences of the operator's last change to the object, such as erased
+                  events.
+                items:
+                  type: string
+                type: array
               keyId:
                 description: ID of the API key in the Secret of a service account.
                 nullable: true

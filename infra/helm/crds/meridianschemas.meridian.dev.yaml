@@ -76,6 +76,47 @@ spec:
                 - null
                 nullable: true
                 type: string
+              earlierVersions:
+                description: |-
+                  Versions 1, 2 and so on, which a new subject gets before `text`, without compatibility checks. `{}` stands for a
+                  deleted version. Ignored if the subject exists.
+                items:
+                  properties:
+                    format:
+                      description: Language of the schema. Defaults to `avro`.
+                      enum:
+                      - avro
+                      - protobuf
+                      - json
+                      - null
+                      nullable: true
+                      type: string
+                    references:
+                      description: Schemas that `text` refers to.
+                      items:
+                        properties:
+                          name:
+                            description: "Name in `text`: an Avro type name, a Protobuf import path or a `$ref` URL."
+                            type: string
+                          subject:
+                            description: Subject of the referenced schema.
+                            type: string
+                          version:
+                            description: Version of the referenced schema.
+                            maximum: 2147483647.0
+                            minimum: 1.0
+                            type: integer
+                        required:
+                        - name
+                        - subject
+                        - version
+                        type: object
+                      type: array
+                    text:
+                      description: Source of the schema.
+                      type: string
+                  type: object
+                type: array
               format:
                 description: Language of the schema.
                 enum:
@@ -190,6 +231,13 @@ spec:
                   - type
                   type: object
                 maxItems: 8
+                type: array
+              consequences:
+                description: >-
+                  The consequences of the operator's last change to the object, such as erased
+                  events.
+                items:
+                  type: string
                 type: array
               keyId:
                 description: ID of the API key in the Secret of a service account.

@@ -183,7 +183,7 @@ spec:
               regions:
                 description: |-
                   Regions that store the stream. Defaults to all regions of the tenant. A region that is removed from the list
-                  erases its copy, and cannot be added again.
+                  erases its copy, and cannot be added again. To lift a restriction, write `["*"]`.
                 items:
                   type: string
                 type: array
@@ -262,6 +262,13 @@ spec:
                   - type
                   type: object
                 maxItems: 8
+                type: array
+              consequences:
+                description: >-
+                  The consequences of the operator's last change to the object, such as erased
+                  events.
+                items:
+                  type: string
                 type: array
               keyId:
                 description: ID of the API key in the Secret of a service account.

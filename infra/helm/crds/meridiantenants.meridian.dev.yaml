@@ -56,6 +56,25 @@ spec:
                 items:
                   type: string
                 type: array
+              kafkaDefaults:
+                description: >-
+                  Defaults for the topics and groups that Kafka clients create. Unchanged if
+                  omitted; `{}` removes them.
+                nullable: true
+                properties:
+                  automaticFailover:
+                    description: Whether a new home stream fails over automatically. Requires `homeTopics`.
+                    type: boolean
+                  globalGroups:
+                    description: Whether a new consumer group is global.
+                    type: boolean
+                  homeTopics:
+                    description: Whether a new topic is a home stream.
+                    type: boolean
+                  orderedTopics:
+                    description: Whether a new topic is an ordered stream. Requires `homeTopics`.
+                    type: boolean
+                type: object
               name:
                 description: Name of the tenant. Defaults to `metadata.name`.
                 maxLength: 512
@@ -135,10 +154,16 @@ spec:
               regions:
                 description: |-
                   Regions that may store the tenant's data. Defaults to all regions. A region that is removed from the list erases
-                  its copy, and cannot be added again.
+                  its copy, and cannot be added again. To lift a restriction, write `["*"]`.
                 items:
                   type: string
                 type: array
+              regionsLocked:
+                description: >-
+                  Whether the cluster refuses to add regions to the tenant. Requires `regions`.
+                  Unchanged if omitted.
+                nullable: true
+                type: boolean
               survive:
                 description: The failure that acknowledged writes survive. Unchanged if omitted.
                 enum:
@@ -209,6 +234,13 @@ spec:
                   - type
                   type: object
                 maxItems: 8
+                type: array
+              consequences:
+                description: >-
+                  The consequences of the operator's last change to the object, such as erased
+                  events.
+                items:
+                  type: string
                 type: array
               keyId:
                 description: ID of the API key in the Secret of a service account.

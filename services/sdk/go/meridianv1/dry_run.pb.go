@@ -234,7 +234,8 @@ func (x *ValidateChangesResponse) GetResults() []*ChangeResult {
 // What a call would return and cause.
 type ChangeResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The call's error, if it would fail.
+	// The call's error, if it would fail. If the change is valid but the caller may only view its object, this is
+	// PERMISSION_DENIED with the metadata `otherwise_valid`, and `response` and `consequences` are set too.
 	Refusal *Error `protobuf:"bytes,1,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	// The method's encoded response, if the call would succeed. Its IDs are valid only in the same dry run, and an
 	// API key has no secret.

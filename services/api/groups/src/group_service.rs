@@ -531,7 +531,7 @@ impl GroupApi {
         };
         for (verb, count) in [("skip", skipped + redriven_count), ("repeat", again)] {
             if count > 0 {
-                let effect = format!("{verb} {}", counted(count, "event"));
+                let effect = format!("{verb} up to {}", counted(count, "event"));
                 self.0.report_consequence(&id, group.queue.is_some(), Kind::GuaranteeWeakened, &effect);
             }
         }

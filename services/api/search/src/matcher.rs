@@ -62,10 +62,10 @@ impl EventMatcher {
                 "the search has {count} conditions, but the limit is {MAX_CONDITIONS}"
             )));
         }
-        if let Some(to_ms) = to_ms.filter(|to_ms| *to_ms < from_ms) {
-            return Err(invalid(format!(
-                "invalid time range: it ends at {to_ms}, before its start at {from_ms}"
-            )));
+        if to_ms.is_some_and(|to_ms| to_ms < from_ms) {
+            return Err(invalid(
+                "invalid time range: it ends before it starts; swap the two times".to_owned(),
+            ));
         }
         let conditions = request.conditions.iter().enumerate().map(|(index, condition)| {
             SearchCondition::new(condition)

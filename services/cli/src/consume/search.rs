@@ -11,7 +11,7 @@ use meridian_sdk::v1::{SearchCondition, SearchEventsRequest};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, output, suggest};
-use meridian_types::{Cursor, Timestamp};
+use meridian_types::{Cursor, CursorError, Timestamp};
 
 use super::{EventFormatArgs, EventPrinter, parse_timestamp};
 
@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
     /// Continue an earlier search with the same conditions, from the cursor that it printed.
-    #[arg(long, value_name = "CURSOR")]
+    #[arg(long, value_name = "CURSOR", value_parser = parse_cursor)]
     cursor: Option<Cursor>,
     #[command(flatten)]
     format: EventFormatArgs,
@@ -104,6 +104,15 @@ impl Args {
         }
         options
     }
+}
+
+fn parse_cursor(text: &str) -> Result<Cursor, String> {
+    text.parse::<Cursor>().map_err(|error| match error {
+        CursorError::Malformed => {
+            "invalid cursor: copy the whole value that the earlier search printed".to_owned()
+        }
+        error => error.to_string(),
+    })
 }
 
 fn condition(target: Target, name: &str, comparison: Comparison, text: &str) -> SearchCondition {

@@ -58,8 +58,10 @@ pub async fn reset_group(args: ResetGroupArgs, kind: GroupKind) -> CommandOutcom
         let result = admin.reset_group(stream, group, StartFrom::Cursor(position.clone()), false).await;
         suggest::with_group_suggestions(admin, stream, group, result).await
     };
-    let question =
-        format!("permanently skip {} of stream {stream}?", human::format_event_count(reset_preview.skipped));
+    let question = format!(
+        "permanently skip up to {} of stream {stream}?",
+        human::format_event_count(reset_preview.skipped)
+    );
     let confirm = if reset_preview.skipped > 0 { Confirm::Always(question) } else { Confirm::IfHarmful };
     if args.change.dry_run {
         args.change.review(&admin, confirm, reset).await?;
@@ -95,11 +97,12 @@ fn cursor_for_undo(plan: &ResetGroupResponse) -> Option<String> {
     cursor_text(&plan.before).filter(|_| plan.again > 0 || plan.skipped > 0)
 }
 
+/// The counts are differences of offsets, so they include aborted events and transaction markers.
 fn describe_reset(plan: &ResetGroupResponse, is_dry_run: bool) -> String {
     let would_or_will_be = if is_dry_run { "would be" } else { "will be" };
     let redelivered_text =
-        format!("{} {would_or_will_be} redelivered", human::format_event_count(plan.again));
-    let skipped = format!("{} {would_or_will_be} skipped", human::format_event_count(plan.skipped));
+        format!("up to {} {would_or_will_be} redelivered", human::format_event_count(plan.again));
+    let skipped = format!("up to {} {would_or_will_be} skipped", human::format_event_count(plan.skipped));
     match (plan.again, plan.skipped) {
         (0, 0) => "no events redelivered or skipped".to_owned(),
         (_, 0) => format!("{redelivered_text}, none skipped"),
@@ -122,9 +125,12 @@ mod tests {
                 is_dry_run,
             )
         };
-        assert_eq!(describe(1_200, 0, true), "1,200 events would be redelivered, none skipped");
-        assert_eq!(describe(0, 3, true), "3 events would be skipped");
-        assert_eq!(describe(5, 1, false), "5 events will be redelivered, and 1 event will be skipped");
+        assert_eq!(describe(1_200, 0, true), "up to 1,200 events would be redelivered, none skipped");
+        assert_eq!(describe(0, 3, true), "up to 3 events would be skipped");
+        assert_eq!(
+            describe(5, 1, false),
+            "up to 5 events will be redelivered, and up to 1 event will be skipped"
+        );
         assert_eq!(describe(0, 0, false), "no events redelivered or skipped");
     }
 

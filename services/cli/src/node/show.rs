@@ -6,7 +6,7 @@ use clap::Args;
 use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::{GetNodeResponse, NodeUsage};
-use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Clock as _, NodeId, SystemClock, Timestamp};
 use serde::Serialize;
@@ -62,13 +62,28 @@ pub async fn run(args: ShowNodeArgs) -> CommandOutcome {
     let admin = args.connection.any_region_client(args.timeout)?.admin();
     let topology = admin.topology().await?;
     let names = args.connection.node_names(&topology)?;
-    let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.resolve(node))?;
-    let response = admin.at([id]).node().await?;
-    if args.metrics {
-        output::print_text(&response.metrics)?;
-        return Ok(CommandExitCode::Ok);
-    }
-    let details = NodeDetails::new(response, &names);
+    let details = match args.node.as_ref().and_then(|node| names.find_witness(node, &topology.witnesses)) {
+        Some(witness) if args.metrics => {
+            return Err(CommandFailure::bad_input(format!(
+                "node {} is a witness, which serves metrics only at /metrics on its admin listener",
+                witness.id
+            )));
+        }
+        // A witness serves no report, so show what the catalog knows.
+        Some(witness) => {
+            let response = GetNodeResponse { node: Some(witness.clone()), ..GetNodeResponse::default() };
+            NodeDetails { state: "witness", ..NodeDetails::new(response, &names) }
+        }
+        None => {
+            let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.resolve(node))?;
+            let response = admin.at([id]).node().await?;
+            if args.metrics {
+                output::print_text(&response.metrics)?;
+                return Ok(CommandExitCode::Ok);
+            }
+            NodeDetails::new(response, &names)
+        }
+    };
     if args.json {
         output::print_json(&details)?;
     } else {

@@ -256,7 +256,7 @@ test('creates a group, shows its lag, previews and applies a reset, and deletes 
   await page.getByLabel('From', { exact: true }).selectOption('end');
   await page.getByText('meridian group reset orders billing --to end --dry-run --endpoint').waitFor();
   await page.getByRole('button', { name: 'Preview reset' }).click();
-  await page.getByText('2 events that billing has not processed will be skipped.').waitFor();
+  await page.getByText('Up to 2 events that billing has not processed will be skipped.').waitFor();
   expect(await a11yViolations(page)).toEqual([]);
   await page.getByRole('button', { name: 'Reset', exact: true }).click();
   await page.getByRole('button', { name: 'Done', exact: true }).click();

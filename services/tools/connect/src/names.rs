@@ -73,6 +73,17 @@ impl NodeNames {
         self.format_node_list(&self.0.keys().copied().collect::<Vec<_>>())
     }
 
+    /// Returns the witness that an argument means: by its ID, by its name, or as `NAME-1`.
+    pub fn find_witness<'a>(&self, node: &NodeArg, witnesses: &'a [v1::Node]) -> Option<&'a v1::Node> {
+        let id = self.resolve(node).ok();
+        witnesses.iter().find(|row| match node {
+            NodeArg::Name(name) if id.is_none() => {
+                *name == row.region || name.strip_suffix("-1") == Some(row.region.as_str())
+            }
+            _ => id == Some(NodeId(row.id)),
+        })
+    }
+
     /// Resolves a command-line argument to a node ID.
     pub fn resolve(&self, node: &NodeArg) -> Result<NodeId, CommandFailure> {
         let name = match node {
@@ -164,6 +175,14 @@ mod tests {
         assert_eq!((resolve_id(&names, "eu-1"), resolve_id(&names, "4")), (Ok(NodeId(4)), Ok(NodeId(4))));
         assert_eq!(resolve_id(&names, "9"), Ok(NodeId(9)), "the cluster says what it thinks of that");
         assert!(resolve_id(&names, "eu-4").unwrap_err().contains("available nodes: eu-1 (4), 5"));
+    }
+
+    #[test]
+    fn finds_witness_by_id_or_name() {
+        let witnesses = [v1::Node { region: "tie".into(), ..node(3, "") }];
+        let is_witness =
+            |arg: &str| NodeNames::default().find_witness(&arg.parse().unwrap(), &witnesses).is_some();
+        assert_eq!(["3", "tie", "tie-1", "1", "us-1"].map(is_witness), [true, true, true, false, false]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use meridian_sdk::settings::cluster_file::RegionEntry;
 use meridian_sdk::settings::{Destination, ResolvedSettings, env_var};
 use meridian_sdk::v1::GetTopologyResponse;
 use meridian_sdk::{Admin, Client, ClientOptions, ContextName, Settings, SettingsError};
-use meridian_terminal::exit::{CommandFailure, set_auth_error_advice};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, set_auth_error_advice};
 use meridian_terminal::human;
 use meridian_types::{NodeId, TenantName};
 
@@ -291,6 +291,13 @@ impl ConnectionFlags {
     ) -> Result<ResolvedNode, CommandFailure> {
         let topology = self.any_region_client(retry_for)?.admin().topology().await?;
         let node_names = self.node_names(&topology)?;
+        if let Some(witness) = node_names.find_witness(node, &topology.witnesses) {
+            let (id, region) = (witness.id, &witness.region);
+            let message = format!(
+                "node {id} is the witness {region}, which has no shards; to remove it, run `meridian region remove {region}`"
+            );
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
+        }
         let id = node_names.resolve(node)?;
         if let Some(row) = topology.nodes.iter().find(|row| row.id == id.0) {
             let regions = self.all_region_clients(retry_for).await?;

@@ -85,7 +85,7 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
             print_verdict(validate(admin, self.dry_run, &calls).await, self.json)?;
             return Err(CommandFailure { exit_code: CommandExitCode::Ok, message: String::new() });
         }
-        self.warn_and_confirm(validate_briefly(admin, self.dry_run, &calls).await, confirm)?;
+        self.warn_and_confirm(validate_within(REVIEW_TIMEOUT, admin, self.dry_run, &calls).await, confirm)?;
         Box::pin(calls(admin)).await
     }
 
@@ -97,7 +97,18 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
         confirm: Confirm,
         calls: impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
     ) -> Result<Vec<Consequence>, CommandFailure> {
-        self.warn_and_confirm(validate_briefly(admin, self.dry_run, &calls).await, confirm)
+        self.review_within(REVIEW_TIMEOUT, admin, confirm, calls).await
+    }
+
+    /// Like [`Self::review`], for a change whose dry run can be slow.
+    pub async fn review_within<T>(
+        &self,
+        timeout: Duration,
+        admin: &Admin,
+        confirm: Confirm,
+        calls: impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
+    ) -> Result<Vec<Consequence>, CommandFailure> {
+        self.warn_and_confirm(validate_within(timeout, admin, self.dry_run, &calls).await, confirm)
     }
 
     fn warn_and_confirm(
@@ -176,12 +187,13 @@ fn is_denied(failure: &CommandFailure) -> bool {
     failure.message.starts_with(Reason::PermissionDenied.as_str())
 }
 
-async fn validate_briefly<T>(
+async fn validate_within<T>(
+    timeout: Duration,
     admin: &Admin,
     defer_denials: bool,
     calls: &impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
 ) -> Verdict {
-    let verdict = tokio::time::timeout(REVIEW_TIMEOUT, validate(admin, defer_denials, calls)).await;
+    let verdict = tokio::time::timeout(timeout, validate(admin, defer_denials, calls)).await;
     verdict.unwrap_or_else(|_| unchecked(CommandExitCode::Unreachable, "the dry run timed out"))
 }
 

@@ -8,5 +8,4 @@ pub mod region_list;
 pub mod region_remove;
 pub mod region_restore;
 pub mod shard_count;
-mod tenants_at_risk;
 pub mod upgrade;

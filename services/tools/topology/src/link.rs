@@ -15,6 +15,9 @@ use meridian_terminal::{human, output, timestamp};
 use meridian_types::Timestamp;
 use serde_json::{Value, json};
 
+/// Today's publish rate says little about a gap that is further away than this.
+const GAP_WARNING_HORIZON_MS: u64 = 90 * 86_400_000;
+
 /// Subcommands of `meridian link`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -201,10 +204,10 @@ async fn apply_link_update(args: &LinkChangeArgs, update: impl Fn() -> LinkUpdat
     for warning in &warnings {
         eprintln!("meridian: warning: {warning}");
     }
-    let question = "change the link anyway?".to_owned();
+    let question = "change the link?".to_owned();
     let can_slow_link = update().paused == Some(true) || update().max_bytes_per_second.is_some();
-    let confirm =
-        if can_slow_link && !warnings.is_empty() { Confirm::Always(question) } else { Confirm::IfHarmful };
+    let is_risky = !warnings.is_empty() || preview.gap_at_ms.is_some() || !preview.blocked_streams.is_empty();
+    let confirm = if can_slow_link && is_risky { Confirm::Always(question) } else { Confirm::IfHarmful };
     let review = args.change.review(&admin, confirm, async |admin| {
         admin.update_link(&args.from, &args.to, update()).await.map_err(to_failure)
     });
@@ -256,7 +259,9 @@ fn link_update_warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) ->
         )),
         _ => {}
     }
-    if let (Some(at_ms), Some(stream)) = (preview.gap_at_ms, &preview.gap_stream) {
+    if let (Some(at_ms), Some(stream)) = (preview.gap_at_ms, &preview.gap_stream)
+        && at_ms.saturating_sub(now_ms) <= GAP_WARNING_HORIZON_MS
+    {
         warnings.push(format!(
             "{to} can get gaps in {}, from {}. At the current publish rate of {}, {from} then deletes events \
              of stream {} that {to} has not mirrored. To avoid gaps, resume the link or raise its limit before \
@@ -266,13 +271,6 @@ fn link_update_warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) ->
             format_rate(preview.published_bytes_per_second()),
             stream_name(stream),
             human::format_bytes(preview.held_limit_bytes()),
-        ));
-    }
-    if !preview.blocked_streams.is_empty() {
-        let names: Vec<String> = preview.blocked_streams.iter().map(stream_name).collect();
-        warnings.push(format!(
-            "during the pause, {from} cannot acknowledge publishes to streams whose min-regions needs {to}: {}",
-            names.join(", ")
         ));
     }
     warnings
@@ -375,5 +373,7 @@ mod tests {
         for part in ["1.0 MiB/s is below", "gaps in 10 min, from 1970-01-01T00:10:00Z", "shop/orders"] {
             assert!(text.contains(part), "{text}");
         }
+        preview.gap_at_ms = Some(GAP_WARNING_HORIZON_MS + 1);
+        assert_eq!(link_update_warnings(&preview, 0).len(), 1);
     }
 }

@@ -16,8 +16,6 @@ use meridian_terminal::{human, output, prompt, timestamp};
 use meridian_types::listed;
 use serde_json::json;
 
-use crate::tenants_at_risk::warn_of_tenants_at_risk;
-
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of lanes in the table of losses. The JSON output lists more.
 const MAX_LANES_IN_TABLE: usize = 20;
@@ -142,10 +140,9 @@ async fn force_remove_region(
         if !args.change.json {
             print_removal_losses(name, &preview, estimate)?;
         }
-        for consequence in &preview.consequences {
-            eprintln!("warning: {}", human::escape_control_chars(&consequence.message));
-        }
-        warn_of_tenants_at_risk(client, name, args.timeout).await;
+        let warn =
+            |row: &v1::Consequence| eprintln!("warning: {}", human::escape_control_chars(&row.message));
+        preview.consequences.iter().for_each(warn);
         if !args.change.dry_run {
             let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
             if may_lose_events && !args.change.yes && !prompt::is_interactive() {
@@ -157,20 +154,12 @@ async fn force_remove_region(
             prompt::confirm_unless_assume_yes(args.change.yes, &question)?;
             removal = remove_region(&client.admin(), request).await?;
             // A retried call has no report if the region was removed in the meantime.
-            let previewed_events = preview.events;
-            let losses = removal.losses.get_or_insert(preview);
-            if !args.change.json {
-                if losses.events != previewed_events {
-                    output::print_line("The figures changed before the region stopped accepting publishes.")?;
-                    print_removal_losses(name, losses, estimate)?;
-                }
-                for consequence in &losses.consequences {
-                    output::print_line(format_args!(
-                        "Now in effect: {}.",
-                        human::escape_control_chars(&consequence.message)
-                    ))?;
-                }
+            let losses = removal.losses.get_or_insert_with(|| preview.clone());
+            if !args.change.json && losses.events != preview.events {
+                output::print_line("The figures changed before the region stopped accepting publishes.")?;
+                print_removal_losses(name, losses, estimate)?;
             }
+            losses.consequences.iter().filter(|row| !preview.consequences.contains(row)).for_each(warn);
         }
     }
     if args.change.json {
@@ -181,23 +170,32 @@ async fn force_remove_region(
     Ok(CommandExitCode::Ok)
 }
 
+#[derive(Clone, Copy)]
+struct LossEstimate {
+    events: u64,
+    /// `None` if the region has not reported since the responding node started.
+    report_age: Option<Duration>,
+}
+
 /// Estimates how many events exist only in an unreachable region. Returns the larger of the region's last report, which
 /// is some seconds old, and the smallest backlog of its links, which is updated until the connection breaks. Adds the
 /// sole copies in that report. An incomplete report of no events gives no estimate.
-async fn estimate_lost_events(client: &Client, name: &str) -> Option<u64> {
+async fn estimate_lost_events(client: &Client, name: &str) -> Option<LossEstimate> {
     let overview = client.admin().world(Duration::ZERO).await.ok()?;
     let region = overview.regions.iter().find(|region| region.name == name)?;
     let links = overview.links.iter().filter(|link| link.origin == name);
     let backlog = links.filter_map(|link| Some(link.link.as_ref()?.backlog.as_ref()?.events)).min();
     let sole_copies = region.at_risk.and_then(|at_risk| at_risk.sole_copies).unwrap_or_default();
     let events = region.at_risk.map(|at_risk| at_risk.events).max(backlog)? + sole_copies.events;
-    (events > 0 || sole_copies.unknown_shards == 0).then_some(events)
+    let comparison_age_ms = region.at_risk.map_or(0, |at_risk| at_risk.age_ms);
+    let report_age = region.age_ms.map(|ms| Duration::from_millis(ms.saturating_add(comparison_age_ms)));
+    (events > 0 || sole_copies.unknown_shards == 0).then_some(LossEstimate { events, report_age })
 }
 
 fn print_removal_losses(
     name: &str,
     losses: &v1::RemovalLosses,
-    estimate: Option<u64>,
+    estimate: Option<LossEstimate>,
 ) -> Result<(), CommandFailure> {
     let is_exact = losses.unreachable_nodes.is_empty();
     if is_exact {
@@ -212,9 +210,14 @@ fn print_removal_losses(
             listed(&losses.unreachable_nodes)
         ))?;
     }
-    if let Some(events) = estimate {
+    if let Some(LossEstimate { events, report_age }) = estimate {
+        let age = report_age.map_or_else(
+            || "of unknown age".to_owned(),
+            |age| format!("{} old", human::format_approx_duration(age)),
+        );
         output::print_line(format_args!(
-            "When it was last reachable, the region had about {} that no other region had.",
+            "The region's last report is {age}, and counts about {} that no other region had. Events published \
+             after that report are lost too, unless they were mirrored.",
             human::format_event_count(events)
         ))?;
     }
@@ -289,7 +292,7 @@ fn print_region_removed(name: &str, removal: &v1::RegionRemoval) {
 fn print_removal_json(
     name: &str,
     removal: &v1::RegionRemoval,
-    estimate: Option<u64>,
+    estimate: Option<LossEstimate>,
 ) -> Result<(), CommandFailure> {
     let lane_to_json = |lane: &v1::LaneLoss| {
         json!({
@@ -311,7 +314,7 @@ fn print_removal_json(
             "omitted_lanes": losses.omitted_lanes,
             "unreachable_nodes": losses.unreachable_nodes,
             "unreachable_other_nodes": losses.unreachable_other_nodes,
-            "estimated_events": estimate,
+            "estimated_events": estimate.map(|estimate| estimate.events),
             "consequences": consequences_to_json(&losses.consequences),
         })
     });

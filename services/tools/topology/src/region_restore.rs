@@ -17,8 +17,6 @@ use meridian_types::NodeId;
 use meridian_types::feature_level::FeatureLevel;
 use serde::Serialize;
 
-use crate::tenants_at_risk::warn_of_tenants_at_risk;
-
 /// A node that does not respond within this time is treated as unreachable.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -130,7 +128,6 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
     {
         eprintln!("{warning}");
     }
-    warn_of_tenants_at_risk(&quiet_client, &plan.region, args.timeout).await;
     let request = v1::RestoreRegionRequest {
         region: plan.region.clone(),
         incarnation: plan.current_incarnation,
@@ -140,24 +137,25 @@ pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
         continue_offsets: args.continue_offsets,
         ..v1::RestoreRegionRequest::default()
     };
+    if args.dry_run && reports.is_empty() {
+        return Err(CommandFailure {
+            exit_code: CommandExitCode::Unreachable,
+            message: format!(
+                "cannot determine the recoverable data of region {}: no node reported its shards; \
+                 try again when some nodes are running",
+                plan.region
+            ),
+        });
+    }
+    let change: ChangeArgs = ChangeArgs { dry_run: args.dry_run, yes: true, json: false };
+    let admin = quiet_client.admin();
+    // The dry run waits for unreachable nodes, as the restore does.
+    change
+        .review_within(args.timeout / 2, &admin, Confirm::IfHarmful, async |admin| {
+            Ok(admin.restore_region(request.clone()).await?)
+        })
+        .await?;
     if args.dry_run {
-        if reports.is_empty() {
-            return Err(CommandFailure {
-                exit_code: CommandExitCode::Unreachable,
-                message: format!(
-                    "cannot determine the recoverable data of region {}: no node reported its shards; \
-                     try again when some nodes are running",
-                    plan.region
-                ),
-            });
-        }
-        let change: ChangeArgs = ChangeArgs { dry_run: true, yes: false, json: false };
-        let admin = quiet_client.admin();
-        change
-            .review(&admin, Confirm::IfHarmful, async |admin| {
-                Ok(admin.restore_region(request.clone()).await?)
-            })
-            .await?;
         return Ok(CommandExitCode::Ok);
     }
     let incarnation = client.admin().restore_region(request).await?;

@@ -23,6 +23,14 @@ impl Change<'_> {
         })
     }
 
+    pub fn forces_removal_of(self, region: RegionId) -> bool {
+        self.before.region(region).zip(self.after.region(region)).is_some_and(|(old, new)| {
+            let [was_forced, is_forced] =
+                [old.removal, new.removal].map(|removal| removal.unwrap_or_default().is_forced);
+            is_forced && (!was_forced || new.is_removed() != old.is_removed())
+        })
+    }
+
     pub fn affects_topology(self) -> bool {
         !self.before.regions_and_witnesses().eq(self.after.regions_and_witnesses())
             || !self.before.nodes_and_witnesses().eq(self.after.nodes_and_witnesses())

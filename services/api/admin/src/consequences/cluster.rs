@@ -49,7 +49,7 @@ fn compare_region(change: Change<'_>, old: &RegionRow, new: &RegionRow, report: 
         if !old.state.stores_events() {
             return;
         }
-        if removal.is_forced && (!previous.is_forced || new.is_removed()) {
+        if change.forces_removal_of(old.id) {
             report.add(Kind::DataErased, &region, "lose all events that no other region has mirrored");
         } else if removal.discards_history && !previous.discards_history {
             report.add(Kind::DataErased, &region, "lose any older events that no other region retains");

@@ -38,13 +38,15 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
     }
 }
 
-fn compare_survival(
-    Change { before, after }: Change<'_>,
-    row: &TenantRow,
-    tenant: &Object,
-    report: &mut Report,
-) {
+fn compare_survival(change: Change<'_>, row: &TenantRow, tenant: &Object, report: &mut Report) {
+    let Change { before, after } = change;
     let Some(old) = before.homes().domain(row.id).filter(|domain| !domain.is_closing) else { return };
+    let home = old.home.region;
+    if !old.is_in_sync() && (change.begins_restore_of(home) || change.forces_removal_of(home)) {
+        let effect = "lose any acknowledged writes that only the abandoned nodes store, because the other regions \
+                      are out of sync";
+        report.add(Kind::DataErased, tenant, effect);
+    }
     let Some(new) = after.homes().domain(row.id).filter(|domain| !domain.is_closing) else {
         let effect = "no longer survive the loss of a region, so a failover can lose acknowledged writes";
         report.add(Kind::GuaranteeWeakened, tenant, effect);

@@ -294,6 +294,18 @@ fn home_moves_and_survival() {
 }
 
 #[test]
+fn out_of_sync_tenant_loses_writes_only_with_its_home() {
+    let before = applied(&three_regions(), &[survive()]);
+    let loses_writes = [US, EU].map(|id| {
+        let force = RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() };
+        let after = applied(&before, &[CatalogChange::RemoveRegion(id, force)]);
+        let rows = of_change_at(&before, &after, Timestamp(100));
+        rows.iter().any(|row| row.message.starts_with("tenant default will lose any acknowledged writes"))
+    });
+    assert_eq!(loses_writes, [true, false]);
+}
+
+#[test]
 fn link_pauses() {
     let pause = |from_region, to_region, paused_until_ms| {
         let update = v1::LinkUpdate { paused: Some(true), paused_until_ms, ..Default::default() };

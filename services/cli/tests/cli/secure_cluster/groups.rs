@@ -128,7 +128,7 @@ fn two_members_share_stream_and_group_can_be_reset() {
     wait_until("they committed before they left", || lag_events() == 0);
 
     let dry_run_output = run_group_command("reset orders billing --to start --dry-run");
-    assert_eq!(dry_run_output, "300 events would be redelivered, none skipped\n");
+    assert_eq!(dry_run_output, "up to 300 events would be redelivered, none skipped\n");
     assert_eq!(lag_events(), 0, "a dry run changes nothing");
     assert_eq!(parse_json(&run_group_command("reset orders billing --to start --json"))["again"], 300);
     wait_until("all is to be done again", || lag_events() == 300);

@@ -9,7 +9,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_groups::region_inventory::{list_unfinished_transactions, request_abort};
 use meridian_metadata::catalog::{Catalog, FeatureLevel, RegionRow};
 use meridian_reads::extents::extents_from_wire;
-use meridian_reads::residency::stores_tenant;
+use meridian_reads::residency::{stores_stream, stores_tenant};
 use meridian_types::home::{Segment, SegmentKind, StreamHome};
 use meridian_types::{Lane, NodeId, Offset, Partition, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::v1::left_behind::Kind;
@@ -30,9 +30,11 @@ pub(super) fn tenant_name(catalog: &Catalog, tenant: TenantId) -> String {
     catalog.tenant(tenant).map(|tenant| tenant.name.to_string()).unwrap_or_default()
 }
 
-/// Returns the regional groups and queues of `streams`, or of all streams.
+/// Returns the regional groups and queues of `streams`, or of all streams. Those of a stream that has left `region` have
+/// ended.
 pub(super) fn regional_groups(
     catalog: &Catalog,
+    region: RegionId,
     groups: &BTreeMap<GroupId, v1::StoredGroup>,
     streams: Option<&BTreeSet<StreamId>>,
 ) -> Vec<v1::LeftBehind> {
@@ -47,7 +49,11 @@ pub(super) fn regional_groups(
             Some(v1::LeftBehind {
                 kind: kind.into(),
                 tenant: tenant_name(catalog, id.tenant),
-                stream: catalog.stream(id.stream)?.name.to_string(),
+                stream: catalog
+                    .stream(id.stream)
+                    .filter(|row| stores_stream(catalog, region, row))?
+                    .name
+                    .to_string(),
                 name: id.name.clone(),
             })
         })

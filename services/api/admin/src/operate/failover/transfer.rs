@@ -169,7 +169,12 @@ impl Transfer<'_> {
                 }
             }
         }
-        response.left_behind.extend(regional_groups(self.catalog, &groups.stored, streams.as_ref()));
+        response.left_behind.extend(regional_groups(
+            self.catalog,
+            self.from.id,
+            &groups.stored,
+            streams.as_ref(),
+        ));
         response.left_behind_count = response.left_behind.len() as u64;
         response.left_behind.truncate(MAX_LISTED_ENTRIES);
 

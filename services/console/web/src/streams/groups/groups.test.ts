@@ -69,10 +69,10 @@ test('lists members by display name with their partitions', () => {
 
 test('describes the effect of a reset', () => {
   expect(describeReset('billing', { again: 1200n, skipped: 0n })).toEqual([
-    '1,200 events that billing has already processed will be redelivered.',
+    'Up to 1,200 events that billing has already processed will be redelivered.',
   ]);
   expect(describeReset('billing', { again: 2n, skipped: 1n })[1]).toBe(
-    '1 event that billing has not processed will be skipped.',
+    'Up to 1 event that billing has not processed will be skipped.',
   );
   expect(describeReset('billing', { again: 0n, skipped: 0n })[0]).toMatch(/^No effect/);
 });

@@ -172,10 +172,10 @@ export function describeReset(
 ) {
   const description = [
     ...(again > 0n
-      ? [`${pluralise(again, 'event')} that ${group} has already processed will be redelivered.`]
+      ? [`Up to ${pluralise(again, 'event')} that ${group} has already processed will be redelivered.`]
       : []),
     ...(skipped > 0n
-      ? [`${pluralise(skipped, 'event')} that ${group} has not processed will be skipped.`]
+      ? [`Up to ${pluralise(skipped, 'event')} that ${group} has not processed will be skipped.`]
       : []),
   ];
   return description.length > 0 ? description : ['No effect: no events will be redelivered or skipped.'];

@@ -234,7 +234,7 @@ func TestPutRetriesIfTenantWasJustReleased(t *testing.T) {
 	setGiver(&v1.OrganisationTenant{Name: "handed"})
 	direct.billing = rejectionHook{billing, func() { setGiver() }}
 	taker := organisationModel{Name: types.StringValue("taker"), Tenants: map[string]organisationTenantModel{"handed": {}}}
-	if err := taker.put(t.Context(), direct, nil, nil); err != nil {
+	if err := taker.put(t.Context(), &operation{clusterClient: direct}, nil, nil); err != nil {
 		t.Fatal(err)
 	}
 }

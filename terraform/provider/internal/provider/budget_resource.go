@@ -36,7 +36,7 @@ type budgetModel struct {
 }
 
 func (*budgetModel) kind() rowKind {
-	return rowKind{name: "budget", identity: []string{"organisation", "name"}, importedAs: "by the ID `ORGANISATION/NAME`",
+	return rowKind{name: "budget", id: "{organisation}/{name}", importedAs: "by the ID `ORGANISATION/NAME`",
 		errorPaths: errorPaths{meridian.ReasonBillingNotFound: path.Root("organisation")}}
 }
 
@@ -84,23 +84,15 @@ func budgetKey(budget *v1.Budget) string { return budget.GetOrganisation() + "/"
 
 func (m *budgetModel) key() string { return m.Organisation.ValueString() + "/" + m.Name.ValueString() }
 
-func (m *budgetModel) parseKey(key string) bool {
-	organisation, name, _ := strings.Cut(key, "/")
-	m.Organisation, m.Name = types.StringValue(organisation), types.StringValue(name)
-	return namePattern.MatchString(organisation) && namePattern.MatchString(name)
-}
-
-func (*budgetModel) cache(c *clusterClient) *listCache[*v1.Budget] { return c.budgets }
-
-// checkVisible also accepts the organisation's owners: a principal that can see an organisation can see all its budgets.
-func (m *budgetModel) checkVisible(ctx context.Context, c *clusterClient) error {
-	if organisation, err := c.organisations.get(ctx, m.Organisation.ValueString()); organisation != nil || err != nil {
+func (m *budgetModel) read(ctx context.Context, c *operation) (*v1.Budget, error) {
+	return visibleRow(ctx, c.budgets, m.key(), func(ctx context.Context) error {
+		// A principal that can see an organisation, such as its owner, can see all its budgets.
+		_, err := visibleRow(ctx, c.organisations, m.Organisation.ValueString(), c.checkBillingAccess)
 		return err
-	}
-	return c.checkBillingAccess(ctx)
+	})
 }
 
-func (m *budgetModel) fetch(ctx context.Context, c *clusterClient) (*v1.Budget, error) {
+func (m *budgetModel) fetch(ctx context.Context, c *operation) (*v1.Budget, error) {
 	return c.budgetsOf(m.Organisation.ValueString()).get(ctx, m.key())
 }
 
@@ -115,7 +107,7 @@ func (m *budgetModel) setFrom(row *v1.Budget) {
 	m.Organisation, m.Name, m.Labels = types.StringValue(row.GetOrganisation()), types.StringValue(row.GetName()), refreshedLabels(m.Labels, row.GetLabels())
 }
 
-func (m *budgetModel) put(ctx context.Context, c *clusterClient, before *budgetModel, current *v1.Budget) error {
+func (m *budgetModel) put(ctx context.Context, c *operation, before *budgetModel, current *v1.Budget) error {
 	if before != nil && !matchesAny(current, before, m) {
 		return errStalePlan
 	}
@@ -128,7 +120,7 @@ func (m *budgetModel) put(ctx context.Context, c *clusterClient, before *budgetM
 	return err
 }
 
-func (m *budgetModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *budgetModel) remove(ctx context.Context, c *operation) error {
 	_, err := c.billing.DeleteBudget(ctx, &v1.DeleteBudgetRequest{Organisation: m.Organisation.ValueString(), Name: m.Name.ValueString()})
 	return err
 }

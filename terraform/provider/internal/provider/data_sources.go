@@ -11,7 +11,6 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
 	"github.com/hashicorp/terraform-plugin-framework/datasource/schema"
-	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
@@ -167,16 +166,8 @@ func (d *streamsData) Schema(_ context.Context, _ datasource.SchemaRequest, resp
 
 func (d *streamsData) Read(ctx context.Context, req datasource.ReadRequest, resp *datasource.ReadResponse) {
 	var model streamsModel
-	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &model)) {
+	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &model)) || !d.resolveTenant(ctx, &model.Tenant, &resp.Diagnostics) {
 		return
-	}
-	if model.Tenant.IsNull() {
-		tenant, err := d.tenant(ctx)
-		if err != nil {
-			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "Cannot determine the tenant", errorDetail(err))
-			return
-		}
-		model.Tenant = types.StringValue(tenant)
 	}
 	all, err := d.streamsOf(model.Tenant.ValueString()).all(ctx)
 	if err != nil {

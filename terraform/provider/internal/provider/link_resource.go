@@ -5,7 +5,6 @@ package provider
 import (
 	"context"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
@@ -36,7 +35,7 @@ type linkModel struct {
 }
 
 func (*linkModel) kind() rowKind {
-	return rowKind{name: "link", identity: []string{"from", "to"}, importedAs: "by the ID `FROM/TO`", alwaysExists: true}
+	return rowKind{name: "link", id: "{from}/{to}", importedAs: "by the ID `FROM/TO`", alwaysExists: true}
 }
 
 func (*linkModel) schema() schema.Schema {
@@ -64,18 +63,11 @@ func linkKey(link *v1.LinkSettings) string { return link.GetOrigin() + "/" + lin
 
 func (m *linkModel) key() string { return m.From.ValueString() + "/" + m.To.ValueString() }
 
-func (m *linkModel) parseKey(key string) bool {
-	from, to, _ := strings.Cut(key, "/")
-	m.From, m.To = types.StringValue(from), types.StringValue(to)
-	return namePattern.MatchString(from) && namePattern.MatchString(to)
+func (m *linkModel) read(ctx context.Context, c *operation) (*v1.LinkSettings, error) {
+	return c.linkSettings.get(ctx, m.key())
 }
 
-func (*linkModel) cache(c *clusterClient) *listCache[*v1.LinkSettings] { return c.linkSettings }
-
-// checkVisible has nothing to check, because a principal sees either all links or gets an error.
-func (*linkModel) checkVisible(context.Context, *clusterClient) error { return nil }
-
-func (m *linkModel) fetch(ctx context.Context, c *clusterClient) (*v1.LinkSettings, error) {
+func (m *linkModel) fetch(ctx context.Context, c *operation) (*v1.LinkSettings, error) {
 	links, err := c.linkSettings.list(ctx)
 	return links[m.key()], err
 }
@@ -99,7 +91,7 @@ func (m *linkModel) update(before *linkModel) *v1.LinkUpdate {
 	return update
 }
 
-func (m *linkModel) put(ctx context.Context, c *clusterClient, before *linkModel, current *v1.LinkSettings) error {
+func (m *linkModel) put(ctx context.Context, c *operation, before *linkModel, current *v1.LinkSettings) error {
 	if before != nil && current != nil && !matchesAny(current, before, m) {
 		return errStalePlan
 	}
@@ -107,7 +99,7 @@ func (m *linkModel) put(ctx context.Context, c *clusterClient, before *linkModel
 	return err
 }
 
-func (m *linkModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *linkModel) remove(ctx context.Context, c *operation) error {
 	// The link no longer exists if one of its regions was removed.
 	if current, err := m.fetch(ctx, c); err != nil || current == nil {
 		return err

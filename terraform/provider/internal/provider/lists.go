@@ -1,4 +1,4 @@
-// List resources for streams, service accounts, API keys and grants.
+// The list resources.
 
 package provider
 
@@ -24,6 +24,31 @@ type (
 	keyList     struct{ keyResource }
 	grantList   struct{ grantResource }
 )
+
+// rowList lists the rows of a rowResource.
+type rowList[M, R any, T rowModel[M, R]] struct {
+	rowResource[M, R, T]
+	rows func(*clusterClient) *listCache[*R]
+}
+
+func listOf[M, R any, T rowModel[M, R]](rows func(*clusterClient) *listCache[*R]) func() list.ListResource {
+	return func() list.ListResource { return &rowList[M, R, T]{rows: rows} }
+}
+
+func (l *rowList[M, R, T]) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
+	streamResults(ctx, req, stream, l.rows(l.clusterClient), func(row *R) (listItem, diag.Diagnostics) { return l.itemOf(ctx, row) })
+}
+
+func (r *rowResource[M, R, T]) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
+	resp.Schema = schema.Schema{MarkdownDescription: "Lists all " + r.kind().name + "s that the provider's principal has permission to see."}
+}
+
+func (r *rowResource[M, R, T]) itemOf(ctx context.Context, row *R) (listItem, diag.Diagnostics) {
+	var diags diag.Diagnostics
+	model := r.newModel(ctx, nil, &diags)
+	model.setFrom(row)
+	return listItem{identity: r.kind().identityOf(model), model: model}, diags
+}
 
 // listItem is one result of a list resource.
 type listItem struct{ identity, model any }

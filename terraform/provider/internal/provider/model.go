@@ -42,14 +42,23 @@ var modelRows = func() (rows []modelRow) {
 	return rows
 }()
 
-// forEachAttribute visits the fields of a message, each with a pointer to its attribute in model, which points to a struct.
+// attributesOf returns pointers to the attributes of a model, by name. model points to a struct.
+func attributesOf(model any) map[string]any {
+	fields, attributes := reflect.ValueOf(model).Elem(), map[string]any{}
+	for _, field := range reflect.VisibleFields(fields.Type()) {
+		if name := field.Tag.Get("tfsdk"); name != "" {
+			attributes[name] = fields.FieldByIndex(field.Index).Addr().Interface()
+		}
+	}
+	return attributes
+}
+
+// forEachAttribute visits the fields of a message, each with a pointer to its attribute in model.
 func forEachAttribute(model any, message protoreflect.MessageDescriptor, visit func(any, protoreflect.FieldDescriptor, modelRow)) {
-	attributes := reflect.ValueOf(model).Elem()
-	for _, attribute := range reflect.VisibleFields(attributes.Type()) {
-		for _, row := range modelRows {
-			if row.message == string(message.Name()) && row.attribute == attribute.Tag.Get("tfsdk") {
-				visit(attributes.FieldByIndex(attribute.Index).Addr().Interface(), message.Fields().ByTextName(row.field), row)
-			}
+	attributes := attributesOf(model)
+	for _, row := range modelRows {
+		if attribute := attributes[row.attribute]; attribute != nil && row.message == string(message.Name()) {
+			visit(attribute, message.Fields().ByTextName(row.field), row)
 		}
 	}
 }

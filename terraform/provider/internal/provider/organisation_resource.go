@@ -42,7 +42,7 @@ type organisationTenantModel struct {
 }
 
 func (*organisationModel) kind() rowKind {
-	return rowKind{name: "organisation", identity: []string{"name"}, importedAs: "by name", errorPaths: errorPaths{
+	return rowKind{name: "organisation", id: "{name}", importedAs: "by name", errorPaths: errorPaths{
 		meridian.ReasonTenantNotFound: path.Root("tenants"), meridian.ReasonBillingNotFound: path.Root("rate_card"), meridian.ReasonMonthSealed: path.Root("rate_card"),
 	}}
 }
@@ -80,20 +80,11 @@ func (*organisationModel) schema() schema.Schema {
 
 func (m *organisationModel) key() string { return m.Name.ValueString() }
 
-func (m *organisationModel) parseKey(key string) bool {
-	m.Name = types.StringValue(key)
-	return namePattern.MatchString(key)
+func (m *organisationModel) read(ctx context.Context, c *operation) (*v1.Organisation, error) {
+	return visibleRow(ctx, c.organisations, m.key(), c.checkBillingAccess)
 }
 
-func (*organisationModel) cache(c *clusterClient) *listCache[*v1.Organisation] {
-	return c.organisations
-}
-
-func (*organisationModel) checkVisible(ctx context.Context, c *clusterClient) error {
-	return c.checkBillingAccess(ctx)
-}
-
-func (m *organisationModel) fetch(ctx context.Context, c *clusterClient) (*v1.Organisation, error) {
+func (m *organisationModel) fetch(ctx context.Context, c *operation) (*v1.Organisation, error) {
 	page, err := c.billing.ListOrganisations(ctx, &v1.ListOrganisationsRequest{Name: m.key()})
 	return firstOrNil(page.GetOrganisations()), err
 }
@@ -152,7 +143,7 @@ func isSubsetOf(row *v1.Organisation, models ...*organisationModel) bool {
 	return known
 }
 
-func (m *organisationModel) put(ctx context.Context, c *clusterClient, before *organisationModel, current *v1.Organisation) error {
+func (m *organisationModel) put(ctx context.Context, c *operation, before *organisationModel, current *v1.Organisation) error {
 	const tries = 10
 	hasWaited, hasRepeated := false, false
 	for try := 1; ; try++ {
@@ -202,7 +193,7 @@ func (c *clusterClient) putOrganisation(ctx context.Context, row *v1.Organisatio
 	return err
 }
 
-func (m *organisationModel) hasTenantConflict(ctx context.Context, c *clusterClient) bool {
+func (m *organisationModel) hasTenantConflict(ctx context.Context, c *operation) bool {
 	// If the listing fails, the caller does not wait and returns the original error.
 	all, _ := c.organisations.list(ctx)
 	delete(all, m.key())
@@ -222,7 +213,7 @@ func (m *organisationModel) hasTenant(tenant *v1.OrganisationTenant) bool {
 // awaitTenants waits for other organisations to release this one's new tenants, because Terraform updates organisations in any order. It
 // first releases its own former tenants, which the others may be waiting for. It never takes a tenant by force: the other organisation
 // may belong to another configuration.
-func (m *organisationModel) awaitTenants(ctx context.Context, c *clusterClient, current *v1.Organisation) error {
+func (m *organisationModel) awaitTenants(ctx context.Context, c *operation, current *v1.Organisation) error {
 	isLeaving := func(tenant *v1.OrganisationTenant) bool { return !m.hasTenant(tenant) }
 	if slices.ContainsFunc(current.GetTenants(), isLeaving) {
 		reduced := proto.CloneOf(current)
@@ -241,7 +232,7 @@ func (m *organisationModel) awaitTenants(ctx context.Context, c *clusterClient, 
 	return nil
 }
 
-func (m *organisationModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *organisationModel) remove(ctx context.Context, c *operation) error {
 	_, err := c.billing.DeleteOrganisation(ctx, &v1.DeleteOrganisationRequest{Name: m.key(), Force: m.ForceDestroy.ValueBool()})
 	if hasReason(err, meridian.ReasonMonthOpen) {
 		return withAdvice(err, "Bill the cost with `meridian invoice seal "+m.key()+" --month this --early`. Alternatively, set `force_destroy = true`, apply, and then "+

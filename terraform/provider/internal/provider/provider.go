@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc"
 
 	meridian "meridian.internal/meridian.git/services/sdk/go"
+	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
 // Address is the provider's source address in `required_providers`.
@@ -214,14 +215,14 @@ func (p *meridianProvider) DataSources(context.Context) []func() datasource.Data
 func (p *meridianProvider) ListResources(context.Context) []func() list.ListResource {
 	return []func() list.ListResource{
 		func() list.ListResource { return &streamList{} },
-		func() list.ListResource { return &tenantResource{} },
+		listOf[tenantModel, v1.Tenant](func(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }),
 		func() list.ListResource { return &accountList{} },
 		func() list.ListResource { return &keyList{} },
 		func() list.ListResource { return &grantList{} },
-		func() list.ListResource { return &organisationResource{} },
-		func() list.ListResource { return &quotaResource{} },
-		func() list.ListResource { return &budgetResource{} },
-		func() list.ListResource { return &rateCardResource{} },
+		listOf[organisationModel, v1.Organisation](func(c *clusterClient) *listCache[*v1.Organisation] { return c.organisations }),
+		listOf[quotaModel, v1.Quota](func(c *clusterClient) *listCache[*v1.Quota] { return c.quotas }),
+		listOf[budgetModel, v1.Budget](func(c *clusterClient) *listCache[*v1.Budget] { return c.budgets }),
+		listOf[rateCardModel, v1.RateCard](func(c *clusterClient) *listCache[*v1.RateCard] { return c.rateCards }),
 	}
 }
 

@@ -38,7 +38,7 @@ type quotaModel struct {
 }
 
 func (*quotaModel) kind() rowKind {
-	return rowKind{name: "quota", identity: []string{"subject"}, importedAs: "by the ID `tenant:NAME` or by principal", errorPaths: errorPaths{meridian.ReasonTenantNotFound: path.Root("tenant")}}
+	return rowKind{name: "quota", id: "(?P<subject>.+)", importedAs: "by the ID `tenant:NAME` or by principal", errorPaths: errorPaths{meridian.ReasonTenantNotFound: path.Root("tenant")}}
 }
 
 func (*quotaModel) schema() schema.Schema {
@@ -82,7 +82,8 @@ func (m *quotaModel) key() string {
 	return quotaKey(&v1.Quota{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
 }
 
-func (m *quotaModel) parseKey(key string) bool {
+func (m *quotaModel) prepareImport(identity map[string]string) bool {
+	key := identity["subject"]
 	if tenant, ok := strings.CutPrefix(key, tenantPrefix); ok {
 		m.Tenant = types.StringValue(tenant)
 		return namePattern.MatchString(tenant)
@@ -91,20 +92,18 @@ func (m *quotaModel) parseKey(key string) bool {
 	return principalPattern.MatchString(key)
 }
 
-func (*quotaModel) cache(c *clusterClient) *listCache[*v1.Quota] { return c.quotas }
-
-func (*quotaModel) checkVisible(ctx context.Context, c *clusterClient) error {
-	return c.checkBillingAccess(ctx)
+func (m *quotaModel) read(ctx context.Context, c *operation) (*v1.Quota, error) {
+	return visibleRow(ctx, c.quotas, m.key(), c.checkBillingAccess)
 }
 
-func (m *quotaModel) fetch(ctx context.Context, c *clusterClient) (*v1.Quota, error) {
+func (m *quotaModel) fetch(ctx context.Context, c *operation) (*v1.Quota, error) {
 	page, err := c.billing.ListQuotas(ctx, &v1.ListQuotasRequest{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
 	return firstOrNil(page.GetQuotas()).GetQuota(), err
 }
 
 func (m *quotaModel) setFrom(row *v1.Quota) { readMessage(m, row) }
 
-func (m *quotaModel) put(ctx context.Context, c *clusterClient, before *quotaModel, current *v1.Quota) error {
+func (m *quotaModel) put(ctx context.Context, c *operation, before *quotaModel, current *v1.Quota) error {
 	if before != nil && !matchesAny(current, before, m) {
 		return errStalePlan
 	}
@@ -115,7 +114,7 @@ func (m *quotaModel) put(ctx context.Context, c *clusterClient, before *quotaMod
 	return err
 }
 
-func (m *quotaModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *quotaModel) remove(ctx context.Context, c *operation) error {
 	_, err := c.billing.DeleteQuota(ctx, &v1.DeleteQuotaRequest{Tenant: m.Tenant.ValueString(), Principal: m.Principal.ValueString()})
 	return err
 }

@@ -30,7 +30,7 @@ type rateCardModel struct {
 }
 
 func (*rateCardModel) kind() rowKind {
-	return rowKind{name: "rate card", identity: []string{"name"}, importedAs: "by name",
+	return rowKind{name: "rate card", id: "{name}", importedAs: "by name",
 		errorPaths: errorPaths{meridian.ReasonBadRateCard: path.Root("text"), meridian.ReasonMonthSealed: path.Root("text")}}
 }
 
@@ -83,18 +83,11 @@ func (r *rateCardResource) ModifyPlan(ctx context.Context, req resource.ModifyPl
 
 func (m *rateCardModel) key() string { return m.Name.ValueString() }
 
-func (m *rateCardModel) parseKey(key string) bool {
-	m.Name = types.StringValue(key)
-	return namePattern.MatchString(key)
+func (m *rateCardModel) read(ctx context.Context, c *operation) (*v1.RateCard, error) {
+	return visibleRow(ctx, c.rateCards, m.key(), c.checkBillingAccess)
 }
 
-func (*rateCardModel) cache(c *clusterClient) *listCache[*v1.RateCard] { return c.rateCards }
-
-func (*rateCardModel) checkVisible(ctx context.Context, c *clusterClient) error {
-	return c.checkBillingAccess(ctx)
-}
-
-func (m *rateCardModel) fetch(ctx context.Context, c *clusterClient) (*v1.RateCard, error) {
+func (m *rateCardModel) fetch(ctx context.Context, c *operation) (*v1.RateCard, error) {
 	page, err := c.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{Name: m.key()})
 	return firstOrNil(page.GetRateCards()), err
 }
@@ -110,7 +103,7 @@ func (m *rateCardModel) setFrom(row *v1.RateCard) {
 	m.Name, m.Currency, m.Version = types.StringValue(row.GetName()), types.StringValue(row.GetCurrency()), types.Int64Value(int64(row.GetVersion()))
 }
 
-func (m *rateCardModel) put(ctx context.Context, c *clusterClient, before *rateCardModel, current *v1.RateCard) error {
+func (m *rateCardModel) put(ctx context.Context, c *operation, before *rateCardModel, current *v1.RateCard) error {
 	if before != nil && !before.matches(current) && !m.matches(current) {
 		return errStalePlan
 	}
@@ -121,7 +114,7 @@ func (m *rateCardModel) put(ctx context.Context, c *clusterClient, before *rateC
 	return err
 }
 
-func (m *rateCardModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *rateCardModel) remove(ctx context.Context, c *operation) error {
 	_, err := c.billing.DeleteRateCard(ctx, &v1.DeleteRateCardRequest{Name: m.key()})
 	if hasReason(err, meridian.ReasonCatalogRefused) {
 		return withAdvice(err, "Terraform tries to delete a rate card before it updates the organisations that use the card. "+

@@ -39,7 +39,7 @@ type regionModel struct {
 }
 
 func (*regionModel) kind() rowKind {
-	return rowKind{name: "region", identity: []string{"name"}, importedAs: "by name"}
+	return rowKind{name: "region", id: "{name}", importedAs: "by name"}
 }
 
 func (*regionModel) schema() schema.Schema {
@@ -69,17 +69,11 @@ func (*regionModel) schema() schema.Schema {
 
 func (m *regionModel) key() string { return m.Name.ValueString() }
 
-func (m *regionModel) parseKey(key string) bool {
-	m.Name, m.Founders = types.StringValue(key), types.SetNull(types.Int64Type)
-	return namePattern.MatchString(key)
+func (m *regionModel) read(ctx context.Context, c *operation) (*v1.Region, error) {
+	return c.liveRegions.get(ctx, m.key())
 }
 
-func (*regionModel) cache(c *clusterClient) *listCache[*v1.Region] { return c.liveRegions }
-
-// checkVisible has nothing to check, because a principal sees either all regions or gets an error.
-func (*regionModel) checkVisible(context.Context, *clusterClient) error { return nil }
-
-func (m *regionModel) fetch(ctx context.Context, c *clusterClient) (*v1.Region, error) {
+func (m *regionModel) fetch(ctx context.Context, c *operation) (*v1.Region, error) {
 	regions, err := c.liveRegions.list(ctx)
 	return regions[m.key()], err
 }
@@ -123,7 +117,7 @@ func (m *regionModel) addRequest() *v1.AddRegionRequest {
 	return request
 }
 
-func (m *regionModel) put(ctx context.Context, c *clusterClient, before *regionModel, _ *v1.Region) error {
+func (m *regionModel) put(ctx context.Context, c *operation, before *regionModel, _ *v1.Region) error {
 	request := m.addRequest()
 	if before != nil {
 		// The state of an imported region has no founders, and there is nothing to compare the configuration with.
@@ -139,7 +133,7 @@ func (m *regionModel) put(ctx context.Context, c *clusterClient, before *regionM
 }
 
 // remove starts a planned removal, and waits for it until the provider's timeout.
-func (m *regionModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *regionModel) remove(ctx context.Context, c *operation) error {
 	if m.DeletionProtection.ValueBool() {
 		return errRegionProtected
 	}

@@ -6,7 +6,6 @@ import (
 	"context"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
-	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
@@ -17,12 +16,7 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-type schemaConfigResource struct {
-	rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
-}
-
-// Staticcheck does not see a use in the type arguments of an embedded field.
-var _ schemaConfigModel
+type schemaConfigResource = rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
 
 type schemaConfigModel struct {
 	Tenant        types.String `tfsdk:"tenant"`
@@ -34,7 +28,7 @@ type schemaConfigModel struct {
 }
 
 func (*schemaConfigModel) kind() rowKind {
-	return rowKind{name: "schema config", identity: []string{"tenant", "subject"}, alwaysExists: true,
+	return rowKind{name: "schema config", id: "{tenant}/(?P<subject>.*)", alwaysExists: true,
 		importedAs: "by the ID `TENANT/SUBJECT`, or `TENANT/` for the tenant's settings"}
 }
 
@@ -60,30 +54,16 @@ func (*schemaConfigModel) schema() schema.Schema {
 	}
 }
 
-func (r *schemaConfigResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
-	r.planTenant(ctx, req, resp)
-}
-
 func (m *schemaConfigModel) key() string {
 	return m.Tenant.ValueString() + "/" + m.Subject.ValueString()
 }
 
-func (m *schemaConfigModel) parseKey(key string) (isValid bool) {
-	if m.Tenant, m.Subject, isValid = cutTenant(key); m.Subject.ValueString() == "" {
-		m.Subject = types.StringNull()
-	}
-	return isValid
+func (m *schemaConfigModel) read(ctx context.Context, c *operation) (*v1.SchemaSettings, error) {
+	return m.fetch(ctx, c)
 }
-
-func (m *schemaConfigModel) cache(c *clusterClient) *listCache[*v1.SchemaSettings] {
-	return singleRow(c, m.key(), m.fetch)
-}
-
-// checkVisible has nothing to check, because fetch fails without permission.
-func (*schemaConfigModel) checkVisible(context.Context, *clusterClient) error { return nil }
 
 // fetch returns nil only if the tenant does not exist.
-func (m *schemaConfigModel) fetch(ctx context.Context, c *clusterClient) (*v1.SchemaSettings, error) {
+func (m *schemaConfigModel) fetch(ctx context.Context, c *operation) (*v1.SchemaSettings, error) {
 	response, err := c.schemas.GetSchemaSettings(ctx, &v1.GetSchemaSettingsRequest{Tenant: m.Tenant.ValueString(), Subject: m.Subject.ValueString()})
 	if isNotFound(err) {
 		return nil, nil
@@ -95,7 +75,7 @@ func (m *schemaConfigModel) fetch(ctx context.Context, c *clusterClient) (*v1.Sc
 
 func (m *schemaConfigModel) setFrom(row *v1.SchemaSettings) { readMessage(m, row) }
 
-func (m *schemaConfigModel) put(ctx context.Context, c *clusterClient, before *schemaConfigModel, current *v1.SchemaSettings) error {
+func (m *schemaConfigModel) put(ctx context.Context, c *operation, before *schemaConfigModel, current *v1.SchemaSettings) error {
 	if before == nil && proto.Size(current) > 0 && !matchesAny(current, m) {
 		return errAlreadyExists
 	}
@@ -112,7 +92,7 @@ func (m *schemaConfigModel) put(ctx context.Context, c *clusterClient, before *s
 	return err
 }
 
-func (m *schemaConfigModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *schemaConfigModel) remove(ctx context.Context, c *operation) error {
 	if current, err := m.fetch(ctx, c); err != nil || proto.Size(current) == 0 {
 		return err
 	}

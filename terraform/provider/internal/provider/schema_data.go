@@ -7,9 +7,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
 	"github.com/hashicorp/terraform-plugin-framework/datasource/schema"
-	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
-	"github.com/hashicorp/terraform-plugin-framework/types"
 )
 
 type schemaData struct{ baseDataSource }
@@ -36,16 +34,8 @@ func (d *schemaData) Schema(_ context.Context, _ datasource.SchemaRequest, resp 
 
 func (d *schemaData) Read(ctx context.Context, req datasource.ReadRequest, resp *datasource.ReadResponse) {
 	var model SchemaFields
-	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &model)) {
+	if !appendOK(&resp.Diagnostics, req.Config.Get(ctx, &model)) || !d.resolveTenant(ctx, &model.Tenant, &resp.Diagnostics) {
 		return
-	}
-	if model.Tenant.IsNull() {
-		tenant, err := d.tenant(ctx)
-		if err != nil {
-			resp.Diagnostics.AddAttributeError(path.Root("tenant"), "Cannot determine the tenant", errorDetail(err))
-			return
-		}
-		model.Tenant = types.StringValue(tenant)
 	}
 	version, err := model.fetchVersion(ctx, d.clusterClient, model.Version.ValueInt64())
 	if err != nil {

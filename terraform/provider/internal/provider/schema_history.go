@@ -34,7 +34,7 @@ func (m *schemaModel) history() (versions []*v1.SchemaDefinition, deleted []uint
 }
 
 // createWithHistory registers all versions of a new subject. After a failure it removes them, so that the apply can be repeated.
-func (m *schemaModel) createWithHistory(ctx context.Context, c *clusterClient) (err error) {
+func (m *schemaModel) createWithHistory(ctx context.Context, c *operation) (err error) {
 	tenant, subject, isCreated := m.Tenant.ValueString(), m.Subject.ValueString(), false
 	unchecked := &v1.SchemaSettings{Compatibility: v1.SchemaCompatibility_SCHEMA_COMPATIBILITY_NONE, Normalize: proto.Bool(false)}
 	settings, err := c.schemas.UpdateSchemaSettings(ctx, &v1.UpdateSchemaSettingsRequest{Tenant: tenant, Subject: subject, Settings: unchecked})

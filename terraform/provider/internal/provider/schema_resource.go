@@ -56,7 +56,7 @@ type subjectRow struct {
 }
 
 func (*schemaModel) kind() rowKind {
-	return rowKind{name: "schema", identity: []string{"tenant", "subject"}, importedAs: "by the ID `TENANT/SUBJECT`"}
+	return rowKind{name: "schema", id: "{tenant}/(?P<subject>.+)", importedAs: "by the ID `TENANT/SUBJECT`"}
 }
 
 func (*schemaModel) schema() schema.Schema {
@@ -124,20 +124,15 @@ func (f *SchemaFields) setVersion(version *v1.SchemaVersion) {
 	f.Version, f.SchemaID, f.GUID = types.Int64Value(int64(version.GetVersion())), types.Int64Value(int64(version.GetId())), types.StringValue(version.GetGuid())
 }
 
-func (m *schemaModel) parseKey(key string) (isValid bool) {
-	m.Tenant, m.Subject, isValid = cutTenant(key)
-	m.References = types.ListNull(referenceType)
+func (m *schemaModel) prepareImport(map[string]string) bool {
 	// With a value in the state, configured versions are not a change.
 	m.EarlierVersions = types.ListValueMust(earlierVersionType, nil)
-	return isValid && m.Subject.ValueString() != ""
+	return true
 }
 
-func (m *schemaModel) cache(c *clusterClient) *listCache[*subjectRow] {
-	return singleRow(c, m.key(), m.fetch)
+func (m *schemaModel) read(ctx context.Context, c *operation) (*subjectRow, error) {
+	return m.fetch(ctx, c)
 }
-
-// checkVisible has nothing to check, because fetch fails without permission.
-func (*schemaModel) checkVisible(context.Context, *clusterClient) error { return nil }
 
 // isSchemaMissing reports whether an error means that a tenant, subject, version or schema does not exist.
 func isSchemaMissing(err error) bool {
@@ -145,14 +140,14 @@ func isSchemaMissing(err error) bool {
 	return isNotFound(err) || slices.Contains(codes, meridian.RegistryCodeOf(err))
 }
 
-func (m *schemaModel) fetch(ctx context.Context, c *clusterClient) (*subjectRow, error) {
-	latest, err := m.fetchVersion(ctx, c, 0)
+func (m *schemaModel) fetch(ctx context.Context, c *operation) (*subjectRow, error) {
+	latest, err := m.fetchVersion(ctx, c.clusterClient, 0)
 	if isSchemaMissing(err) {
 		return nil, nil
 	}
 	own := latest
 	if version := m.Version.ValueInt64(); err == nil && version != 0 && version != int64(latest.GetVersion()) {
-		if own, err = m.fetchVersion(ctx, c, version); isSchemaMissing(err) {
+		if own, err = m.fetchVersion(ctx, c.clusterClient, version); isSchemaMissing(err) {
 			err = nil
 		}
 	}
@@ -172,7 +167,7 @@ func (m *schemaModel) setFrom(row *subjectRow) {
 	m.LatestVersion = types.Int64Value(latest)
 }
 
-func (m *schemaModel) put(ctx context.Context, c *clusterClient, before *schemaModel, current *subjectRow) error {
+func (m *schemaModel) put(ctx context.Context, c *operation, before *schemaModel, current *subjectRow) error {
 	if before != nil {
 		// The plan knows the version if the subject already had the schema.
 		isRegistered := !m.Version.IsUnknown()
@@ -195,7 +190,7 @@ func (m *schemaModel) put(ctx context.Context, c *clusterClient, before *schemaM
 	return nil
 }
 
-func (m *schemaModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *schemaModel) remove(ctx context.Context, c *operation) error {
 	deleteVersions := func(isPermanent bool) error {
 		_, err := c.schemas.DeleteSchemaVersions(ctx, &v1.DeleteSchemaVersionsRequest{Tenant: m.Tenant.ValueString(), Subject: m.Subject.ValueString(), Permanent: isPermanent})
 		if isSchemaMissing(err) {

@@ -7,7 +7,6 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
-	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/booldefault"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
@@ -21,12 +20,7 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-type contractResource struct {
-	rowResource[contractModel, v1.StreamContract, *contractModel]
-}
-
-// Staticcheck does not see a use in the type arguments of an embedded field.
-var _ contractModel
+type contractResource = rowResource[contractModel, v1.StreamContract, *contractModel]
 
 type contractModel struct {
 	Tenant           types.String `tfsdk:"tenant"`
@@ -41,7 +35,7 @@ type contractModel struct {
 }
 
 func (*contractModel) kind() rowKind {
-	return rowKind{name: "stream contract", identity: []string{"tenant", "stream"}, importedAs: "by the ID `TENANT/STREAM`", alwaysExists: true,
+	return rowKind{name: "stream contract", id: "{tenant}/{stream}", importedAs: "by the ID `TENANT/STREAM`", alwaysExists: true,
 		errorPaths: errorPaths{meridian.ReasonStreamNotFound: path.Root("stream")}}
 }
 
@@ -71,30 +65,18 @@ func (*contractModel) schema() schema.Schema {
 	}
 }
 
-func (r *contractResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
-	r.planTenant(ctx, req, resp)
-}
-
 func (m *contractModel) key() string { return m.Tenant.ValueString() + "/" + m.Stream.ValueString() }
-
-func (m *contractModel) parseKey(key string) (isValid bool) {
-	m.Tenant, m.Stream, isValid = cutTenant(key)
-	return isValid && namePattern.MatchString(m.Stream.ValueString())
-}
 
 func (m *contractModel) ref() *v1.StreamRef {
 	return &v1.StreamRef{Tenant: m.Tenant.ValueString(), Stream: m.Stream.ValueString()}
 }
 
-func (m *contractModel) cache(c *clusterClient) *listCache[*v1.StreamContract] {
-	return singleRow(c, m.key(), m.fetch)
+func (m *contractModel) read(ctx context.Context, c *operation) (*v1.StreamContract, error) {
+	return m.fetch(ctx, c)
 }
 
-// checkVisible has nothing to check, because fetch fails without permission.
-func (*contractModel) checkVisible(context.Context, *clusterClient) error { return nil }
-
 // fetch returns nil only if the stream does not exist.
-func (m *contractModel) fetch(ctx context.Context, c *clusterClient) (*v1.StreamContract, error) {
+func (m *contractModel) fetch(ctx context.Context, c *operation) (*v1.StreamContract, error) {
 	response, err := c.schemas.GetStreamContract(ctx, &v1.GetStreamContractRequest{Stream: m.ref()})
 	if isNotFound(err) {
 		return nil, nil
@@ -106,7 +88,7 @@ func (m *contractModel) fetch(ctx context.Context, c *clusterClient) (*v1.Stream
 
 func (m *contractModel) setFrom(row *v1.StreamContract) { readMessage(m, row) }
 
-func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contractModel, current *v1.StreamContract) error {
+func (m *contractModel) put(ctx context.Context, c *operation, before *contractModel, current *v1.StreamContract) error {
 	_, isInherited := c.deletedContracts.Load(m.key())
 	if before == nil && !isInherited && proto.Size(current) > 0 && !matchesAny(current, m) {
 		return errAlreadyExists
@@ -118,7 +100,7 @@ func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contr
 	return err
 }
 
-func (m *contractModel) remove(ctx context.Context, c *clusterClient) error {
+func (m *contractModel) remove(ctx context.Context, c *operation) error {
 	if _, isStreamDeleted := c.deletedContracts.Load(m.key()); isStreamDeleted {
 		c.deletedContracts.Store(m.key(), deletedContract{})
 	}

@@ -24,7 +24,7 @@ type tenantSurvivalModel struct {
 }
 
 func (*tenantSurvivalModel) kind() rowKind {
-	return rowKind{name: "tenant survival", identity: []string{"tenant"}, importedAs: "by the tenant's name", alwaysExists: true}
+	return rowKind{name: "tenant survival", id: "{tenant}", importedAs: "by the tenant's name", alwaysExists: true}
 }
 
 func (*tenantSurvivalModel) schema() schema.Schema {
@@ -41,19 +41,11 @@ func (*tenantSurvivalModel) schema() schema.Schema {
 
 func (m *tenantSurvivalModel) key() string { return m.Tenant.ValueString() }
 
-func (m *tenantSurvivalModel) parseKey(key string) bool {
-	m.Tenant = types.StringValue(key)
-	m.setSurvivalFrom(nil, true)
-	return namePattern.MatchString(key)
+func (m *tenantSurvivalModel) read(ctx context.Context, c *operation) (*v1.Tenant, error) {
+	return (&tenantModel{Name: m.Tenant}).read(ctx, c)
 }
 
-func (*tenantSurvivalModel) cache(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }
-
-func (m *tenantSurvivalModel) checkVisible(ctx context.Context, c *clusterClient) error {
-	return c.checkPermission(ctx, "view", m.key()+"/*")
-}
-
-func (m *tenantSurvivalModel) fetch(ctx context.Context, c *clusterClient) (*v1.Tenant, error) {
+func (m *tenantSurvivalModel) fetch(ctx context.Context, c *operation) (*v1.Tenant, error) {
 	tenants, err := c.tenants.list(ctx)
 	return tenants[m.key()], err
 }
@@ -62,7 +54,7 @@ func (m *tenantSurvivalModel) setFrom(row *v1.Tenant) {
 	m.setSurvivalFrom(row.GetSurvival(), m.Survive.IsNull())
 }
 
-func (m *tenantSurvivalModel) put(ctx context.Context, c *clusterClient, before *tenantSurvivalModel, current *v1.Tenant) error {
+func (m *tenantSurvivalModel) put(ctx context.Context, c *operation, before *tenantSurvivalModel, current *v1.Tenant) error {
 	var state survivalModel
 	if before != nil {
 		state = before.survivalModel
@@ -70,7 +62,7 @@ func (m *tenantSurvivalModel) put(ctx context.Context, c *clusterClient, before 
 	return c.setSurvival(ctx, &tenantModel{Name: m.Tenant, survivalModel: m.survivalModel}, state, current)
 }
 
-func (*tenantSurvivalModel) remove(context.Context, *clusterClient) error { return nil }
+func (*tenantSurvivalModel) remove(context.Context, *operation) error { return nil }
 
 func (r *survivalResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan tenantSurvivalModel

@@ -39,7 +39,7 @@ type tenantModel struct {
 }
 
 func (*tenantModel) kind() rowKind {
-	return rowKind{name: "tenant", identity: []string{"name"}, importedAs: "by name"}
+	return rowKind{name: "tenant", id: "{name}", importedAs: "by name"}
 }
 
 func (*tenantModel) schema() schema.Schema {
@@ -145,21 +145,18 @@ func (c *clusterClient) deleteDeadLetters(ctx context.Context, tenant string) er
 
 func (m *tenantModel) key() string { return m.Name.ValueString() }
 
-func (m *tenantModel) parseKey(key string) bool {
+func (m *tenantModel) prepareImport(map[string]string) bool {
 	// setFrom recognises an import by these regions, which a configuration cannot contain.
-	m.Name, m.Regions = types.StringValue(key), allRegions
-	m.setSurvivalFrom(nil, true)
-	return namePattern.MatchString(key)
+	m.Regions = allRegions
+	return true
 }
 
-func (*tenantModel) cache(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }
-
-func (m *tenantModel) checkVisible(ctx context.Context, c *clusterClient) error {
-	return c.checkPermission(ctx, "view", m.key()+"/*")
+func (m *tenantModel) read(ctx context.Context, c *operation) (*v1.Tenant, error) {
+	return visibleRow(ctx, c.tenants, m.key(), func(ctx context.Context) error { return c.checkPermission(ctx, "view", m.key()+"/*") })
 }
 
 // fetch uses the cache, because the API can only list all tenants.
-func (m *tenantModel) fetch(ctx context.Context, c *clusterClient) (*v1.Tenant, error) {
+func (m *tenantModel) fetch(ctx context.Context, c *operation) (*v1.Tenant, error) {
 	return c.tenants.get(ctx, m.key())
 }
 
@@ -173,7 +170,7 @@ func (m *tenantModel) setFrom(row *v1.Tenant) {
 	}
 }
 
-func (m *tenantModel) put(ctx context.Context, c *clusterClient, before *tenantModel, _ *v1.Tenant) error {
+func (m *tenantModel) put(ctx context.Context, c *operation, before *tenantModel, _ *v1.Tenant) error {
 	if before != nil {
 		tenants, err := c.tenants.list(ctx)
 		if err != nil {
@@ -194,7 +191,7 @@ func (m *tenantModel) put(ctx context.Context, c *clusterClient, before *tenantM
 }
 
 // configure applies the settings that differ from before. current is nil for a new tenant.
-func (m *tenantModel) configure(ctx context.Context, c *clusterClient, before *tenantModel, current *v1.Tenant) (err error) {
+func (m *tenantModel) configure(ctx context.Context, c *operation, before *tenantModel, current *v1.Tenant) (err error) {
 	if m.kafkaDefaultsModel != before.kafkaDefaultsModel {
 		err = c.setKafkaDefaults(ctx, m, before.kafkaDefaultsModel, current.GetKafkaDefaults())
 	}
@@ -213,7 +210,7 @@ func (m *tenantModel) configure(ctx context.Context, c *clusterClient, before *t
 	return err
 }
 
-func (m *tenantModel) remove(ctx context.Context, c *clusterClient) (err error) {
+func (m *tenantModel) remove(ctx context.Context, c *operation) (err error) {
 	if m.key() == defaultTenant {
 		return nil
 	}

@@ -1,11 +1,10 @@
-// Helpers for the schema registry's resources, which belong to a tenant and are read one at a time.
+// The tenant attribute of resources that default to the provider's tenant.
 
 package provider
 
 import (
 	"context"
 	"errors"
-	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
@@ -16,7 +15,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 )
 
-// tenantAttribute returns an optional tenant. The resource's ModifyPlan must call planTenant.
+// tenantAttribute returns an optional tenant. A resource that overrides ModifyPlan must call planTenant.
 func tenantAttribute(of string) schema.StringAttribute {
 	return schema.StringAttribute{Optional: true, Computed: true, Validators: []validator.String{nameValidator{"tenant"}},
 		PlanModifiers:       []planmodifier.String{stringplanmodifier.UseStateForUnknown(), stringplanmodifier.RequiresReplace()},
@@ -37,18 +36,4 @@ func (c *clusterClient) planTenant(ctx context.Context, req resource.ModifyPlanR
 	} else if !errors.Is(err, errUnconfigured) {
 		resp.Diagnostics.AddAttributeError(path.Root("tenant"), "The resource needs a tenant", errorDetail(err))
 	}
-}
-
-// cutTenant splits the key TENANT/NAME, and reports whether the tenant is valid. The name may contain slashes.
-func cutTenant(key string) (tenant, name types.String, isValid bool) {
-	before, after, found := strings.Cut(key, "/")
-	return types.StringValue(before), types.StringValue(after), found && namePattern.MatchString(before)
-}
-
-// singleRow returns a cache that fetches one row instead of a listing.
-func singleRow[R any](c *clusterClient, key string, fetch func(context.Context, *clusterClient) (*R, error)) *listCache[*R] {
-	return &listCache[*R]{list: func(ctx context.Context) (map[string]*R, error) {
-		row, err := fetch(ctx, c)
-		return map[string]*R{key: row}, err
-	}}
 }

@@ -68,9 +68,6 @@ func (m survivalModel) survives() bool { return m.Survive.ValueString() == survi
 // setSurvivalFrom copies the configured or imported settings from the cluster. Only an import reads the excluded streams, because the
 // cluster adds their dead-letter streams and removes deleted streams.
 func (m *survivalModel) setSurvivalFrom(survival *v1.Survival, imported bool) {
-	if imported {
-		m.PreferredRegions, m.ExcludedStreams = types.ListNull(types.StringType), types.SetNull(types.StringType)
-	}
 	if imported && survival != nil || !m.Survive.IsNull() {
 		m.Survive = survivalGoal(survival)
 	}

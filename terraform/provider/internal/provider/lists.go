@@ -112,18 +112,13 @@ func (l *streamList) List(ctx context.Context, req list.ListRequest, stream *lis
 	})
 }
 
-func (l *accountList) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
-	resp.Schema = schema.Schema{MarkdownDescription: "Lists all service accounts."}
-}
-
 func (l *accountList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
 	streamResults(ctx, req, stream, l.accounts, func(row *v1.ServiceAccount) (listItem, diag.Diagnostics) {
-		var diags diag.Diagnostics
-		model := accountOf(row)
-		if err := l.readHome(ctx, model); err != nil {
+		item, diags := l.itemOf(ctx, row)
+		if err := l.readHome(ctx, item.model.(*accountModel)); err != nil {
 			report(&diags, "The home tenant of "+row.GetName()+" could not be read", err, nil)
 		}
-		return listItem{identity: accountIdentity{model.Name}, model: model}, diags
+		return item, diags
 	})
 }
 

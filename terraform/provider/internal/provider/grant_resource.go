@@ -4,13 +4,10 @@ package provider
 
 import (
 	"context"
-	"fmt"
-	"regexp"
 	"sync"
 
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
-	"github.com/hashicorp/terraform-plugin-framework/resource/identityschema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
@@ -18,7 +15,9 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-type grantResource struct{ baseResource }
+type grantResource struct {
+	rowResource[grantModel, v1.Grant, *grantModel]
+}
 
 // grantModel is also the grant's identity.
 type grantModel struct {
@@ -27,41 +26,33 @@ type grantModel struct {
 	Resource  types.String `tfsdk:"resource"`
 }
 
-func (m *grantModel) grant() *v1.Grant {
-	return &v1.Grant{Principal: m.Principal.ValueString(), Role: m.Role.ValueString(), Resource: m.Resource.ValueString()}
-}
+func (m *grantModel) grant() *v1.Grant { return writeMessage(m, &v1.Grant{}) }
 
-func grantOf(grant *v1.Grant) *grantModel {
-	return &grantModel{types.StringValue(grant.GetPrincipal()), types.StringValue(grant.GetRole()), types.StringValue(grant.GetResource())}
-}
+func (m *grantModel) setFrom(row *v1.Grant) { readMessage(m, row) }
+
+func (m *grantModel) key() string { return grantKey(m.grant()) }
 
 // grantKey formats a grant like the arguments of `meridian grant create`. This is also its import ID.
 func grantKey(grant *v1.Grant) string {
 	return grant.GetPrincipal() + " " + grant.GetRole() + " " + grant.GetResource()
 }
 
-// grantKeyPattern splits a grantKey. Only the principal can contain spaces.
-var grantKeyPattern = regexp.MustCompile(`^\s*(\S.*?)\s+(\S+)\s+(\S+)\s*$`)
+// grantID splits a grantKey. Only the principal can contain spaces.
+const grantID = `\s*(?P<principal>\S.*?)\s+(?P<role>\S+)\s+(?P<resource>\S+)\s*`
 
-// parseGrantKey returns nil if the key is invalid.
-func parseGrantKey(key string) *v1.Grant {
-	parts := grantKeyPattern.FindStringSubmatch(key)
-	if parts == nil || !isGrantee(parts[1]) {
-		return nil
-	}
-	return &v1.Grant{Principal: parts[1], Role: parts[2], Resource: parts[3]}
+func (*grantModel) prepareImport(identity map[string]string) bool {
+	return isGrantee(identity["principal"])
 }
 
-func (r *grantResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
-	resp.TypeName = req.ProviderTypeName + "_grant"
-	resp.ResourceBehavior.MutableIdentity = true
+func (*grantModel) kind() rowKind {
+	return rowKind{name: "grant", id: grantID, importedAs: "by the ID `PRINCIPAL ROLE RESOURCE`", errorPaths: grantErrorPaths,
+		alwaysExists: true, hasMutableIdentity: true}
 }
 
-func (r *grantResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
-	resp.Schema = schema.Schema{
+func (*grantModel) schema() schema.Schema {
+	return schema.Schema{
 		MarkdownDescription: "Grants a role on a resource to a principal, for role-based access control (RBAC). " +
-			"On a change, the provider creates the new grant before it revokes the old one, so access is not interrupted. " +
-			"Import it by the ID `PRINCIPAL ROLE RESOURCE`.",
+			"On a change, the provider creates the new grant before it revokes the old one, so access is not interrupted.",
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{Required: true, MarkdownDescription: "Principal that receives the role: `service:NAME`, `user:NAME@example.com`, " +
 				"or `group:NAME` for a group from the identity provider. A group's name can contain spaces, slashes and colons.",
@@ -77,14 +68,6 @@ func (r *grantResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 	}
 }
 
-func (r *grantResource) IdentitySchema(_ context.Context, _ resource.IdentitySchemaRequest, resp *resource.IdentitySchemaResponse) {
-	resp.IdentitySchema = identityschema.Schema{Attributes: map[string]identityschema.Attribute{
-		"principal": identityschema.StringAttribute{RequiredForImport: true, Description: "Principal that has the role."},
-		"role":      identityschema.StringAttribute{RequiredForImport: true, Description: "Name of the role."},
-		"resource":  identityschema.StringAttribute{RequiredForImport: true, Description: "Resource that the role applies to."},
-	}}
-}
-
 // ModifyPlan replaces a grant whose principal is being recreated. The grant is deleted with the old principal, even if the name stays the
 // same.
 func (r *grantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
@@ -96,123 +79,48 @@ func (r *grantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanR
 
 var grantErrorPaths = errorPaths{"BAD_NAME": path.Root("resource"), "TENANT_NOT_FOUND": path.Root("resource"), "CATALOG_REFUSED": path.Root("principal")}
 
-func (r *grantResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	var plan grantModel
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		return
-	}
+func (m *grantModel) read(ctx context.Context, c *operation) (*v1.Grant, error) {
+	return visibleRow(ctx, c.grants, m.key(), func(ctx context.Context) error {
+		return c.checkPermission(ctx, "manage-access", m.Resource.ValueString())
+	})
+}
+
+// fetch needs no call, because a grant has no settings that a change could overwrite.
+func (m *grantModel) fetch(context.Context, *operation) (*v1.Grant, error) { return m.grant(), nil }
+
+func (m *grantModel) put(ctx context.Context, c *operation, before *grantModel, grant *v1.Grant) error {
 	// This is only a warning: after a block is renamed, an error would leave the principal without access for a while.
-	if existing, err := r.grants.get(ctx, grantKey(plan.grant())); err == nil && existing != nil {
-		resp.Diagnostics.AddWarning("The grant already exists: "+grantKey(plan.grant()),
+	if existing, err := c.grants.get(ctx, m.key()); err == nil && existing != nil && before == nil {
+		c.diags.AddWarning("The grant already exists: "+m.key(),
 			"If another block or configuration also manages this grant, remove one of the two and apply twice. "+
 				"The first apply revokes the grant, and the second restores it.")
 	}
-	if err := r.createGrant(ctx, plan.grant()); err != nil {
-		report(&resp.Diagnostics, "The grant was not created: "+grantKey(plan.grant()), err, grantErrorPaths)
-		return
-	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, &plan)...)
-	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
-}
-
-func (r *grantResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
-	var state grantModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		return
-	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, &state)...)
-	grant, err := r.grants.get(ctx, grantKey(state.grant()))
-	if err == nil && grant == nil {
-		err = r.checkPermission(ctx, "manage-access", state.Resource.ValueString())
-	}
-	if err != nil {
-		report(&resp.Diagnostics, "The grant could not be read: "+grantKey(state.grant()), err, nil)
-		return
-	}
-	if grant == nil {
-		resp.State.RemoveResource(ctx)
-	}
-	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
-}
-
-func (r *grantResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
-	var state, plan grantModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		return
-	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	if err := r.createGrant(ctx, plan.grant()); err != nil {
-		report(&resp.Diagnostics, "The grant was not created: "+grantKey(plan.grant()), err, grantErrorPaths)
-		return
-	}
-	if err := r.deleteGrant(ctx, state.grant()); err != nil {
-		report(&resp.Diagnostics, "The grant was not revoked: "+grantKey(state.grant()), err, nil)
-		return
-	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, &plan)...)
-}
-
-func (r *grantResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
-	var state grantModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		return
-	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	if err := r.deleteGrant(ctx, state.grant()); err != nil {
-		report(&resp.Diagnostics, "The grant was not revoked: "+grantKey(state.grant()), err, nil)
-	}
-}
-
-func (r *grantResource) createGrant(ctx context.Context, grant *v1.Grant) error {
-	return r.locks.withLock(grantKey(grant), func(created *bool) error {
-		_, err := r.access.CreateGrant(ctx, &v1.CreateGrantRequest{Grant: grant})
+	err := c.locks.withLock(m.key(), func(created *bool) error {
+		_, err := c.access.CreateGrant(ctx, &v1.CreateGrantRequest{Grant: grant})
 		if err == nil {
 			*created = true
-			r.grants.put(grantKey(grant), grant)
+			c.grants.put(m.key(), grant)
 		}
 		return err
 	})
+	if err == nil && before != nil && !c.succeeded(before.remove(ctx, c), "The grant was not revoked: "+before.key(), nil) {
+		return errReported
+	}
+	return err
 }
 
-// deleteGrant skips a grant that another resource created in the same run, as happens when the elements of a list shift.
-func (r *grantResource) deleteGrant(ctx context.Context, grant *v1.Grant) error {
-	return r.locks.withLock(grantKey(grant), func(created *bool) error {
+// remove skips a grant that another resource created in the same run, as happens when the elements of a list shift.
+func (m *grantModel) remove(ctx context.Context, c *operation) error {
+	return c.locks.withLock(m.key(), func(created *bool) error {
 		if *created {
 			return nil
 		}
-		_, err := r.access.DeleteGrant(ctx, &v1.DeleteGrantRequest{Grant: grant})
+		_, err := c.access.DeleteGrant(ctx, &v1.DeleteGrantRequest{Grant: m.grant()})
 		if err == nil {
-			r.grants.remove(grantKey(grant))
+			c.grants.remove(m.key())
 		}
 		return err
 	})
-}
-
-func (r *grantResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	var grant grantModel
-	if req.ID == "" {
-		resp.Diagnostics.Append(req.Identity.Get(ctx, &grant)...)
-	} else if parsed := parseGrantKey(req.ID); parsed != nil {
-		grant = *grantOf(parsed)
-	} else {
-		resp.Diagnostics.AddError("Invalid import ID: expected \"PRINCIPAL ROLE RESOURCE\"",
-			fmt.Sprintf("%q is not a principal followed by a role and a resource, such as \"service:billing publisher shop/orders\" or "+
-				"\"group:Domain Admins viewer cluster\". Do not quote the principal.", req.ID))
-	}
-	if resp.Diagnostics.HasError() {
-		return
-	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &grant)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, &grant)...)
 }
 
 // keyedLocks serialises changes to the same key. Each key also has a flag that lasts for the run, for example to record that a grant was

@@ -22,7 +22,6 @@ type (
 	streamList  struct{ streamResource }
 	accountList struct{ accountResource }
 	keyList     struct{ keyResource }
-	grantList   struct{ grantResource }
 )
 
 // rowList lists the rows of a rowResource.
@@ -131,17 +130,6 @@ func (l *keyList) List(ctx context.Context, req list.ListRequest, stream *list.L
 		model := keyModel{Command: types.ListNull(types.StringType)}
 		model.setFrom(row)
 		return listItem{identity: keyIdentity{model.ID}, model: &model}, nil
-	})
-}
-
-func (l *grantList) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
-	resp.Schema = schema.Schema{MarkdownDescription: "Lists all grants that the provider's principal has permission to revoke."}
-}
-
-func (l *grantList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	streamResults(ctx, req, stream, l.grants, func(row *v1.Grant) (listItem, diag.Diagnostics) {
-		model := grantOf(row)
-		return listItem{identity: model, model: model}, nil
 	})
 }
 

@@ -218,7 +218,7 @@ func (p *meridianProvider) ListResources(context.Context) []func() list.ListReso
 		listOf[tenantModel, v1.Tenant](func(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }),
 		func() list.ListResource { return &accountList{} },
 		func() list.ListResource { return &keyList{} },
-		func() list.ListResource { return &grantList{} },
+		listOf[grantModel, v1.Grant](func(c *clusterClient) *listCache[*v1.Grant] { return c.grants }),
 		listOf[organisationModel, v1.Organisation](func(c *clusterClient) *listCache[*v1.Organisation] { return c.organisations }),
 		listOf[quotaModel, v1.Quota](func(c *clusterClient) *listCache[*v1.Quota] { return c.quotas }),
 		listOf[budgetModel, v1.Budget](func(c *clusterClient) *listCache[*v1.Budget] { return c.budgets }),

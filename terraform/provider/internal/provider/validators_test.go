@@ -7,6 +7,16 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
+// parseGrantKey returns the grant that an import ID names, or nil if the ID is invalid.
+func parseGrantKey(key string) *v1.Grant {
+	model := &grantModel{}
+	identity := model.kind().parseID(key)
+	if !model.prepareImport(identity) {
+		return nil
+	}
+	return &v1.Grant{Principal: identity["principal"], Role: identity["role"], Resource: identity["resource"]}
+}
+
 func TestGranteesAndImportIDs(t *testing.T) {
 	longest := "group:" + strings.Repeat("a", 249)
 	for principal, isGood := range map[string]bool{

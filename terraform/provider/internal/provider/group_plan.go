@@ -26,7 +26,7 @@ func (c *clusterClient) planGroup(ctx context.Context, req resource.ModifyPlanRe
 	if isNew {
 		return
 	}
-	isDeleted := req.Plan.Raw.IsNull() || plan.identity() != state.identity()
+	isDeleted := req.Plan.Raw.IsNull() || plan.key() != state.key()
 	changesScope := !isDeleted && !plan.Scope.Equal(state.Scope) && !state.Scope.IsNull()
 	if changesScope && (plan.Scope.ValueString() == "global" || !c.failsOverWithTenant(ctx, state.ref(), &resp.Diagnostics)) {
 		inPlace, err := c.supports(ctx, scopeChangeLevel)
@@ -42,11 +42,11 @@ func (c *clusterClient) planGroup(ctx context.Context, req resource.ModifyPlanRe
 	}
 	if isDeleted {
 		if allowed, _ := c.checkDeletable(ctx, state, req.Private, &resp.Diagnostics); allowed {
-			resp.Diagnostics.AddWarning(state.title()+" will be deleted with its committed positions",
+			resp.Diagnostics.AddWarning(state.key()+" will be deleted with its committed positions",
 				"A new group or queue with this name would process events again or skip events. If you only renamed the block, add a `moved` block.")
 		}
 	} else if !plan.Start.Equal(state.Start) {
-		resp.Diagnostics.AddAttributeWarning(path.Root("start"), state.title()+" keeps its committed positions",
+		resp.Diagnostics.AddAttributeWarning(path.Root("start"), state.key()+" keeps its committed positions",
 			"`start` applies only when the group or queue is created. To change the positions, run `meridian group reset` or `meridian queue reset`.")
 	}
 }

@@ -41,7 +41,7 @@ func (c *clusterClient) applyProtection(ctx context.Context, wasProtected bool, 
 		return true
 	}
 	if err := c.setProtection(ctx, plan, !wasProtected); err != nil {
-		report(diags, "The deletion protection of "+plan.title()+" was not changed", err, groupErrorPaths)
+		report(diags, "The deletion protection of "+plan.key()+" was not changed", err, groupErrorPaths)
 		plan.EffectiveProtection = types.BoolValue(wasProtected)
 		return false
 	}
@@ -64,7 +64,7 @@ func (c *clusterClient) checkDeletable(ctx context.Context, fields *GroupFields,
 		group, err := c.group(ctx, fields)
 		// The check is repeated before the deletion, when the cluster is known.
 		if err != nil && !errors.Is(err, errUnconfigured) {
-			report(diags, "The committed positions of "+fields.title()+" could not be read", err, groupErrorPaths)
+			report(diags, "The committed positions of "+fields.key()+" could not be read", err, groupErrorPaths)
 			return false, false
 		}
 		encoded, more := private.GetKey(ctx, protectedByDefaultKey)
@@ -73,7 +73,7 @@ func (c *clusterClient) checkDeletable(ctx context.Context, fields *GroupFields,
 		protected = hasPositions(group) || mustUnprotect && len(encoded) == 0
 	}
 	if protected {
-		diags.AddAttributeError(path.Root("deletion_protection"), fields.title()+" is protected from deletion",
+		diags.AddAttributeError(path.Root("deletion_protection"), fields.key()+" is protected from deletion",
 			"Deleting it would discard its committed positions, so events would be processed again or skipped.\n\n"+
 				"If you only renamed the block, add a `moved` block. To stop managing it with Terraform, use a `removed` block or `terraform state rm`. "+
 				"To delete or replace it, set deletion_protection = false and apply that change first.")

@@ -6,14 +6,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
-	"github.com/hashicorp/terraform-plugin-framework/resource"
-	"github.com/hashicorp/terraform-plugin-framework/resource/identityschema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
@@ -51,26 +48,46 @@ func (p *GroupFields) setScopeFrom(group *v1.Group) {
 	p.Region = types.StringNull()
 }
 
-// refreshGroup copies the settings of an existing group, which its tenant may have made global.
-func (c *clusterClient) refreshGroup(ctx context.Context, fields *GroupFields, group *v1.Group, diags *diag.Diagnostics) {
-	if group.GetScope() == v1.GroupScope_GROUP_SCOPE_GLOBAL && !fields.Region.IsNull() && c.failsOverWithTenant(ctx, fields.ref(), diags) {
-		fields.Region = types.StringNull()
+func (p *GroupFields) setFrom(group *v1.Group) {
+	p.setScopeFrom(group)
+	refreshFlag(&p.MajorityLease, group.GetMajorityLease(), true)
+	p.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
+}
+
+func (p *GroupFields) fetch(ctx context.Context, c *operation) (*v1.Group, error) {
+	if !c.checkRegion(ctx, p, c.diags) {
+		return nil, errReported
 	}
-	fields.setScopeFrom(group)
-	refreshFlag(&fields.MajorityLease, group.GetMajorityLease(), true)
-	fields.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
+	return c.group(ctx, p)
 }
 
-type groupIdentity struct {
-	Tenant types.String `tfsdk:"tenant"`
-	Stream types.String `tfsdk:"stream"`
-	Name   types.String `tfsdk:"name"`
+// readAs reads a group or queue for a refresh, and clears its region if its tenant has made it global.
+func (p *GroupFields) readAs(ctx context.Context, c *operation, isQueue bool) (*v1.Group, error) {
+	group, err := p.fetch(ctx, c)
+	switch {
+	case group == nil:
+	case isQueue && group.GetQueue() == nil:
+		err = errors.New("it is a consumer group. Use a `meridian_consumer_group` resource instead")
+	case !isQueue && group.GetQueue() != nil:
+		err = errors.New("it is a work queue. Use a `meridian_queue` resource instead")
+	case group.GetScope() == v1.GroupScope_GROUP_SCOPE_GLOBAL && !p.Region.IsNull() && c.failsOverWithTenant(ctx, p.ref(), c.diags):
+		p.Region = types.StringNull()
+	}
+	return group, err
 }
 
-func (p *GroupFields) identity() groupIdentity { return groupIdentity{p.Tenant, p.Stream, p.Name} }
+// update changes the scope, the majority lease and the protection of an existing group or queue.
+func (p *GroupFields) update(ctx context.Context, c *operation, before *GroupFields, wasGlobal bool) error {
+	if p.Scope.ValueString() == "global" && !wasGlobal && !c.makeGlobal(ctx, p, c.diags) ||
+		!c.applyMajorityLease(ctx, before.MajorityLease.ValueBool(), p, c.diags) ||
+		!c.applyProtection(ctx, before.EffectiveProtection.ValueBool(), p, c.private, c.diags) {
+		return errReported
+	}
+	return nil
+}
 
-// title returns TENANT/STREAM@NAME, which is used in messages and as the import ID.
-func (p *GroupFields) title() string {
+// key returns TENANT/STREAM@NAME, which is used in messages and as the import ID.
+func (p *GroupFields) key() string {
 	return p.Tenant.ValueString() + "/" + p.Stream.ValueString() + "@" + p.Name.ValueString()
 }
 
@@ -110,12 +127,9 @@ func groupAttributes(kind string, attributes map[string]schema.Attribute) map[st
 	return attributes
 }
 
-func groupIdentitySchema() identityschema.Schema {
-	return identityschema.Schema{Attributes: map[string]identityschema.Attribute{
-		"tenant": identityschema.StringAttribute{OptionalForImport: true, Description: "Tenant of the stream. Defaults to the provider's tenant."},
-		"stream": identityschema.StringAttribute{RequiredForImport: true, Description: "Name of the stream."},
-		"name":   identityschema.StringAttribute{RequiredForImport: true, Description: "Name of the group or queue."},
-	}}
+func groupKind(name string) rowKind {
+	return rowKind{name: name, sharedTitle: "A group or queue named", id: optionalTenant + "{stream}@(?P<name>.+)",
+		importedAs: "by the ID `TENANT/STREAM@NAME` or `STREAM@NAME`", errorPaths: groupErrorPaths}
 }
 
 // resolveTenant fills in the provider's tenant if the configuration sets none.
@@ -161,7 +175,7 @@ func (c *clusterClient) checkRegion(ctx context.Context, fields *GroupFields, di
 		return false
 	}
 	if attributes := fields.Region.ValueString(); topology.GetRegion() != attributes && !c.failsOverWithTenant(ctx, fields.ref(), diags) {
-		diags.AddError(fmt.Sprintf("%s is in region %s, but the provider is connected to %s", fields.title(), attributes, topology.GetRegion()),
+		diags.AddError(fmt.Sprintf("%s is in region %s, but the provider is connected to %s", fields.key(), attributes, topology.GetRegion()),
 			fmt.Sprintf("Each region has its own groups and queues. In the provider block, list only nodes of region %s in `endpoints`, or set `region`. "+
 				"To manage several regions, use one provider block with an `alias` for each.\n\n"+
 				"If region %s is permanently lost, remove its resources from the state with `terraform state rm`.", attributes, attributes))
@@ -174,7 +188,7 @@ func (c *clusterClient) checkRegion(ctx context.Context, fields *GroupFields, di
 func (c *clusterClient) makeGlobal(ctx context.Context, fields *GroupFields, diags *diag.Diagnostics) bool {
 	_, err := c.groups.UpdateGroup(ctx, &v1.UpdateGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString(), Scope: v1.GroupScope_GROUP_SCOPE_GLOBAL})
 	if err != nil {
-		report(diags, fields.title()+" was not changed to global scope", err, groupErrorPaths)
+		report(diags, fields.key()+" was not changed to global scope", err, groupErrorPaths)
 		return false
 	}
 	fields.Scope, fields.Region = types.StringValue("global"), types.StringNull()
@@ -196,62 +210,34 @@ func (c *clusterClient) applyMajorityLease(ctx context.Context, wasEnabled bool,
 		}
 	}
 	if err != nil {
-		report(diags, "The majority lease of "+plan.title()+" was not changed", err, groupErrorPaths)
+		report(diags, "The majority lease of "+plan.key()+" was not changed", err, groupErrorPaths)
 	}
 	return err == nil
 }
 
-// removeGroup deletes a group or queue, if it still exists.
-func (m *baseResource) removeGroup(ctx context.Context, fields *GroupFields, private privateState, diags *diag.Diagnostics) {
-	if !m.checkCluster(ctx, private, diags) || !m.checkRegion(ctx, fields, diags) {
-		return
+// remove deletes a group or queue, if it still exists.
+func (p *GroupFields) remove(ctx context.Context, c *operation) (err error) {
+	if !c.checkRegion(ctx, p, c.diags) {
+		return errReported
 	}
-	allowed, mustUnprotect := m.checkDeletable(ctx, fields, private, diags)
+	allowed, mustUnprotect := c.checkDeletable(ctx, p, c.private, c.diags)
 	if !allowed {
-		return
+		return errReported
 	}
-	var err error
 	if mustUnprotect {
-		err = m.setProtection(ctx, fields, false)
+		err = c.setProtection(ctx, p, false)
 	}
 	if err == nil {
-		_, err = m.groups.DeleteGroup(ctx, &v1.DeleteGroupRequest{Stream: fields.ref(), Group: fields.Name.ValueString()})
+		_, err = c.groups.DeleteGroup(ctx, &v1.DeleteGroupRequest{Stream: p.ref(), Group: p.Name.ValueString()})
 	}
-	if err != nil && !isNotFound(err) {
-		if mustUnprotect {
-			// The deletion failed, for example because the group has members, so protect it again. The next refresh shows whether that worked.
-			_ = m.setProtection(ctx, fields, true)
-		}
-		report(diags, fields.title()+" was not deleted", err, groupErrorPaths)
+	if isNotFound(err) {
+		return nil
 	}
-}
-
-// importGroup imports a group or queue by identity, or by the ID TENANT/STREAM@NAME or STREAM@NAME.
-func (m *baseResource) importGroup(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	var identity groupIdentity
-	if req.ID == "" {
-		if !appendOK(&resp.Diagnostics, req.Identity.Get(ctx, &identity)) {
-			return
-		}
-	} else {
-		stream, name, hasName := strings.Cut(req.ID, "@")
-		if !hasName {
-			resp.Diagnostics.AddError("Invalid import ID: expected TENANT/STREAM@NAME", fmt.Sprintf("%q contains no @. Use an ID such as shop/orders@billing or orders@billing.", req.ID))
-			return
-		}
-		if tenant, rest, found := strings.Cut(stream, "/"); found {
-			identity.Tenant, stream = types.StringValue(tenant), rest
-		}
-		identity.Stream, identity.Name = types.StringValue(stream), types.StringValue(name)
+	if err != nil && mustUnprotect {
+		// The deletion failed, for example because the group has members, so protect it again. The next refresh shows whether that worked.
+		_ = c.setProtection(ctx, p, true)
 	}
-	fields := GroupFields{Tenant: identity.Tenant, Stream: identity.Stream, Name: identity.Name}
-	if !m.resolveTenant(ctx, &fields.Tenant, &resp.Diagnostics) {
-		return
-	}
-	for attribute, value := range map[string]types.String{"tenant": fields.Tenant, "stream": fields.Stream, "name": fields.Name} {
-		resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(attribute), value)...)
-	}
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, fields.identity())...)
+	return err
 }
 
 // cursorAt returns the cursor of the first events at or after timeMs. Only a read reveals it, so this starts one and takes just the first

@@ -71,7 +71,7 @@ func (m *queueModel) planSettings(ctx context.Context, req resource.ModifyPlanRe
 		case slices.ContainsFunc(m.Managed.Elements(), isNamed):
 			resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, attributePath, setting.defaultValue)...)
 		case isUnrecorded && slices.ContainsFunc(m.customSettings(), isNamed):
-			resp.Diagnostics.AddAttributeWarning(attributePath, "The queue "+m.title()+" keeps its "+setting.name, fmt.Sprintf(
+			resp.Diagnostics.AddAttributeWarning(attributePath, "The queue "+m.key()+" keeps its "+setting.name, fmt.Sprintf(
 				"The state was written by an older provider version, which did not record whether Terraform manages this setting. To reset it, set %s = %s.", setting.name, setting.defaultValue))
 		}
 	}

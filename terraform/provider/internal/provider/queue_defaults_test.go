@@ -23,7 +23,7 @@ func TestTheStateOfAnOlderProviderPlansNoChange(t *testing.T) {
 	block.Stream, block.Name = types.StringValue("orders"), types.StringValue("mails.eu")
 	prior := block
 	// The lease was set with the CLI, outside Terraform.
-	prior.setFrom(&v1.QueueSettings{LeaseMs: 60_000, MaxTries: 3, RetryAfterMs: 1000, DeadLetters: "orders.mails.eu.dead"})
+	readMessage(&prior, &v1.QueueSettings{LeaseMs: 60_000, MaxTries: 3, RetryAfterMs: 1000, DeadLetters: "orders.mails.eu.dead"})
 	state, config := encode(prior), encode(block)
 	resp := resource.ModifyPlanResponse{Plan: tfsdk.Plan(state)}
 	queue.ModifyPlan(t.Context(), resource.ModifyPlanRequest{State: state, Plan: resp.Plan, Config: tfsdk.Config(config)}, &resp)
